@@ -480,7 +480,7 @@ class Agent:
             return
         running.detach()
         self._death_notices.reaped(running.handle.pid, code)
-        exited = running.exited(worker, code, time.monotonic(), orphaned=self._forkserver.lost)
+        exited = running.build_exit_input(code, time.monotonic(), orphaned=self._forkserver.lost)
         if worker in self._ranks:
             exited = self._ranks.on_exit(exited)
         self._workers.remove(worker)
@@ -596,9 +596,9 @@ class Agent:
             return
 
         async with self._factory.lock:
-            await self._factory.recover_forkserver()
+            await self._factory.recover_forkserver_locked()
             if not self._state.in_attempt:
-                await self._factory.stop_store()
+                await self._factory.stop_store_locked()
             wall_ms = time.time_ns() // 1_000_000
             incarnation = next_incarnation(wall_ms, action.fork_count, action.last_incarnation)
             oom_kills = procfs.oom_kills()
@@ -611,7 +611,7 @@ class Agent:
                 if port is not None:
                     port.close()
                 if isinstance(error, EOFError | ConnectionError):
-                    self._forkserver.lost = True
+                    self._forkserver.mark_lost()
                 reason = f"{type(error).__name__}: {error}"
                 self._dispatch(ForkFailed(worker, reason, time.monotonic()))
                 return
@@ -639,7 +639,7 @@ class Agent:
 
         standby = self._standbys.take(action.worker, device)
         if standby is None:
-            return await self._factory.fork_worker(spec, self._standbys.shared_modules)
+            return await self._factory.fork_worker_locked(spec, self._standbys.shared_modules)
         activation = import_channel.Activate(spec.context, spec.low_priority)
         import_channel.send(standby.imports, activation)
         return standby
@@ -675,7 +675,7 @@ class Agent:
         action = Fork(worker, fork_count=0, last_incarnation=0, device=role.device)
         async with self._factory.lock:
             spec = replace(self._worker_spec(action, incarnation=0), standby=plan)
-            return await self._factory.fork_worker(spec, self._standbys.shared_modules)
+            return await self._factory.fork_worker_locked(spec, self._standbys.shared_modules)
 
     def _publish_imports(self, event: Event) -> None:
         context = self._context
@@ -699,7 +699,7 @@ class Agent:
                 "for processes of this node"
             )
         for running in self._workers.running.values():
-            running.finish()
+            running.drain_output()
         await self._ranks.close()
 
 

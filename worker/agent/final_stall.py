@@ -20,6 +20,9 @@ class FinalStall:
     A collective that fails looks complete in the rank's next report, so a report without a stall
     does not clear the stored one. The agent calls `observe` for each report, and `freeze` when the
     rank raises an exception, is stopped or exits. The first `freeze` fixes the result.
+
+    A *short stall* is a rough description that a rank sends before its wait counts as a stall. A
+    wait is *open-ended* if it may take any time in a healthy job, as a `recv` may.
     """
 
     def __init__(self) -> None:
@@ -42,8 +45,7 @@ class FinalStall:
             self._stall = None
 
         stall = progress.stall
-        was_in_collective = self.waited_seconds(now) is not None
-        if stall is None and not was_in_collective:
+        if stall is None and self._collective_wait is None:
             stall = progress.short_stall
         if stall is None:
             return
@@ -66,11 +68,19 @@ class FinalStall:
 
     def waited_seconds(self, now: float) -> float | None:
         """Return the time since the rank entered the collective in which it stalled, if any."""
+        wait = self._collective_wait
+        if wait is None:
+            return None
+        return wait.seconds + max(0.0, now - self._stall_reported_at)
+
+    @property
+    def _collective_wait(self) -> Stall | None:
+        """The stored stall, if it is a wait in a collective and is not open-ended."""
         if self._stall is None:
             return None
         if not self._stall.collective or self._stall.open_ended:
             return None
-        return self._stall.seconds + max(0.0, now - self._stall_reported_at)
+        return self._stall
 
     @property
     def _has_timed_out(self) -> bool:

@@ -58,8 +58,12 @@ class Forkserver:
     """Controls the forkserver, which starts the workers, and its parent, the orphan guard.
 
     Call `ensure_running` first and `stop` last. Forks block, and must not run concurrently (see
-    `ProcessFactory`). Once `lost` is set, call `fall_back`. If that returns False, wait with
-    `wait_for_guard_exit`, and then call `recover`.
+    `ProcessFactory`). Once `lost` is set, call `try_recover_shared`. If that returns False, wait
+    with `wait_for_guard_exit`, and then call `recover`.
+
+    Args:
+        will: The message that the guard publishes if the agent dies.
+        preload_torch: Whether the base forkserver imports torch, as it does in ring mode.
     """
 
     def __init__(self, will: LastWill | None = None, *, preload_torch: bool = True) -> None:
@@ -72,8 +76,16 @@ class Forkserver:
         self._shared: dict[tuple[str, ...], SharedForkserver] = {}
         # Known once a shared forkserver has been forked.
         self._base_pid: int | None = None
-        # Whether the forkserver exited unexpectedly.
-        self.lost = False
+        self._lost = False
+
+    @property
+    def lost(self) -> bool:
+        """Whether a forkserver has exited unexpectedly, and has not been replaced yet."""
+        return self._lost
+
+    def mark_lost(self) -> None:
+        """Record that a fork has found the forkserver dead."""
+        self._lost = True
 
     @property
     def guard_pid(self) -> int | None:
@@ -107,6 +119,8 @@ class Forkserver:
             variables["PYTHONHASHSEED"] = "0"
         hidden_from_scripts = set(variables)
         if self._preload_torch:
+            # A ring worker passes the seed on to its subprocesses. A rank gets the environment
+            # that it would have under torchrun.
             hidden_from_scripts.discard("PYTHONHASHSEED")
         variables[TEMPORARY] = ",".join(hidden_from_scripts)
 
@@ -207,7 +221,10 @@ class Forkserver:
         return self._shared[modules]
 
     def has_shared(self, modules: tuple[str, ...], *, ready: bool) -> bool:
-        """Return whether a forkserver for ``modules`` runs and, if ``ready``, has loaded them."""
+        """Return whether a forkserver for ``modules`` runs and, if ``ready``, has loaded them.
+
+        This is true for an empty tuple, which needs only the base forkserver.
+        """
         if not modules:
             return True
         server = self._shared.get(modules)
@@ -230,10 +247,10 @@ class Forkserver:
 
         Only the fork of a worker may recover from that.
         """
-        if self.lost or not self._is_guard_alive():
+        if self._lost or not self._is_guard_alive():
             raise EOFError("the forkserver has exited")
 
-    def fall_back(self) -> bool:
+    def try_recover_shared(self) -> bool:
         """Recover from the loss of shared forkservers, if the base forkserver is still running.
 
         On success, this forgets the dead forkservers, clears `lost` and returns True. The next fork
@@ -246,7 +263,7 @@ class Forkserver:
         self._shared = {
             modules: server for modules, server in self._shared.items() if server.is_running
         }
-        self.lost = False
+        self._lost = False
         return True
 
     def take_exit_code(self, handle: ProcessHandle) -> int | None:
@@ -260,7 +277,7 @@ class Forkserver:
             code = stdlib_internals.read_exit_code(handle.process.sentinel)
         except (OSError, EOFError):
             # The forkserver was killed, and the kernel killed its workers with it.
-            self.lost = True
+            self._lost = True
             code = -signal.SIGKILL
         # The forkserver closes the pipe after it has written the status. Until then, the handle
         # cannot be closed.
@@ -279,7 +296,7 @@ class Forkserver:
             sweep(frozenset(pid for pid in (tracker, self.guard_pid) if pid), seconds=1.0)
         self.ensure_running()
         self._shared = {}
-        self.lost = False
+        self._lost = False
 
     def stop(self, seconds: float) -> bool:
         """Stop the orphan guard, the forkserver and their descendants. Returns False on timeout."""

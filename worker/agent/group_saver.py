@@ -1,5 +1,7 @@
 """Starts a saver on each node that holds parts of a snapshot, which then outlives the agents.
 
+A *saver* is a process that writes a node's parts of a snapshot as a checkpoint, without the script.
+
 The agents use their snapshot connections for this, because the broker may have been lost or
 stopped. ``decision/saving.py`` decides when to save. See "Saving without the script" in
 docs/design/state.md.
@@ -52,14 +54,14 @@ class _Join(msgspec.Struct, frozen=True, tag=True):
 
 
 _Request = _Probe | _Lead | _Join
-# The generation of the node's latest snapshot, or None if the node has none or declines the
-# request.
+# A node accepts any request by replying with the generation of its latest snapshot. None means that
+# it does not take part: it has no snapshot, declines, or does not reply in time.
 _Reply = int | None
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class _RunningSaver:
-    """This node's saver. The result of its task is the reason for its failure, if any."""
+    """The task that supervises this node's saver. It returns the reason for a failure, or None."""
 
     leader: str
     task: asyncio.Task[str | None]
@@ -95,6 +97,7 @@ class GroupSaver(Saver):
         snapshots.on_request = self._on_request
 
     async def _try_to_save(self, *, after_failure: bool) -> str | None:
+        """Return why the save has failed, or None if it has succeeded or was not necessary."""
         await self._wait_for_saver()
         if not self._may_need_save(after_failure=after_failure):
             return None
@@ -117,6 +120,7 @@ class GroupSaver(Saver):
         return await self._wait_for_saver()
 
     async def _wait_for_saver(self) -> str | None:
+        """Wait until no saver runs. Return why the last one has failed, if it has."""
         problem = None
         while (saver := self._saver) is not None:  # Another leader may replace the saver.
             await asyncio.wait([saver.task])
@@ -168,8 +172,8 @@ class GroupSaver(Saver):
                         if not has_started:
                             return None
             case _Join(group=group):
-                # Nodes that disagree about an unresponsive node choose different leaders. The first
-                # name wins.
+                # Nodes that disagree about an unresponsive node choose different leaders. The
+                # lexicographically smallest leader takes precedence.
                 if self._saver is not None and self._saver.leader < group.nodes[0]:
                     return None
                 self._start(group, listener=None)

@@ -50,8 +50,8 @@ class LastWill:
         self._lock = lock
 
     @classmethod
-    def write(cls, endpoint: Endpoint, job: str, node: str) -> Self | None:
-        """Prepare the message to publish if the agent dies.
+    def create(cls, endpoint: Endpoint, job: str, node: str) -> Self | None:
+        """Acquire a new liveness lock, and prepare the message to publish on its release.
 
         Returns None if liveness locks are not supported.
         """
@@ -76,14 +76,16 @@ class LastWill:
         return msgspec.json.encode(self._message).decode()
 
 
-def read_will(agent: int, text: str) -> tuple[WillMessage, LivenessLock] | None:
+def read_will(agent_pid: int, text: str) -> tuple[WillMessage, LivenessLock] | None:
     """Decode an agent's last-will message and open the lock that signals its death.
 
     Returns None if either fails.
     """
     try:
         will = msgspec.json.decode(text, type=WillMessage)
-        lock = LivenessLock(os.open(f"/proc/{agent}/fd/{will.lock_fd}", os.O_RDWR | os.O_CLOEXEC))
+        lock = LivenessLock(
+            os.open(f"/proc/{agent_pid}/fd/{will.lock_fd}", os.O_RDWR | os.O_CLOEXEC)
+        )
     except (OSError, msgspec.MsgspecError):
         return None
     lock.close_descriptor()
@@ -114,10 +116,10 @@ class WillPublisher:
     its parent dies.
     """
 
-    def __init__(self, will: WillMessage, lock: LivenessLock, agent: int) -> None:
+    def __init__(self, will: WillMessage, lock: LivenessLock, agent_pid: int) -> None:
         self._will = will
         self._lock = lock
-        self._agent = agent
+        self._agent_pid = agent_pid
         self._thread = threading.Thread(target=self._run, name="last-will", daemon=True)
 
     def start(self) -> None:
@@ -126,7 +128,7 @@ class WillPublisher:
 
     def finish(self) -> None:
         """If the agent has died, wait briefly for its last-will message to be published."""
-        if procfs.is_ending(self._agent):
+        if procfs.is_ending(self._agent_pid):
             self._thread.join(_PUBLISH_TIMEOUT)
 
     def _run(self) -> None:
@@ -136,7 +138,7 @@ class WillPublisher:
                 return
             while not self._lock.wait_for_release(_WAIT_TIMEOUT):
                 pass
-            if procfs.is_ending(self._agent):  # An exec also releases the lock.
+            if procfs.is_ending(self._agent_pid):  # An exec also releases the lock.
                 self._publish(bus)
 
     def _connect(self) -> BusThread | None:
@@ -166,7 +168,7 @@ class WillPublisher:
         node = self._will.node
         event = AgentLeft(
             node=node,
-            reason=f"its agent (pid {self._agent}) died",
+            reason=f"its agent (pid {self._agent_pid}) died",
             lost_join_seq=joined,
             is_from_subreaper=True,
         )

@@ -55,8 +55,8 @@ class LocalWorkers:
             self.logs,
             console=self._console,
             seen=self._seen_tracebacks,
+            oom_kills=oom_kills,
         )
-        running.oom_kills = oom_kills
         self.running[worker] = running
         self.forked[worker] = process
         return running

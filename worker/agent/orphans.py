@@ -17,6 +17,7 @@ from .decision.shutdown import REAP_SECONDS
 from .procfs import Table, descendants
 
 # --- Which process belongs to which worker ---
+# The *guard* is the ancestor of all workers that adopts their orphans. See `orphan_guard`.
 # A process belongs to a worker if it is in the worker's session, descends from the worker now or
 # did so at an earlier `observe`, or has the worker's ID in its environment. A process that left the
 # session and lost its parent before it was observed becomes a child of the guard. If it first
@@ -55,7 +56,7 @@ class ProcessOwners:
             if not self._owner(table, pid, workers):
                 self._unowned.add(_identify(table, pid))
 
-    def of(
+    def orphans_of(
         self, table: Table, worker: str, pid: int, others: Mapping[str, int], guard: int | None
     ) -> set[int]:
         """Return the PIDs of the orphaned processes of a dead worker.
@@ -118,6 +119,12 @@ _LONGEST_PAUSE = 0.25
 _ROOT_PID = 0  # The parent of the processes that have none.
 
 
+class _ScanInputs(NamedTuple):
+    pids: set[int]
+    workers: Mapping[str, int]
+    guard: int | None
+
+
 class OrphanKiller:
     """Kills the descendants of dead workers. The orphan guard, their new parent, reaps them.
 
@@ -128,7 +135,7 @@ class OrphanKiller:
     def __init__(self) -> None:
         self._process_owners = ProcessOwners(_worker_in_environment)
         # The inputs of the latest scan, to skip an identical one.
-        self._observed: object = None
+        self._last_scan: _ScanInputs | None = None
         # Processes outside the agent's tree, which they can never enter.
         self._unrelated: set[int] = set()
 
@@ -139,17 +146,23 @@ class OrphanKiller:
         pids = procfs.pids()
         self._unrelated &= pids
         # Processes are only reparented when one exits.
-        if (pids - self._unrelated, workers, guard) == self._observed:
+        if _ScanInputs(pids - self._unrelated, workers, guard) == self._last_scan:
             return
         table = procfs.entries(pids - self._unrelated)
+        self._exclude_unrelated(table, workers, guard)
+        self._last_scan = _ScanInputs(pids - self._unrelated, dict(workers), guard)
+        self._process_owners.observe(table, workers, guard)
+
+    def _exclude_unrelated(
+        self, table: Table, workers: Mapping[str, int], guard: int | None
+    ) -> None:
+        """Remember the processes outside the agent's tree, so that later scans do not read them."""
         related = {os.getpid(), *workers.values()}
         if guard is not None:
             related.add(guard)
         related |= descendants(table, related)
         # A process whose parent has exited during the scan is classified by the next one.
         self._unrelated |= descendants(table, {_ROOT_PID, *self._unrelated}) - related
-        self._observed = pids - self._unrelated, dict(workers), guard
-        self._process_owners.observe(table, workers, guard)
 
     def start(
         self,
@@ -204,7 +217,7 @@ class OrphanKiller:
     def _kill(
         self, worker: str, pid: int, others: Mapping[str, int], guard: int | None
     ) -> set[int]:
-        remaining = self._process_owners.of(procfs.table(), worker, pid, others, guard)
+        remaining = self._process_owners.orphans_of(procfs.table(), worker, pid, others, guard)
         for child in remaining:
             with suppress(ProcessLookupError):
                 os.kill(child, signal.SIGKILL)

@@ -36,6 +36,7 @@ class ProcessFactory:
 
     Attributes:
         lock: Must be held during a fork, because the forkserver's client is not thread-safe.
+            The caller holds it for the methods that end in `_locked`. The other ones acquire it.
     """
 
     def __init__(
@@ -60,15 +61,14 @@ class ProcessFactory:
                 self._forkserver.check_not_lost()
                 await asyncio.to_thread(self._forkserver.share, modules)
 
-    async def fork_worker(self, spec: WorkerSpec, shared: tuple[str, ...]) -> ForkedProcess:
+    async def fork_worker_locked(self, spec: WorkerSpec, shared: tuple[str, ...]) -> ForkedProcess:
         """Fork a worker or a standby that inherits the modules ``shared``.
-
-        The caller holds the lock.
 
         Raises:
             EOFError: If the forkserver has exited.
             OSError: If no process can be created.
         """
+        assert self.lock.locked()
         # `multiprocessing` would replace a dead forkserver with one that has no orphan guard.
         self._forkserver.check_not_lost()
         with ExitStack() as after_fork, ExitStack() as on_error:
@@ -108,16 +108,17 @@ class ProcessFactory:
 
         async def fork() -> ForkServerProcess:
             async with self.lock:
-                await self.recover_forkserver()
+                await self.recover_forkserver_locked()
                 self._forkserver.check_not_lost()
                 return await asyncio.to_thread(self._forkserver.fork_with_torch, main)
 
         # A cancellation must not release the lock while the thread is forking.
         return await asyncio.shield(fork())
 
-    async def recover_forkserver(self) -> None:
-        """Replace the forkserver if it has died. The caller holds the lock."""
-        if self._forkserver.lost and not self._forkserver.fall_back():
+    async def recover_forkserver_locked(self) -> None:
+        """Replace the forkserver if it has died."""
+        assert self.lock.locked()
+        if self._forkserver.lost and not self._forkserver.try_recover_shared():
             await asyncio.to_thread(self._forkserver.wait_for_guard_exit, _GUARD_EXIT_TIMEOUT)
             self._forkserver.recover()
 
@@ -139,8 +140,9 @@ class ProcessFactory:
                 # The ranks would wait for the store until their timeout.
                 on_error(f"failed to start the TCPStore process: {error}")
 
-    async def stop_store(self) -> None:
+    async def stop_store_locked(self) -> None:
         """Kill the TCPStore process, so that the next attempt gets an empty store."""
+        assert self.lock.locked()
         if self._store_start is not None:
             self._store_start.cancel()  # It is not forking, because the caller holds the lock.
             await asyncio.wait([self._store_start])

@@ -78,7 +78,7 @@ class RankProgress:
         self.collectives = RateMeter()
         # When the script entered `state.loop()`; None outside the loop.
         self._loop_started_at: float | None = None
-        # When `with_idle_time` last updated `_idle_seconds`.
+        # When `observe_idle_time` last updated `_idle_seconds`.
         self._checked_at = 0.0
         # The time for which the agent has seen the rank idle without interruption.
         self._idle_seconds = 0.0
@@ -116,8 +116,10 @@ class RankProgress:
             return 0.0
         return max(0.0, lifetime - _ASSUMED_SETUP)
 
-    def with_idle_time(self, stall: Stall | None, now: float, stall_after: float) -> Stall | None:
-        """Add the rank's idle time to its reported stall, once that time exceeds ``stall_after``.
+    def observe_idle_time(
+        self, stall: Stall | None, now: float, stall_after: float
+    ) -> Stall | None:
+        """Update the rank's idle time, and add it to ``stall`` once it exceeds ``stall_after``.
 
         A rank is idle while it neither completes a step nor starts a collective.
 
@@ -128,11 +130,7 @@ class RankProgress:
             self._idle_seconds = 0.0
             return stall
 
-        active_at = max(self._loop_started_at, self.counter.step_at, self.collectives.changed_at)
-        observed = min(now - self._checked_at, MAX_SAMPLE_GAP)
-        idle = min(now - active_at, self._idle_seconds + observed)
-        self._idle_seconds = idle
-        self._checked_at = now
+        idle = self._advance_idle_time(now, self._loop_started_at)
         if idle < stall_after:
             return stall
 
@@ -140,6 +138,16 @@ class RankProgress:
             stall = Stall(seconds=idle)
         first_step = self.counter.step_at < self._loop_started_at
         return msgspec.structs.replace(stall, idle_seconds=idle, first_step=first_step)
+
+    def _advance_idle_time(self, now: float, loop_started_at: float) -> float:
+        active_at = max(loop_started_at, self.counter.step_at, self.collectives.changed_at)
+        # After the node was suspended for an hour, only `MAX_SAMPLE_GAP` of that hour is added.
+        observed = min(now - self._checked_at, MAX_SAMPLE_GAP)
+        # Any activity of the rank restarts the count.
+        idle = min(now - active_at, self._idle_seconds + observed)
+        self._idle_seconds = idle
+        self._checked_at = now
+        return idle
 
 
 def node_progress(ranks: Sequence[RankProgress]) -> NodeProgress | None:

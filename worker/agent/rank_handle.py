@@ -190,7 +190,7 @@ class RankProcess:
         assert self.started_at is not None
         self.training.observe_counter(step_counter.read(self.step_counter_fd))
         stall = None if self.progress is None else self.progress.stall
-        stall = self.training.with_idle_time(stall, time.monotonic(), stall_after)
+        stall = self.training.observe_idle_time(stall, time.monotonic(), stall_after)
         if stall is not None:
             stall = msgspec.structs.replace(stall, stack=self.stack)
         return WorkerHeartbeat(

@@ -61,7 +61,7 @@ class RingSaver(Saver):
         """Return a reducer input if an unsaved snapshot or the workers' activity has changed."""
         step = self._snapshot_step()
         are_saving = are_workers_saving(self._saved, workers, now)
-        if step <= self._saved.step or (step, are_saving) == self._reported:
+        if step <= self._saved.checkpoint_step or (step, are_saving) == self._reported:
             return None
         self._reported = step, are_saving
         return SnapshotsChanged(now, are_saving)
@@ -83,7 +83,7 @@ class RingSaver(Saver):
             terms=terms,
             generation=world.generation,
             restored=self._saved.restored,
-            done=self._saved.done,
+            done=self._saved.script_loaded_step,
             event_log=self._event_log(),
             after_failure=after_failure,
         )

@@ -30,7 +30,7 @@ _NO_SNAPSHOT = -1
 class SnapshotMetrics(TypedDict):
     """The fields of a node heartbeat that describe its in-memory snapshots."""
 
-    copied: int
+    copied: int  # The step of the latest complete snapshot, or `_NO_SNAPSHOT`.
     copied_bytes: int
     snapshot_parts: tuple[tuple[int, int], ...]
     snapshot_address: str | None
@@ -59,7 +59,7 @@ class SnapshotStore:
         self._saved_after_failure = False
         # The nodes that may hold the other parts of this node's snapshots.
         self.peers = Peers(0, {})
-        # Returns the reply to a request of another agent.
+        # Returns the reply to a request of another agent. `GroupSaver` sets it, and reads `peers`.
         self.on_request: Callable[[bytes], bytes] | None = None
 
         serve = functools.partial(
@@ -74,6 +74,8 @@ class SnapshotStore:
 
     def listen(self) -> str:
         """Start serving state snapshots to other nodes.
+
+        This raises the agent's limit of open files, to allow for `_MAX_CONNECTIONS`.
 
         Returns ``host:port``, or "" if the job has only one node.
         """
@@ -125,16 +127,17 @@ class SnapshotStore:
         return after_failure and not self._saved_after_failure
 
     def shared_paths(self) -> tuple[str, ...]:
-        """Return the paths of the files that all local workers share in ring mode."""
+        """Return the paths of the files that ring workers share. The first call creates them."""
         if self._context.mode != "ring":
             return ()
-        if not self._files:
-            # Without memfd support there are no in-memory snapshots.
-            with contextlib.suppress(OSError):
-                self._files = {
-                    f"shared-{number}": memfd.create("reknit-snapshot")
-                    for number in header.FILE_NUMBERS
-                }
+        with self._lock:
+            if not self._files:
+                # Without memfd support there are no in-memory snapshots.
+                with contextlib.suppress(OSError):
+                    self._files = {
+                        f"shared-{number}": memfd.create("reknit-snapshot")
+                        for number in header.FILE_NUMBERS
+                    }
         return tuple(self.paths().values())
 
     def heartbeat_fields(self) -> SnapshotMetrics:

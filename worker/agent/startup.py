@@ -57,7 +57,7 @@ def _run_agent(context: AgentContext) -> int:
     adopt_orphans()
     stdlib_internals.set_temp_dir(socket_directory.make())
     forkserver = Forkserver(
-        LastWill.write(context.endpoint, context.job, context.node),
+        LastWill.create(context.endpoint, context.job, context.node),
         preload_torch=context.mode == "ring",
     )
     forkserver.ensure_running()

@@ -189,8 +189,8 @@ class WorkerProcess:
     """A running worker process, with its output streams and log file.
 
     The agent calls `attach` after the fork. Once the process is reaped, it calls `detach` and
-    `exited`. It calls `close` only after waiting for the orphans, which may still write to the
-    pipes.
+    `build_exit_input`. It calls `close` only after waiting for the orphans, which may still write
+    to the pipes.
     """
 
     def __init__(
@@ -202,6 +202,7 @@ class WorkerProcess:
         *,
         console: Console,
         seen: SeenTracebacks,
+        oom_kills: procfs.OomKills,  # The counters at the time of the fork.
     ) -> None:
         self.handle = handle
         self.watch = watch
@@ -211,11 +212,10 @@ class WorkerProcess:
         self.err = OutputPipe(handle.stderr.fileno(), worker, logs, console, error=True, seen=seen)
         # Latest step in the worker's heartbeats; -1 before the first one.
         self.step = -1
-        # The counters at the time of the fork.
-        self.oom_kills = procfs.OomKills()
+        self._oom_kills_at_fork = oom_kills
         # Whether the process has been reaped.
         self.ended = False
-        # While true, the output is left in the pipes.
+        # While true, the output is left in the pipes. `RankOutput` sets it when a rank starts.
         self.is_congested: Callable[[], bool] = lambda: False
 
         self._loop: AbstractEventLoop | None = None
@@ -248,25 +248,25 @@ class WorkerProcess:
         if self._loop is not None:
             for fd in (self.handle.process.sentinel, self.out.fd, self.err.fd):
                 self._loop.remove_reader(fd)
-        self.finish()
+        self.drain_output()
 
-    def exited(self, worker: str, code: int, now: float, *, orphaned: bool) -> Exited:
+    def build_exit_input(self, code: int, now: float, *, orphaned: bool) -> Exited:
         """Return the reducer input that describes the worker's exit.
 
         Call this after its output has been drained.
         """
-        oom_kills = self.oom_kills
+        oom_kills = self._oom_kills_at_fork
         if code == -signal.SIGKILL:
             oom_kills = procfs.oom_kills()
-        path = self._logs.path(worker)
+        path = self._logs.path(self._worker)
         log = "" if path is None else str(path)
         return Exited(
-            worker=worker,
+            worker=self._worker,
             pid=self.handle.pid,
             code=code,
             now=now,
-            out_of_memory=oom_kills.cgroup > self.oom_kills.cgroup,
-            machine_out_of_memory=oom_kills.machine > self.oom_kills.machine,
+            out_of_memory=oom_kills.cgroup > self._oom_kills_at_fork.cgroup,
+            machine_out_of_memory=oom_kills.machine > self._oom_kills_at_fork.machine,
             orphaned=orphaned,
             stderr_tail=self.err.tail,
             step=self.step,
@@ -285,14 +285,14 @@ class WorkerProcess:
             os.killpg(self.handle.pid, signal.SIGKILL)
         self.signal(signal.SIGKILL)
 
-    def finish(self) -> None:
+    def drain_output(self) -> None:
         """Read the remaining output from the worker's pipes."""
         for stream in (self.out, self.err):
             stream.finish()
 
     def close(self) -> None:
         """Read the worker's remaining output, and close its pipes, log file and process handle."""
-        self.finish()
+        self.drain_output()
         self.handle.stdout.close()
         self.handle.stderr.close()
         self._logs.close(self._worker)

@@ -155,30 +155,28 @@ class Lease:
             results = self._local_results
             finished_count = len(self._local_finished_shards)
         else:
-            context = from_env(WORKER, WorkerContext)
-            bus = _get_or_start_session(context).bus
-            assert bus is not None
-            log = bus.call(
-                lambda bus: bus.backlog(
-                    job=context.job, areas=RESULT_AREAS, timeout=_RESULTS_TIMEOUT
-                ),
-                _RESULTS_TIMEOUT,
-            )
-            results, finished_count = results_of(log, self.name)
+            results, finished_count = self._published_results(from_env(WORKER, WorkerContext))
         if finished_count < len(self):
             message = f"{len(self) - finished_count} shards of lease {self.name!r} are not done yet"
             raise UsageError(message, hint="read the results after the loop over the shards")
 
         values = {number: _codec().from_bytes(data) for number, data in results.items()}
-        # For each position in the source, the place of its shard in the order of distribution.
-        numbers_in_epoch = sorted(
-            range(self._shards_per_epoch), key=self._positions_by_priority.__getitem__
-        )
+        numbers_in_epoch = _invert(self._positions_by_priority)
         return [
             values.get(epoch * self._shards_per_epoch + number_in_epoch)
             for epoch in range(self._epochs)
             for number_in_epoch in numbers_in_epoch
         ]
+
+    def _published_results(self, context: WorkerContext) -> tuple[dict[int, bytes], int]:
+        """Read the results by shard number and the count of finished shards from the event log."""
+        bus = _get_or_start_session(context).bus
+        assert bus is not None
+        log = bus.call(
+            lambda bus: bus.backlog(job=context.job, areas=RESULT_AREAS, timeout=_RESULTS_TIMEOUT),
+            _RESULTS_TIMEOUT,
+        )
+        return results_of(log, self.name)
 
     def _leased_shards(self, context: WorkerContext) -> Iterator[Shard]:
         """Yield the shards that the shards service grants to this worker, and report each one."""
@@ -201,6 +199,7 @@ class Lease:
         if context.sources:  # Workers that start later must run the same sources.
             script_snapshot.save_loaded(Path(context.sources))
 
+        # The script has finished its imports, so the agent can now prepare standby processes.
         recorder.finish()
         opened = WorkerLeasing(
             worker=context.worker,
@@ -323,10 +322,21 @@ def lease(
     return Lease(name, source, size=size, epochs=epochs, tries=tries, priority=priority)
 
 
+def _invert(permutation: Sequence[int]) -> list[int]:
+    """Return the index of each value in a permutation: [2, 0, 1] gives [1, 2, 0]."""
+    return sorted(range(len(permutation)), key=permutation.__getitem__)
+
+
 def _get_or_start_session(context: WorkerContext) -> current_session.ActiveSession:
+    """Return this process's session, and connect to the broker if it has none.
+
+    Raises:
+        SystemExit: If the worker was asked to leave before it had a session.
+    """
     current = current_session.current()
     if current is not None and current.bus is not None:
         return current
+    # The script may have replaced the SIGTERM handler through which the agent drains this worker.
     sigterm.reinstall_handler()
     if current_session.was_asked_to_leave():
         raise SystemExit(128 + signal.SIGTERM)

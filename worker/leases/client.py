@@ -41,7 +41,7 @@ class LeaseClient:
     """Requests the shards of one lease from the shards service, and reports their results.
 
     The script's thread alternates between :meth:`take` and :meth:`finish`, and then calls
-    :meth:`close`. :meth:`leave` follows after a short delay, or earlier through
+    :meth:`close`. :meth:`release_shards` follows after a short delay, or earlier through
     ``session.return_shards``. The bus thread runs ``_on_event`` and ``_tick``, so ``_condition``
     guards all mutable fields.
 
@@ -64,13 +64,17 @@ class LeaseClient:
         self._results: list[ShardResult] = []
         self._final_grant: Grant | None = None  # The grant without shards that ends the lease.
         self._closed_at: float | None = None
-        self._has_left = False
+        self._has_released_shards = False
         # The previous lease loop may still hold shards, because it releases them with a delay.
         if session.return_shards is not None:
             session.return_shards()
 
         session.open_leases += 1
-        self._subscription = self._subscribe()
+        try:
+            self._subscription = self._subscribe()
+        except BaseException:
+            session.open_leases -= 1
+            raise
         self._bus.post(context.job, open_event)
         self._stop_timer = self._bus.every(REPORT_INTERVAL, self._tick)
 
@@ -129,7 +133,7 @@ class LeaseClient:
         Unfinished shards are released to other workers shortly afterwards.
         """
         self._session.open_leases -= 1
-        self._session.return_shards = self.leave
+        self._session.return_shards = self.release_shards
         with self._condition:
             self._closed_at = time.monotonic()
             # Later failures of the script must not be attributed to a shard.
@@ -144,14 +148,14 @@ class LeaseClient:
             self._bus.call(lambda _bus: self._subscription.stop(), _FLUSH_TIMEOUT)
             self._bus.call(lambda bus: bus.flush(_FLUSH_TIMEOUT), _FLUSH_TIMEOUT)
 
-    def leave(self) -> None:
+    def release_shards(self) -> None:
         """Release this worker's unfinished shards, so that other workers can process them.
 
         This is idempotent.
         """
         with self._condition:
-            if not self._has_left:
-                self._has_left = True
+            if not self._has_released_shards:
+                self._has_released_shards = True
                 self._stop_timer()
                 self._publish(ShardProgress(), left=True)
 
@@ -186,7 +190,7 @@ class LeaseClient:
             if self._closed_at is None:
                 self._publish(self._queue.report(time.monotonic()))
             elif time.monotonic() - self._closed_at > REPORT_INTERVAL:
-                self.leave()
+                self.release_shards()
 
     def _on_event(self, received: Received) -> None:
         event = received.event
@@ -273,6 +277,9 @@ class LeaseSession:
         """Make this worker leave the job after its current shard.
 
         This can be called from a signal handler.
+
+        Raises:
+            Left: If no lease is open, so that there is no shard to finish.
         """
         self.leave_reason = reason or "the worker was drained"
         if not self.open_leases:

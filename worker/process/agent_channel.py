@@ -1,4 +1,16 @@
-"""The messages between an agent and one of its rank processes, and the socket that carries them."""
+"""The messages between an agent and one of its rank processes, and the socket that carries them.
+
+A graceful stop uses these messages::
+
+    rank    Looping         It is in `state.loop()`, where it can save.
+    agent   StopRequested   The stop signal is deferred.
+    rank    ReadyToStop     It has saved.
+    agent   Terminating     The signal follows.
+    agent   SignalSent
+
+A *saver* is a process that the agent starts to write a snapshot as a checkpoint, without the
+script.
+"""
 
 from __future__ import annotations
 
@@ -143,7 +155,7 @@ class Attached(msgspec.Struct, frozen=True, tag=True):
     allow_dataset_change: bool = False
     on_numerical_fault: Literal["rollback", "alert"] = "rollback"
     numerical_checks: NumericalChecks = NumericalChecks()
-    # See `WorldChanged`. A saver gets none.
+    # The name and the address of each node that runs no ranks, but may hold parts of a snapshot.
     snapshot_spares: tuple[tuple[str, str], ...] = ()
 
     def with_history(self, history: History) -> Attached:
@@ -333,43 +345,46 @@ class SignalSent(msgspec.Struct, frozen=True, tag=True):
     """From the agent: the stop signal has been sent."""
 
 
-Message = (
+FromAgent = (
     Start
-    | Connecting
+    | Attached
+    | EventLogReplaced
+    | ServerChanged
+    | SaveRequested
+    | ResizeDeferred
+    | SaverChanged
+    | StopRequested
+    | Terminating
+    | SignalSent
+)
+ToAgent = (
+    Connecting
     | Progress
     | FeatureDisabled
     | Raised
     | Attach
-    | Attached
     | HoldFile
     | ReleaseFile
     | CheckpointEnded
     | Looping
-    | StopRequested
     | ReadyToStop
-    | SignalSent
-    | ServerChanged
     | ServersSelected
     | ResumeCompared
     | ResumeTestProgress
-    | Terminating
     | MilestonePassed
-    | EventLogReplaced
     | ResultChanged
-    | SaveRequested
     | ReplicationChanged
     | FaultFound
     | HistoryDecided
     | SpikesChanged
     | SizesRestricted
-    | ResizeDeferred
     | ResizeAllowed
     | Peers
     | FinalSaveStarted
     | FinalSaveEnded
-    | SaverChanged
     | SaverEnded
 )
+Message = FromAgent | ToAgent
 
 # By process ID, because forked children must not use the channel.
 _to_agent: dict[int, socket.socket] = {}
@@ -434,6 +449,8 @@ def receive(channel: socket.socket, *, wait: bool = True) -> tuple[Message, list
 
     Raises:
         EOFError: If the other end is closed.
+        WireError: If the message is invalid. That includes one above `_MAX_MESSAGE_BYTES`, because
+            a truncated message cannot be decoded.
         BlockingIOError: If no message is waiting, and the socket is non-blocking or ``wait`` is
             false.
     """

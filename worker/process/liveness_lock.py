@@ -69,7 +69,7 @@ class LivenessLock:
         self._note = ctypes.c_int64.from_address(page + _NOTE_OFFSET)
         self._step = ctypes.c_int64.from_address(page + _STEP_OFFSET)
         # One thread may close the page while another reads the note.
-        self._mapped = threading.Lock()
+        self._mapping_lock = threading.Lock()
 
     @classmethod
     def make(cls) -> Self:
@@ -114,15 +114,17 @@ class LivenessLock:
     @property
     def holder(self) -> int:
         """PID of the process that acquired the lock; 0 if it has not been acquired."""
-        return int(self._holder.value)
+        with self._mapping_lock:
+            return int(self._holder.value)
 
     @property
     def note(self) -> int:
         """An integer that the lock's holder shares with the waiting process; 0 if unset.
 
-        Readable after `close`.
+        A worker stores its generation, and an agent the sequence number of its `node.joined` event.
+        It is readable after `close`.
         """
-        with self._mapped:
+        with self._mapping_lock:
             return int(self._note.value)
 
     @note.setter
@@ -132,7 +134,7 @@ class LivenessLock:
     @property
     def step(self) -> int:
         """The number of steps that the holder's ring has committed. Readable after `close`."""
-        with self._mapped:
+        with self._mapping_lock:
             return int(self._step.value)
 
     @step.setter
@@ -158,7 +160,7 @@ class LivenessLock:
     def wait_for_release(self, seconds: float) -> bool:
         """Wait up to `seconds` for the process that holds the lock to die or call exec.
 
-        Returns False on timeout.
+        Returns False on timeout, and immediately if no process holds the lock.
         """
         deadline = time.time() + seconds  # pthread_mutex_timedlock only accepts wall-clock time.
         timespec = (ctypes.c_long * 2)(int(deadline), int(deadline % 1 * 1e9))
@@ -187,8 +189,9 @@ class LivenessLock:
         No thread of this process may hold or wait for the lock afterward.
         """
         if self._page:
-            with self._mapped:
-                # Private copies keep both values readable after the page is unmapped.
+            with self._mapping_lock:
+                # Private copies keep the values readable after the page is unmapped.
+                self._holder = ctypes.c_int(self._holder.value)
                 self._note = ctypes.c_int64(self._note.value)
                 self._step = ctypes.c_int64(self._step.value)
             self._libc.munmap(self._mutex, ctypes.c_size_t(_PAGE_BYTES))

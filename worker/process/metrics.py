@@ -127,34 +127,35 @@ class Recorder:
 
     Attributes:
         step: The number of steps that ``State`` has counted on the host, or None without it.
-        goal: The name of the metric of ``--keep-best``, if any.
+        keep_best_metric: The name of the metric of ``--keep-best``, if any.
         evaluation: The value of that metric, until ``State`` has saved or discarded it.
-        on_loss: Receives each logged loss during a replay, for which ``reknit.log`` then waits.
+        on_replayed_loss: Receives each logged loss during a replay, for which ``reknit.log`` then
+            waits.
         on_sampled_loss: Receives the step and the value of each loss that reaches the host.
     """
 
     def __init__(self) -> None:
         self.step: int | None = None
-        self.goal: str | None = None
+        self.keep_best_metric: str | None = None
         self.evaluation: float | None = None
-        self.on_loss: Callable[[float], None] | None = None
+        self.on_replayed_loss: Callable[[float], None] | None = None
         self.on_sampled_loss: Callable[[int, float], None] | None = None
         self._values: dict[str, LoggedValue] = {}
         # The contents of `_values` at the previous `take_new`.
         self._taken: dict[str, LoggedValue] = {}
-        # It has an entry for each accepted name.
+        self._accepted_names: set[str] = set()
         self._next_copy_at: dict[str, float] = {}
         self._copies: dict[str, _PendingCopy] = {}
 
     def record(self, name: str, value: float | torch.Tensor) -> None:
         """Record a number, or start to copy a tensor from an accelerator if a copy is due."""
-        if name == "loss" and self.on_loss is not None:
-            self.on_loss(_read_now(value))
-        if name == self.goal:
+        if name == "loss" and self.on_replayed_loss is not None:
+            self.on_replayed_loss(_read_now(value))
+        if name == self.keep_best_metric:
             value = _read_now(value)
             self.evaluation = value
 
-        if name not in self._next_copy_at and not self._accept(name):
+        if name not in self._accepted_names and not self._accept(name):
             return
         if isinstance(value, float):
             self._copies.pop(name, None)
@@ -213,13 +214,14 @@ class Recorder:
             )
             return False
         # One place is reserved, so that other metrics cannot displace the loss.
-        if name != "loss" and len(self._next_copy_at.keys() - {"loss"}) >= MAX_METRICS - 1:
+        if name != "loss" and len(self._accepted_names - {"loss"}) >= MAX_METRICS - 1:
             reason = f"it reports at most {MAX_METRICS - 1} metrics besides the loss"
             warn_once(
                 "metrics",
                 f"warning: reknit.log ignores {name!r} and further new metrics, because {reason}",
             )
             return False
+        self._accepted_names.add(name)
         self._next_copy_at[name] = 0.0
         return True
 

@@ -87,6 +87,7 @@ class Shape:
         A small ring needs fewer chunks to keep all of its links busy.
         """
         transfers = 2 * max(1, workers - 1)  # The number of links that each chunk crosses.
+        # Large chunks are used if the pipeline still gets two of them for each transfer.
         if self.nbytes >= 2 * transfers * LARGE_PIECE:
             return self.chunks(LARGE_PIECE)
         return self.chunks()
@@ -242,7 +243,10 @@ class SchemaMismatch(ReknitError):
 
 
 def rolling_hash(chain: int, _shape: Shape, buffer: Buffer) -> int:
-    """Extend `chain`, the hash of all earlier all-reduce results, with the result in `buffer`."""
+    """Extend `chain`, the hash of all earlier all-reduce results, with the result in `buffer`.
+
+    All transports share this signature, but only a process group's hash depends on the layout.
+    """
     digest = xxhash.xxh3_64(chain.to_bytes(8, "little"))
     digest.update(buffer.data)
     return digest.intdigest()

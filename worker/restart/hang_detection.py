@@ -29,13 +29,15 @@ class FlightRecorder:
 
     Args:
         agent: The socket to the agent.
-        required: Whether the user has asked for hang detection. If so, the rank exits instead of
-            running without it.
+        on_unavailable: Called with the reason if a read fails before the recorder has ever worked.
+            It may end the process.
     """
 
-    def __init__(self, agent: socket.socket, *, required: bool) -> None:
+    def __init__(
+        self, agent: socket.socket, on_unavailable: Callable[[str], None] | None = None
+    ) -> None:
         self._agent = agent
-        self._required = required
+        self._on_unavailable = on_unavailable
         self._available = True
         self._checked = False  # The recorder has shown a collective in the expected format.
         self._groups: list[torch_internals.GroupSettings] = []
@@ -76,7 +78,10 @@ class FlightRecorder:
         return self._available and not any(group.unobservable_backends for group in self._groups)
 
     def members(self, name: str) -> tuple[int, ...] | None:
-        """Return the ranks of a process group, or None if it is unknown or has all ranks."""
+        """Return a process group's ranks for ``Stall.members``, where None means any rank.
+
+        That applies both to an unknown group and to one that has all ranks.
+        """
         all_ranks = next((group.ranks for group in self._groups if group.is_default), None)
         for group in self._groups:
             if group.name == name and group.ranks != all_ranks:
@@ -133,10 +138,7 @@ class FlightRecorder:
         return counters
 
     def _read_or_disable(self, function: Callable[[], T]) -> T | None:
-        """Return the result of ``function``, or disable hang detection if it raises an error.
-
-        If detection is required and has never worked, the rank exits instead.
-        """
+        """Return the result of ``function``, or disable hang detection if it raises an error."""
         if not self._available:
             return None
         try:
@@ -145,8 +147,8 @@ class FlightRecorder:
             self._available = False
             reason = f"{type(error).__name__}: {error}"
             # A later error must not end a job that has been training.
-            if self._required and not self._checked:
-                fail(self._agent, reason)
+            if self._on_unavailable is not None and not self._checked:
+                self._on_unavailable(reason)
             warning = (
                 f"{HANG_DETECTION.name} is disabled, so only torch's own timeout ends a hang "
                 f"({reason})"

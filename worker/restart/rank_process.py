@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ctypes
 import dataclasses
+import functools
 import io
 import json
 import os
@@ -75,21 +76,11 @@ def main(
     # A standby imports packages with the variables of the rank that it is expected to become. If it
     # is assigned another rank, it must start again from this state.
     fresh = _Interpreter(dict(os.environ), list(sys.path))
-    expected: dict[str, str] = {}
-    may_have_read_role = False
     inherited = recorder.loaded_shared_modules()
+    standby = _StandbyResult(environment={}, may_have_read_role=False)
     if imports is not None and spec.standby is not None:
-        seed_generators(context)
-        local_rank = int(spec.standby.environment["LOCAL_RANK"])
-        argv = [spec.script, *_arguments(spec, local_rank)]
-        directory = script_runner.script_directory(spec.script, module=spec.module)
-        activation, may_have_read_role = stand_by(
-            spec.standby, imports, argv=argv, script_directory=directory, until=agent
-        )
-        os.environ[WORKER] = activation.context
-        fresh.environment[WORKER] = activation.context
-        _set_title(spec, context, "worker")
-        expected = dict(spec.standby.environment)
+        standby = _run_standby(spec, context, agent, imports)
+        fresh.environment[WORKER] = os.environ[WORKER]
 
     start = _wait_for_start(agent)
     bound_cpus = () if spec.standby is None else spec.standby.cpus
@@ -98,16 +89,46 @@ def main(
     _create_log_directory(start.environment)
 
     environment = {name: for_os(value) for name, value in start.environment.items()}
-    has_expected_role = expected.items() <= environment.items()
-    if may_have_read_role and not has_expected_role:
+    changes = {
+        name: value for name, value in environment.items() if standby.environment.get(name) != value
+    }
+    has_expected_role = all(
+        environment.get(name) == value for name, value in standby.environment.items()
+    )
+    if standby.may_have_read_role and not has_expected_role:
         assert imports is not None
         fresh.environment.update(environment)
-        _start_afresh(fresh, spec, start, agent, imports)
+        _reexec_interpreter(fresh, spec, start, agent, imports)
     # An import may have changed one of the variables that a standby already had.
-    os.environ.update(environment.items() - expected.items())
+    os.environ.update(changes)
 
     recording = None if imports is None else _Recording(imports, inherited)
     _start(spec, start, agent, recording, no_python=no_python)
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class _StandbyResult:
+    """The rank's variables during a standby's imports, and whether a package may have read them."""
+
+    environment: Mapping[str, str]
+    may_have_read_role: bool
+
+
+def _run_standby(
+    spec: WorkerSpec, context: WorkerContext, agent: socket.socket, imports: socket.socket
+) -> _StandbyResult:
+    """Import the script's packages, and become a worker when the agent activates this process."""
+    assert spec.standby is not None
+    seed_generators(context)
+    local_rank = int(spec.standby.environment["LOCAL_RANK"])
+    argv = [spec.script, *_arguments(spec, local_rank)]
+    directory = script_runner.script_directory(spec.script, module=spec.module)
+    activation, may_have_read_role = stand_by(
+        spec.standby, imports, argv=argv, script_directory=directory, until=agent
+    )
+    os.environ[WORKER] = activation.context
+    _set_title(spec, context, "worker")
+    return _StandbyResult(spec.standby.environment, may_have_read_role)
 
 
 def _set_up_process(spec: WorkerSpec) -> WorkerContext:
@@ -173,7 +194,7 @@ class _Interpreter:
     path: list[str]
 
 
-def _start_afresh(
+def _reexec_interpreter(
     fresh: _Interpreter,
     spec: WorkerSpec,
     start: agent_channel.Start,
@@ -206,16 +227,16 @@ def _start_afresh(
             os.set_inheritable(descriptor, True)
         _restore_default_signal_handlers()
         code = (
-            f"import sys; sys.path[:] = {fresh.path!a}; import {__name__} as it; "
-            f"it.continue_afresh{descriptors}"
+            f"import sys; sys.path[:] = {fresh.path!a}; import {__name__} as entry; "
+            f"entry.continue_after_exec({file.fileno()}, {agent.fileno()}, {imports.fileno()})"
         )
         # The forkserver also defaults to this hash seed.
         variables = {"PYTHONHASHSEED": "0"} | fresh.environment
         os.execve(sys.executable, [sys.executable, "-c", code], variables)  # noqa: S606
 
 
-def continue_afresh(arguments: int, agent: int, imports: int) -> NoReturn:
-    """Run the script in the interpreter that :func:`_start_afresh` has started.
+def continue_after_exec(arguments: int, agent: int, imports: int) -> NoReturn:
+    """Run the script in the interpreter that :func:`_reexec_interpreter` has started.
 
     The arguments are descriptors.
     """
@@ -278,7 +299,10 @@ def _run_script(
 ) -> NoReturn:
     """Run the training script, report its progress and its exception to the agent, and exit."""
     pid = os.getpid()
-    collectives = hang_detection.FlightRecorder(agent, required=start.require_hang_detection)
+    on_unavailable = None
+    if start.require_hang_detection:
+        on_unavailable = functools.partial(hang_detection.fail, agent)
+    collectives = hang_detection.FlightRecorder(agent, on_unavailable)
     reporter = ProgressReporter(agent, collectives, start.stall_after, recorder.finish)
     agent_channel.set_agent(agent)
     # A standby was seeded before its imports, which may draw random numbers.

@@ -33,7 +33,7 @@ class KeepBest:
 
     def __init__(self, goal: str, group: Group) -> None:
         self.metric = metric_of(goal)
-        recorder.goal = self.metric
+        recorder.keep_best_metric = self.metric
         self._group = group
         self._was_logged = False
 

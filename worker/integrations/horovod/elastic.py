@@ -117,11 +117,10 @@ class TorchState:
         self._calls += 1
         self._copy(self, self._state)
         commits = cast("Generator[int, None, None]", iter(self._state.loop(range(sys.maxsize))))
-        # The loop is closed and never exhausted, so a later failure also returns to the script's
-        # own latest commit.
+        # This call closes the loop instead of running it to its end, so a later failure also
+        # returns to the script's own latest commit.
         with contextlib.closing(commits):
-            completed_earlier = next(commits, None) is None
-            self._copy(self._state, self)
+            completed_earlier = not self._enter_loop(commits)
             if self._resized:
                 self._apply_resize()
             if completed_earlier:
@@ -136,6 +135,15 @@ class TorchState:
             self._copy(self, self._state)
             self._state.elastic_returned.append(result is not None)
         return result
+
+    def _enter_loop(self, commits: Iterator[int]) -> bool:
+        """Start the first iteration, which restores the state on a resume.
+
+        Returns False if ``State`` skips the loop, because it had ended before the restart.
+        """
+        has_entered = next(commits, None) is not None
+        self._copy(self._state, self)
+        return has_entered
 
     def _check_result_is_known(self) -> None:
         """Raise ``StateError`` if the skipped call had returned something other than ``None``."""
@@ -180,6 +188,9 @@ class ElasticSampler(Sampler[int], GlobalPosition):
 
     Pass it to :class:`TorchState`, call :meth:`record_batch` after each step, and call
     :meth:`set_epoch` at the end of each epoch.
+
+    Only :meth:`reset`, :meth:`set_epoch` and a restore divide the samples. Without one of them, a
+    second iteration yields the same samples again.
     """
 
     def __init__(self, dataset: Sized, shuffle: bool = True, seed: int = 0) -> None:

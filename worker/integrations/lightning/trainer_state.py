@@ -70,13 +70,18 @@ class TrainerState:
         self._warn = warn
         self._logs = logs
         self._package = _compat.package_of(trainer)
-        # A result of `state_dict` while a resume is in progress, and otherwise empty.
-        self.saved: dict[str, Any] = {}
+        self._saved: dict[str, Any] | None = None
+
+    @property
+    def saved(self) -> dict[str, Any]:
+        """The loaded result of :meth:`state_dict`. It exists only while a resume is in progress."""
+        assert self._saved is not None
+        return self._saved
 
     def state_dict(self) -> dict[str, Any]:
         """Return the current state, which refers to live tensors."""
         trainer = self._trainer
-        metrics = self._metrics()
+        metrics = self._refresh_metrics()
         metric_names = {id(metric): name for name, metric in metrics.items()}
         results, omitted = _compat.read_results(trainer, metric_names)
         for name in omitted:
@@ -107,7 +112,7 @@ class TrainerState:
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Keep a state for the other ``load`` methods."""
-        self.saved = state
+        self._saved = state
 
     def load_callbacks(self) -> None:
         """Restore the callbacks, which Lightning's own resume does before ``on_fit_start``."""
@@ -137,13 +142,13 @@ class TrainerState:
         self.load_objects()
         _compat.load_attributes(trainer, saved["attributes"])
         trainer.should_stop = saved["should_stop"]
-        for name, metric in self._metrics().items():
+        for name, metric in self._refresh_metrics().items():
             # The metrics of a collection may share tensors, but a new collection would update each
             # of them.
             for attribute, value in copy.deepcopy(saved["metrics"].get(name, {})).items():
                 setattr(metric, attribute, value)
         _compat.load_results(trainer, saved["results"])
-        self.saved = {}
+        self._saved = None
 
     def owners_of_modules(self) -> dict[str, Any]:
         """Return the objects that may hold modules which this item does not save, by name."""
@@ -164,7 +169,8 @@ class TrainerState:
                 states[callback.state_key] = state
         return states
 
-    def _metrics(self) -> dict[str, Any]:
+    def _refresh_metrics(self) -> dict[str, Any]:
+        """Bring the members of each ``MetricCollection`` up to date, and return all metrics."""
         torchmetrics = importlib.import_module("torchmetrics")  # Lightning depends on it.
         modules = dict(self._trainer.lightning_module.named_modules())
         for module in modules.values():

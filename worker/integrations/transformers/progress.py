@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
-from typing import Any
+from typing import Any, NotRequired, TypedDict
 
 import msgspec
 import torch
@@ -31,6 +31,18 @@ from arguments.
 """
 
 
+class TrainingPlan(TypedDict):
+    """The arguments that determine the meaning of a Trainer's steps."""
+
+    global_batch: int
+    batch_size: int
+    accumulation_steps: int
+    # The script's `max_steps` and `num_train_epochs`. If a saved state lacks them, they count as
+    # unchanged.
+    requested_length: NotRequired[tuple[int, float]]
+    max_steps: int  # The length that the Trainer has computed.
+
+
 @dataclasses.dataclass
 class TrainerPosition:
     """The position of a Trainer in its run.
@@ -50,11 +62,21 @@ class TrainerPosition:
     best_checkpoint: str | None = None
 
     def extended(self, global_step: int, steps_per_epoch: int) -> TrainerPosition:
-        """Return the position at which a run continues after it has finished here."""
+        """Return the position at which a run continues after it has finished here.
+
+        It has no `best_checkpoint`, which is identified again when the longer run finishes.
+        """
         completed = global_step - self.first_step
         if completed >= steps_per_epoch:
-            return TrainerPosition(self.epoch + 1, global_step, seconds=self.seconds)
-        return TrainerPosition(self.epoch, self.first_step, completed, self.seconds)
+            return TrainerPosition(
+                epoch=self.epoch + 1, first_step=global_step, seconds=self.seconds
+            )
+        return TrainerPosition(
+            epoch=self.epoch,
+            first_step=self.first_step,
+            skipped_steps=completed,
+            seconds=self.seconds,
+        )
 
 
 class TrainerProgress:
@@ -126,7 +148,7 @@ class TrainerProgress:
         state = self._trainer.state
         return bool(self._saved_max_steps <= state.global_step < state.max_steps)
 
-    def _plan(self) -> dict[str, Any]:
+    def _plan(self) -> TrainingPlan:
         trainer = self._trainer
         return {
             "global_batch": trainer.get_total_train_batch_size(trainer.args),
@@ -177,7 +199,7 @@ class CallbackStates:
         )
 
 
-def check_plan(saved: dict[str, Any], current: dict[str, Any]) -> None:
+def check_plan(saved: TrainingPlan, current: TrainingPlan) -> None:
     """Raise ``UsageError`` if the current arguments would change the meaning of the saved steps."""
     if saved["global_batch"] != current["global_batch"]:
         raise UsageError(

@@ -1,6 +1,7 @@
 """Adapts a Trainer to the current world size, before it computes its numbers of steps.
 
-See docs/design/resizing.md.
+``run_plan`` has the world size and the batch settings that define the steps of the run.
+``script_plan`` has the script's settings at the current size. See docs/design/resizing.md.
 """
 
 from __future__ import annotations
@@ -25,25 +26,27 @@ def keep_global_batch(trainer: Any, loader: Any, handle: TrainerHandle) -> Any:
     model_parallel_size = trainer.get_tp_size() * trainer.get_cp_size() * trainer.get_sp_size()
     # The Trainer also accepts a NumPy integer.
     accumulation = int(args.gradient_accumulation_steps)
-    script = BatchPlan(
+    script_plan = BatchPlan(
         args.world_size, int(args.train_batch_size), accumulation, model_parallel_size
     )
-    plan = planner.choose(script)
+    run_plan = planner.choose(script_plan)
 
-    reason = fixed_size_reason(trainer, loader, script, is_resizable=bool(handle.resizable))
+    reason = fixed_size_reason(trainer, loader, script_plan, is_resizable=bool(handle.resizable))
     samples = None
-    if _can_redistribute(loader, script):
-        samples = _epoch_samples(loader, plan)
+    if _can_redistribute(loader, script_plan):
+        samples = _epoch_samples(loader, run_plan)
     constraints = Constraints(fixed_size_reason=reason, epoch_samples=samples)
-    args.gradient_accumulation_steps = planner.apply(plan, script, constraints)
+    args.gradient_accumulation_steps = planner.apply(run_plan, script_plan, constraints)
 
-    if samples is None or plan.samples_per_batch == script.samples_per_batch:
+    if samples is None or run_plan.samples_per_batch == script_plan.samples_per_batch:
         return loader
-    return _Shortened(loader, samples // script.samples_per_batch)
+    # With `drop_last`, 4 ranks with batches of 8 use 96 of 120 samples. On 2 ranks, the loader has
+    # 7 batches, but only 96 / 16 = 6 of them belong to the epoch.
+    return _Shortened(loader, samples // script_plan.samples_per_batch)
 
 
 def fixed_size_reason(
-    trainer: Any, loader: Any, script: BatchPlan, *, is_resizable: bool = False
+    trainer: Any, loader: Any, script_plan: BatchPlan, *, is_resizable: bool = False
 ) -> str | None:
     """Return why the Trainer cannot keep its steps' samples at another world size, if it cannot."""
     if trainer.is_deepspeed_enabled:
@@ -56,7 +59,7 @@ def fixed_size_reason(
         return "with split_batches=True, the Trainer's batch size does not apply to a single rank"
     if is_resizable:
         return None
-    if skipping.is_indexed(_base(loader)) and not _can_redistribute(loader, script):
+    if skipping.is_indexed(_base(loader)) and not _can_redistribute(loader, script_plan):
         return (
             "the Trainer's batches may depend on the world size or the accumulation, as they do "
             "with group_by_length or a custom sampler or loader"
@@ -64,16 +67,16 @@ def fixed_size_reason(
     return None
 
 
-def _can_redistribute(loader: Any, script: BatchPlan) -> bool:
-    return accelerate_loaders.samples_per_step(loader) == script.samples_per_batch
+def _can_redistribute(loader: Any, script_plan: BatchPlan) -> bool:
+    return accelerate_loaders.samples_per_step(loader) == script_plan.samples_per_batch
 
 
-def _epoch_samples(loader: Any, plan: BatchPlan) -> int | None:
+def _epoch_samples(loader: Any, run_plan: BatchPlan) -> int | None:
     """Return the number of samples that ``drop_last`` leaves at the world size of the plan."""
     base = _base(loader)
     if not skipping.is_indexed(base) or not base.batch_sampler.drop_last:
         return None
-    return len(base.dataset) // plan.samples_per_batch * plan.samples_per_batch
+    return len(base.dataset) // run_plan.samples_per_batch * run_plan.samples_per_batch
 
 
 def _base(loader: Any) -> Any:

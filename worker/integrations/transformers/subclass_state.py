@@ -36,9 +36,11 @@ class BufferedGenerations:
         self._trainer = trainer
         self._warn = warn
         self._initial = _compat.generation_buffers(trainer)
-        # The attributes that `load_state_dict` has set, until `discard_if_incomplete` has checked
-        # them. Empty if this rank had saved none, and `None` if no check is due.
-        self._restored_names: list[str] | None = None
+        # Whether `discard_if_incomplete` must run its collective. This depends only on the layout,
+        # which is the same on all ranks.
+        self._needs_check = False
+        # The attributes that `load_state_dict` has set. It is empty if this rank had saved none.
+        self._restored_names: list[str] = []
 
     def state_dict(self) -> dict[str, Any]:
         """Return this rank's buffers, and the position in them."""
@@ -56,6 +58,7 @@ class BufferedGenerations:
         if saved["layout"] == self._layout():
             vars(self._trainer).update(saved["buffers"])
             self._restored_names = list(saved["buffers"])
+            self._needs_check = True
 
     def discard_if_incomplete(self, is_true_on_all: Callable[[bool], bool]) -> None:
         """Undo a restore unless all ranks had saved their buffers.
@@ -65,9 +68,11 @@ class BufferedGenerations:
         This is collective, unlike :meth:`load_state_dict`, because the ranks may load their items
         in different orders.
         """
+        if not self._needs_check:
+            return
+        self._needs_check = False
         names = self._restored_names
-        self._restored_names = None
-        if names is None or is_true_on_all(bool(names)):
+        if is_true_on_all(bool(names)):
             return
         if names:
             self._warn(

@@ -117,7 +117,8 @@ class DiskCache:
     def link(self, keys: Sequence[str], digest: str) -> bool:
         """Add cache keys for a file that is already cached under ``digest``.
 
-        Return False if it is not cached.
+        Return False if it is not cached. Each new key also deletes some keys of the oldest run, if
+        too many runs have keys.
         """
         if not self._content_path(digest).exists():
             return False
@@ -174,7 +175,9 @@ class DiskCache:
     def fetch_lock(self, key: str) -> Iterator[None]:
         """Hold a lock so that only one process of this node fetches a file.
 
-        The lock is released if the process dies.
+        The lock is released if the process dies. It belongs to the process, so a thread that leaves
+        this context also releases the locks of other threads. That can only cause a duplicate
+        download, because :meth:`add` is atomic.
         """
         try:
             self._directory.mkdir(parents=True, exist_ok=True)
@@ -198,7 +201,7 @@ class DiskCache:
         return self._directory / "data" / _validate_key(digest)[:2] / digest
 
     def _delete_old_links(self, run: str) -> None:
-        """Delete up to two cache keys of the oldest run, which cleans it up incrementally."""
+        """Delete up to two keys of the oldest run, which outpaces the creation of new ones."""
         protected = {run, digest_of_text(ANY_RUN)[:_RUN_DIGITS]}
         runs = [
             Path(entry)

@@ -92,18 +92,18 @@ class Files:
         if store.storage_options:
             address += f" {sorted(store.storage_options.items())}"
         # All workers of a run read the same version of a file.
-        name = cache_key(self._context.run, address)
-        cached = self._disk.find(name)
+        run_key = cache_key(self._context.run, address)
+        cached = self._disk.find(run_key)
         if cached is not None:
             return cached.file
 
-        with self._disk.fetch_lock(name):
-            cached = self._disk.find(name)  # Another process may have fetched the file by now.
+        with self._disk.fetch_lock(run_key):
+            cached = self._disk.find(run_key)  # Another process may have fetched the file by now.
             if cached is not None:
                 return cached.file
-            return self._fetch(store, path, address, name)
+            return self._fetch(store, path, address, run_key)
 
-    def _fetch(self, store: AbstractFileSystem, path: str, address: str, name: str) -> BinaryIO:
+    def _fetch(self, store: AbstractFileSystem, path: str, address: str, run_key: str) -> BinaryIO:
         """Fetch a file that this node lacks, and offer it to the nodes that should cache it.
 
         The sources are tried in this order: a peer's copy from this run, a local or a peer's copy
@@ -115,46 +115,53 @@ class Files:
         # Query one node more than there are copies, because a node that has just joined may have
         # displaced an owner.
         owners = [nodes[node] for node in ranking[: copies + 1] if node in nodes]
-        names = [name]
-        cached = self._get_from_peers(owners, name)
+        keys = [run_key]
+        cached = self._get_from_peers(owners, run_key)
         if cached is None:
             # This run has not read the file yet. A copy from an earlier run is valid if the
             # origin's version is unchanged.
             metadata = _file_metadata(store, path)
-            version = {key: metadata[key] for key in metadata.keys() - _NOT_VERSION_KEYS}
-            if version:
-                version_name = cache_key(ANY_RUN, f"{address} {sorted(version.items())}")
-                names.append(version_name)
-                cached = self._disk.find(version_name)
+            version_key = _version_key(address, metadata)
+            if version_key is not None:
+                keys.append(version_key)
+                cached = self._disk.find(version_key)
                 if cached is None:
-                    cached = self._get_from_peers(owners, version_name)
+                    cached = self._get_from_peers(owners, version_key)
 
             if cached is None:
-                cached = self._get_from_origin(store, path, metadata.get("size"), names)
+                cached = self._get_from_origin(store, path, metadata.get("size"), keys)
             else:
-                self._disk.link(names, cached.digest)
+                self._disk.link(keys, cached.digest)
 
         for node in ranking[:copies]:
             if node in nodes:
-                self._peers.give(nodes[node], names, cached.file, cached.digest)
+                self._peers.put(nodes[node], keys, cached.file, cached.digest)
         return cached.file
 
-    def _get_from_peers(self, members: Sequence[Member], name: str) -> CachedFile | None:
+    def _get_from_peers(self, members: Sequence[Member], key: str) -> CachedFile | None:
         for member in members:
-            cached = self._peers.get(member, name)
+            cached = self._peers.get(member, key)
             if cached is not None:
                 return cached
         return None
 
     def _get_from_origin(
-        self, store: AbstractFileSystem, path: str, size: int | None, names: Sequence[str]
+        self, store: AbstractFileSystem, path: str, size: int | None, keys: Sequence[str]
     ) -> CachedFile:
         """Download a file into the cache, or into memory if the cache is full."""
         read = functools.partial(_read, store, path, size)
         try:
-            return self._disk.add(names, read)
+            return self._disk.add(keys, read)
         except CacheFullError:
             return write_and_hash(memfd.create("reknit-file"), read)
+
+
+def _version_key(address: str, metadata: dict[str, Any]) -> str | None:
+    """Return the cache key of a file's version, or None if its metadata does not identify one."""
+    version = {key: metadata[key] for key in metadata.keys() - _NOT_VERSION_KEYS}
+    if not version:
+        return None
+    return cache_key(ANY_RUN, f"{address} {sorted(version.items())}")
 
 
 def _file_metadata(store: AbstractFileSystem, path: str) -> dict[str, Any]:

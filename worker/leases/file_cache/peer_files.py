@@ -40,12 +40,12 @@ _MAX_MESSAGE_BYTES = 4096
 _RETRY_AFTER = 10.0  # Seconds for which an unreachable worker is not contacted again.
 
 
-def rank_nodes(address: str, nodes: Iterable[str]) -> list[str]:
+def rank_nodes(file_url: str, nodes: Iterable[str]) -> list[str]:
     """Sort nodes by their rendezvous hash for a file.
 
     The first nodes in the result are responsible for caching it.
     """
-    return sorted(nodes, key=lambda node: digest_of_text(f"{node} {address}"))
+    return sorted(nodes, key=lambda node: digest_of_text(f"{node} {file_url}"))
 
 
 def disk_of(context: WorkerContext) -> DiskCache:
@@ -63,7 +63,7 @@ class FileServer(SideServer):
         # Memberships arrive on the thread that sends heartbeats.
         self.writer = BackgroundWriter("member-list")
 
-    def serving(self, members: Sequence[Member]) -> None:
+    def publish_members(self, members: Sequence[Member]) -> None:
         """Write the job's workers to a file, so that data loader processes can find peers.
 
         Without the file, those processes read data from its origin.
@@ -143,7 +143,7 @@ class FileClient:
         Return None if the peer lacks it or the transfer fails.
         """
         reply = self._request(member, {"get": name})
-        if not reply.get("digest"):
+        if reply is None or not reply.get("digest"):
             return None
 
         sock = self._sockets()[member.address]
@@ -154,21 +154,21 @@ class FileClient:
             self._disconnect(member)
             return None
 
-    def give(self, member: Member, names: Sequence[str], file: BinaryIO, digest: str) -> None:
+    def put(self, member: Member, names: Sequence[str], file: BinaryIO, digest: str) -> None:
         """Send a file to a peer for caching. Failures are ignored."""
         size = os.fstat(file.fileno()).st_size
         reply = self._request(member, {"names": list(names), "digest": digest, "size": size})
-        if reply.get("wanted"):
+        if reply is not None and reply.get("wanted"):
             try:
                 self._sockets()[member.address].sendfile(file)
             except OSError:
                 self._disconnect(member)
             file.seek(0)
 
-    def _request(self, member: Member, message: dict[str, Any]) -> dict[str, Any]:
-        """Send a request and return the reply, which is empty if the peer is unreachable."""
+    def _request(self, member: Member, message: dict[str, Any]) -> dict[str, Any] | None:
+        """Send a request and return the reply, or None if the peer is unreachable."""
         if self._retry_at.get(member.address, 0.0) > time.monotonic():
-            return {}
+            return None
 
         for _ in range(2):  # Retry once, because the peer closes idle connections.
             sockets = self._sockets()
@@ -183,7 +183,7 @@ class FileClient:
                 if not is_reused:
                     break
         self._retry_at[member.address] = time.monotonic() + _RETRY_AFTER
-        return {}
+        return None
 
     def _connect(self, member: Member) -> socket.socket:
         context = self._context
@@ -204,11 +204,11 @@ class FileClient:
             sock.close()
 
     def _sockets(self) -> dict[str, socket.socket]:
-        local_state = self._local.__dict__
         # A forked process must not use its parent's connections.
-        if local_state.get("pid") != os.getpid():
-            local_state |= {"pid": os.getpid(), "sockets": {}}
-        sockets: dict[str, socket.socket] = local_state["sockets"]
+        if getattr(self._local, "pid", None) != os.getpid():
+            self._local.pid = os.getpid()
+            self._local.sockets = {}
+        sockets: dict[str, socket.socket] = self._local.sockets
         return sockets
 
 

@@ -93,7 +93,8 @@ class ServerTransport:
         # The next step's assignment, or empty if it is unknown. It is taken from the control
         # messages on the current links, so it is the same on all workers.
         self._owners: tuple[Range, ...] = ()
-        # Whether the next all-reduce starts by agreeing on the servers. It has the same source.
+        # Whether the next all-reduce starts by agreeing on the servers. The control messages also
+        # determine this.
         self._must_agree = False
 
     @property
@@ -106,7 +107,10 @@ class ServerTransport:
         return self._must_agree or bool(self._exchange.shares)
 
     def reduce(self, work: Reduction) -> tuple[StepDecision, int]:
-        """All-reduce one step, and return the step's decision and the new rolling hash."""
+        """All-reduce one step, and return the step's decision and the new rolling hash.
+
+        This wraps `work.requests`, so that the control message reports changed server connections.
+        """
         exchange = self._exchange
         # A rebuilt ring has new `Link` objects, and its workers have not agreed on anything yet.
         if self._peers is None or self._peers.previous is not work.previous:
@@ -126,13 +130,15 @@ class ServerTransport:
             raise
 
         if is_complete:
-            self._ring.close()  # Its mappings could keep the memory of a dead worker allocated.
+            # An idle shared memory transport could keep a dead worker's buffers mapped. It maps
+            # the buffers again when it is next used.
+            self._ring.close()
             digest = xxhash.xxh3_64(work.chain.to_bytes(8, "little"))
             digest.update(work.result[: work.shape.gradient_bytes].data)
             decision, chain = work.conclude(digest, sent=b"", received=b"")
         else:
             decision, chain = self._ring.reduce(work)
-        self._follow(decision)
+        self._update_agreement(decision)
         return decision, chain
 
     def _flag_changed_servers(self, requests: Callable[[], StepRequests]) -> StepRequests:
@@ -141,7 +147,7 @@ class ServerTransport:
             return replace(requests(), servers_changed=True)
         return requests()
 
-    def _follow(self, decision: StepDecision) -> None:
+    def _update_agreement(self, decision: StepDecision) -> None:
         """Determine whether the next step needs a new agreement on the servers."""
         # A step that is not committed may be repeated with other owners than those in the control
         # message.

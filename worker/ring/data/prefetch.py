@@ -9,60 +9,30 @@ the process that loads it or on the loading order.
 from __future__ import annotations
 
 import ctypes
-import functools
 import inspect
 import itertools
 import multiprocessing
 import os
 import signal
 import threading
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from types import FunctionType, MethodType, ModuleType
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any, NamedTuple
 
 import msgspec
-import numpy as np
 import torch
-import xxhash
 from torch.multiprocessing.reductions import reduce_storage
 from torch.utils.data import DataLoader, Dataset, get_worker_info
 
 from reknit._compat import stdlib_internals, torch_internals
-from reknit._utils import log
 from reknit._utils.prctl import die_with_parent
-from reknit.worker.process.object_walker import walk
 
 from .batches import Fetched
+from .dataset_changes import DatasetWatcher
 
-_log = log.get("loader")
 _MAX_STEPS_AHEAD = 64
 """Maximum number of steps for which micro-batches are prefetched."""
-_WARN_AFTER_CHANGES = 5
-"""Number of changes to the dataset after which the cost of the restarts is reported."""
 _MAX_BY_VALUE_BYTES = 32 << 10
 """Size in bytes up to which a tensor is sent by value: half of a pipe's buffer."""
-_MAX_DEPTH = 3
-"""Nesting depth up to which `_dataset_signature` inspects a dataset."""
-_MAX_OBJECTS = 500
-"""Maximum number of objects that `_dataset_signature` inspects."""
-_MAX_HASHED_BYTES = 1 << 16
-"""Maximum size in bytes of an array that is hashed.
-
-In-place changes to larger arrays are not detected.
-"""
-_PLAIN_TYPES = (type(None), bool, int, float, complex, str, bytes)
-# Through a function or a method, the walk would reach objects that change in every step, such as
-# the model.
-_OPAQUE_TYPES = (
-    *_PLAIN_TYPES,
-    torch.Tensor,
-    np.ndarray,
-    ModuleType,
-    type,
-    FunctionType,
-    MethodType,
-    functools.partial,
-)
 _original_iter: Callable[[DataLoader[Any]], Iterator[Any]] = inspect.unwrap(DataLoader.__iter__)
 """``DataLoader.__iter__`` without the wrapper that observes the script's own loaders."""
 
@@ -115,7 +85,7 @@ class LoaderFetch:
         make_request: Builds the request for a key.
         upcoming_keys: Yields the keys that this worker is expected to need after a given key.
         process_of: Returns the loader process that must fetch a key, modulo the number of
-            processes. By default, any process may fetch it.
+            processes. Only a stream passes it. Otherwise any process may fetch any key.
     """
 
     def __init__(
@@ -133,7 +103,7 @@ class LoaderFetch:
         # The number of requests that the current iterator has taken. It determines whose turn is
         # next.
         self._requests_sent = 0
-        self._roots = {"dataset": loader.dataset, "collate": loader.collate_fn}
+        self._watcher = DatasetWatcher(loader)
         self._restarts_each_epoch = loader.num_workers > 0 and not loader.persistent_workers
         # The key that the caller needed last, from which the upcoming keys are predicted.
         self._current_key = BatchKey(0, 0, 0)
@@ -142,10 +112,7 @@ class LoaderFetch:
         # Each value is a `Fetched` or a wrapped exception.
         self._prefetched: dict[BatchKey, Any] = {}
         self._iterator: Iterator[Any] | None = None
-        # The dataset's signature and the epoch at the previous call. See `_restart_if_changed`.
-        self._signature: object = None
-        self._epoch: int | None = None
-        self._dataset_changes = 0
+        self._epoch: int | None = None  # The epoch of the previous call.
 
         processes: dict[str, Any] = {}
         if loader.num_workers > 0:
@@ -205,6 +172,8 @@ class LoaderFetch:
             self._requested.discard(needed)
             raise
 
+        if key == _PLACEHOLDER:
+            return
         self._requested.discard(key)
         if isinstance(payload, torch_internals.exception_wrapper()):
             self._prefetched[key] = payload
@@ -229,20 +198,10 @@ class LoaderFetch:
         if not self._loader.num_workers:
             return
 
-        signature = _dataset_signature(self._roots)
-        has_changed = signature != self._signature
-        if has_changed and self._signature is not None:
-            self._dataset_changes += 1
-            if self._dataset_changes == _WARN_AFTER_CHANGES:
-                _log.warning(
-                    "the script changes its dataset frequently, and each change restarts the "
-                    "data loader processes"
-                )
-
+        has_changed = self._watcher.poll()
         has_expired = self._restarts_each_epoch and epoch != self._epoch
         if has_changed or has_expired:
             self.close()
-        self._signature = signature
         self._epoch = epoch
 
     def next_request(self) -> BatchRequest:
@@ -315,9 +274,10 @@ class _MicroBatchDataset(Dataset[Any]):
         self._fetch = fetch
 
     def __getitem__(self, request: BatchRequest) -> tuple[Any, ...]:
+        """Return the key, followed by the fields of a `Fetched` or by a wrapped exception."""
         info = get_worker_info()
         if request.key == _PLACEHOLDER:
-            return _PLACEHOLDER, None, 0
+            return _PLACEHOLDER, None
         try:
             fetched = self._fetch(request)
         except Exception:
@@ -385,49 +345,3 @@ def _rebuild_storage(data: bytes) -> torch.UntypedStorage:
 
 def _identity(value: Any) -> Any:
     return value
-
-
-class _ByIdentity:
-    """Compares an object by identity, and keeps it alive so that its address is not reused."""
-
-    def __init__(self, value: object) -> None:
-        self._value = value
-
-    def __eq__(self, other: object) -> bool:
-        return isinstance(other, _ByIdentity) and other._value is self._value
-
-    __hash__ = None  # type: ignore[assignment]
-
-
-def _dataset_signature(roots: Mapping[str, Any]) -> tuple[object, ...]:
-    """Return a summary that changes when an object reachable from ``roots`` is modified.
-
-    Numbers and strings are recorded by value, tensors by version counter, and other objects by
-    identity.
-    """
-    signature: list[object] = []
-    reachable = walk(
-        roots, _MAX_DEPTH, lambda value: not isinstance(value, _OPAQUE_TYPES), _MAX_OBJECTS
-    )
-    for _, _, value in reachable:
-        if isinstance(value, (str, bytes)):
-            signature.append(value)
-        elif isinstance(value, _PLAIN_TYPES):
-            signature.append((type(value), repr(value)))
-        else:
-            signature += [_ByIdentity(value), _content_version(value)]
-    return tuple(signature)
-
-
-def _content_version(value: object) -> int | None:
-    """Return a number that is cheap to compute and reflects changes to a container's content."""
-    match value:
-        case torch.Tensor():
-            return torch_internals.tensor_version(value)
-        case np.ndarray() if value.nbytes > _MAX_HASHED_BYTES:
-            return value.size
-        case np.ndarray():
-            return xxhash.xxh3_64_intdigest(value.tobytes())
-        case dict() | list() | tuple() | set():
-            return len(value)
-    return None

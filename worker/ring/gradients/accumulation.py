@@ -255,8 +255,8 @@ class Accumulation:
         if isinstance(self._schedule, GradientNoise):
             self.noise = accumulation_schedule.observe(
                 self.noise,
-                each=slot_norm,
-                mean=self.gradients.squared_norm,
+                mean_squared_norm=slot_norm,
+                squared_norm_of_mean=self.gradients.squared_norm,
                 count=measured_slots,
                 slots=self._slots,
                 largest=self._schedule.largest,

@@ -123,7 +123,13 @@ def rounds_at(schedule: Mapping[int, int], first: int) -> int:
 
 
 def observe(
-    noise: NoiseEstimate, *, each: float, mean: float, count: float, slots: int, largest: int
+    noise: NoiseEstimate,
+    *,
+    mean_squared_norm: float,
+    squared_norm_of_mean: float,
+    count: float,
+    slots: int,
+    largest: int,
 ) -> NoiseEstimate:
     """Update the gradient noise estimate after a step, and choose the next number of rounds.
 
@@ -132,20 +138,23 @@ def observe(
 
     Args:
         noise: The previous estimate.
-        each: The mean of the squared norms of the micro-batches' gradients.
-        mean: The squared norm of the mean gradient.
+        mean_squared_norm: The mean of the squared norms of the micro-batches' gradients.
+        squared_norm_of_mean: The squared norm of the mean gradient.
         count: The number of micro-batches.
         slots: The number of micro-batches per round.
         largest: The maximum number of rounds per step.
     """
-    if count < 2 or not math.isfinite(each) or not math.isfinite(mean):
+    if count < 2 or not math.isfinite(mean_squared_norm) or not math.isfinite(squared_norm_of_mean):
         return noise  # The variance is undefined.
 
-    variance = (each - mean) * count / (count - 1)
+    # These are the estimators of the paper's appendix A.1, for batches of 1 and `count`
+    # micro-batches.
+    variance = (mean_squared_norm - squared_norm_of_mean) * count / (count - 1)
+    signal = squared_norm_of_mean - variance / count
     updated = dataclasses.replace(
         noise,
         variance=noise.variance + SMOOTHING * (variance - noise.variance),
-        signal=noise.signal + SMOOTHING * (mean - variance / count - noise.signal),
+        signal=noise.signal + SMOOTHING * (signal - noise.signal),
         steps=noise.steps + 1,
     )
     if updated.steps < MIN_STEPS_BETWEEN_CHANGES:

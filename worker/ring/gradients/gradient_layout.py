@@ -20,7 +20,8 @@ from reknit.network.reduction.addition import Dtype
 from reknit.worker.process import accelerator
 from reknit.worker.reduction.flat_layout import Section
 
-# A worker with one sum alternates between that sum, the new result and the previous result.
+# A worker usually cycles through three buffers: the one in which it adds its slots' gradients, the
+# result of this step's all-reduce, and that of the previous step.
 _CACHED_BUFFERS = 3
 _ALIGNMENT = 8
 
@@ -121,7 +122,11 @@ class GradientLayout:
         return views
 
     def offsets(self) -> list[int]:
-        """Return, for n = 0, 1, ..., how many leading bytes the first n gradients fill."""
+        """Return, for n = 0, 1, ..., how many bytes of the main section the first n gradients fill.
+
+        An fp64 gradient adds none. For fp32, fp64 and fp32 parameters with 10 elements each, the
+        result is [0, 40, 40, 80].
+        """
         filled = 0
         offsets = [filled]
         for dtype, shape in zip(self._dtypes, self._real_shapes, strict=True):

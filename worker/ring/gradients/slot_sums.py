@@ -1,5 +1,9 @@
 """Adds up the gradients of a worker's micro-batches, as far as the canonical order allows.
 
+The *canonical order* first adds the slots within each block, and then the blocks (see `block_sum`).
+With blocks of 2, slot 1 is added directly to slot 0. Slot 2 needs a new buffer, and slot 3 is added
+to it. That completes the block, which is then merged into the sum of the slots 0 and 1.
+
 The gradients stay on the model's device. The rest of a flat buffer, its *trailer*, is small and is
 added on the host. `SlotSums.add` only enqueues work on the device. `SlotSums.finish` and
 `SlotSums.discard` wait for that work.
@@ -26,11 +30,16 @@ from .slot_gradients import add_gradients, check_finite, copy_gradients
 
 @dataclasses.dataclass(slots=True)
 class GradientBuffer:
-    """A flat buffer, and the memory on the model's device in which its gradients are added."""
+    """A flat buffer, and the memory on the model's device in which its gradients are added.
+
+    On the CPU, `gradients` is a view of `host`. On an accelerator, it has separate memory until it
+    is downloaded. If the transport reduces on the device, only the trailer of `host` is used.
+    """
 
     host: Buffer | None  # None until it is needed, if the gradients have their own memory.
     gradients: torch.Tensor  # The bytes of the gradient sections.
     views: list[torch.Tensor]  # One view of them for each parameter, in the order of the layout.
+    is_downloaded: bool = False  # The sum is complete, so it needs no `views`.
 
 
 @dataclasses.dataclass(slots=True)
@@ -101,6 +110,8 @@ class SlotSums:
         Args:
             slot: The micro-batch that produced the gradients. :meth:`set_trailer` must be called
                 for it too.
+            blocks: The division of the step's slots into blocks.
+            shape: See :meth:`allocate`.
             into: The buffer into which some gradients were copied during the backward pass, if any.
             copied: For each parameter, whether its gradient is in that buffer.
 
@@ -117,6 +128,7 @@ class SlotSums:
         if may_merge and self._continues_previous(index, slots, blocks):
             index -= 1
             target = sums[index]
+            assert not target.buffer.is_downloaded
             add_gradients(layout, target.buffer.views, scale)
             target.slots = range(target.slots.start, slots.stop)
         else:
@@ -156,7 +168,7 @@ class SlotSums:
             host = self._pool.take(shape)
             gradients = torch.from_numpy(host[: shape.gradient_bytes])
             self._downloads.start_into(gradients, item.buffer.gradients)
-            item.buffer = GradientBuffer(host, gradients, [])
+            item.buffer = GradientBuffer(host, gradients, views=[], is_downloaded=True)
 
     def set_trailer(self, slot: int, trailer: Buffer) -> None:
         """Store the module buffers, the counts and the loss of a micro-batch."""

@@ -55,7 +55,7 @@ class PeerServers:
         """Pass the members of a running generation to the file server."""
         is_running = world.run == self._driver.context.run and world.status == "running"
         if is_running and self._file_server is not None:
-            self._file_server.serving(world.members)
+            self._file_server.publish_members(world.members)
 
     def close(self) -> None:
         """Close the listener and all servers except `catch_up_server`, which is closed earlier."""

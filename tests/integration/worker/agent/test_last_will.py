@@ -134,7 +134,7 @@ def test_last_will_is_not_exposed_to_workers(make_agent: Make) -> None:
 
 
 def test_invalid_last_will_is_ignored() -> None:
-    will = LastWill.write(Endpoint(url="nats://127.0.0.1:1"), "j", "w0")
+    will = LastWill.create(Endpoint(url="nats://127.0.0.1:1"), "j", "w0")
     assert will is not None
     assert last_will.read_will(os.getpid(), will.text) is not None
     assert last_will.read_will(os.getpid(), "{}") is None

@@ -97,7 +97,7 @@ class Cluster:
 
     def _announce_members(self) -> None:
         for node in self.nodes.values():
-            node.server.serving([n.member for n in self.nodes.values()])
+            node.server.publish_members([n.member for n in self.nodes.values()])
             node.server.writer.flush()
 
     def read_all(self, node: Node) -> None:

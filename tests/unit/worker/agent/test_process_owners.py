@@ -31,7 +31,7 @@ def left_by_a(
         pid: row(GUARD, r.session, r.started, r.state) if r.parent == A else r
         for pid, r in table.items()
     }
-    return (owners or ProcessOwners((marks or {}).get if marks else lambda _: None)).of(
+    return (owners or ProcessOwners((marks or {}).get if marks else lambda _: None)).orphans_of(
         table, "w-a", A, {"w-b": B}, GUARD
     )  # type: ignore[arg-type]
 

@@ -20,7 +20,7 @@ def test_unobservable_backend_is_reported_once(monkeypatch: pytest.MonkeyPatch) 
     monkeypatch.setattr(torch_internals, "process_group_settings", lambda: [group, group])
     monkeypatch.setattr(agent_channel, "send", lambda _agent, message: sent.append(message))
     with socket.socket() as agent:
-        recorder = FlightRecorder(agent, required=False)
+        recorder = FlightRecorder(agent)
         for now in (0.0, 10.0):
             recorder.update_groups(now)
     assert len(sent) == 1

@@ -168,11 +168,11 @@ def test_idle_time_counts_only_in_the_loop_and_while_the_agent_runs() -> None:
     rank = RankProgress()
     rank.observe_looping(0, looping=True)
     rank.observe_counter(CounterReading(1, 1.0))
-    assert rank.with_idle_time(None, 3600, stall_after=5) is None
-    stalls = [rank.with_idle_time(None, now, stall_after=5) for now in range(3601, 3611)]
+    assert rank.observe_idle_time(None, 3600, stall_after=5) is None
+    stalls = [rank.observe_idle_time(None, now, stall_after=5) for now in range(3601, 3611)]
     assert stalls[-1].idle_seconds == 12
     rank.observe_counter(CounterReading(1, 1.0, is_saving=1))
-    assert rank.with_idle_time(None, 3611, stall_after=5) is None
+    assert rank.observe_idle_time(None, 3611, stall_after=5) is None
     rank.observe_counter(CounterReading(1, 1.0))
     rank.observe_looping(3611, looping=False)
-    assert rank.with_idle_time(None, 3612, stall_after=0) is None
+    assert rank.observe_idle_time(None, 3612, stall_after=0) is None

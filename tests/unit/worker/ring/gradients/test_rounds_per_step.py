@@ -37,8 +37,8 @@ def steady(
         count = noise.rounds * SLOTS
         noise = observe(
             noise,
-            each=signal + variance,
-            mean=signal + variance / count,
+            mean_squared_norm=signal + variance,
+            squared_norm_of_mean=signal + variance / count,
             count=count,
             slots=SLOTS,
             largest=largest,
@@ -55,7 +55,14 @@ def test_estimates_of_variance_and_signal_are_unbiased() -> None:
     for _ in range(4000):
         slots = true + sigma * rng.standard_normal((SLOTS, 200))
         each, mean = float((slots**2).sum(1).mean()), float((slots.mean(0) ** 2).sum())
-        noise = observe(noise, each=each, mean=mean, count=SLOTS, slots=SLOTS, largest=LARGEST)
+        noise = observe(
+            noise,
+            mean_squared_norm=each,
+            squared_norm_of_mean=mean,
+            count=SLOTS,
+            slots=SLOTS,
+            largest=LARGEST,
+        )
         spreads.append(noise.variance)
         signals.append(noise.signal)
     assert np.mean(spreads[200:]) == pytest.approx(200 * sigma**2, rel=0.02)
@@ -84,7 +91,14 @@ def test_batch_size_stays_in_range_and_changes_one_level_at_a_time(
     noise, since = NoiseEstimate(), 0
     for each, mean in norms:
         before = noise.rounds
-        noise = observe(noise, each=each, mean=mean, count=SLOTS * before, slots=SLOTS, largest=4)
+        noise = observe(
+            noise,
+            mean_squared_norm=each,
+            squared_norm_of_mean=mean,
+            count=SLOTS * before,
+            slots=SLOTS,
+            largest=4,
+        )
         since += 1
         assert noise.rounds in {1, 2, 4}
         if noise.rounds != before:
@@ -101,7 +115,17 @@ def test_uninformative_step_does_not_change_estimate(
     each: float, mean: float, count: float
 ) -> None:
     noise = NoiseEstimate(2, 1.0, 2.0, 5)
-    assert observe(noise, each=each, mean=mean, count=count, slots=SLOTS, largest=8) == noise
+    assert (
+        observe(
+            noise,
+            mean_squared_norm=each,
+            squared_norm_of_mean=mean,
+            count=count,
+            slots=SLOTS,
+            largest=8,
+        )
+        == noise
+    )
 
 
 def test_pure_noise_selects_largest_batch_and_no_noise_smallest() -> None:

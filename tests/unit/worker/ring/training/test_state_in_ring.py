@@ -15,7 +15,7 @@ from torch import nn
 import reknit
 from reknit._utils.errors import UsageError
 from reknit.config.child_process_env import WORKER, Endpoint, WorkerContext
-from reknit.worker.ring.data.prefetch import _dataset_signature
+from reknit.worker.ring.data.dataset_changes import _dataset_signature
 from reknit.worker.ring.replica.serialization import capture
 from reknit.worker.ring.replica.tracked import Tracked
 from support.worker.sent_state import send, small
