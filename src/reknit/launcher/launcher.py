@@ -276,14 +276,14 @@ class Launcher:
         self.has_joined_run = True
         self._record_processes()
         await bus.serve(run_service(self._launch.job), self._node, self._reply_with_run)
-        if is_first_run:  # Unlike the node's name, this subject is the same for every run.
+        if is_first_run:  # These registrations also apply to any later run.
             await bus.serve(run_service(self._launch.job), ACTIVE_RUN, self._reply_with_run)
+            bus.add_connection_lost_callback(self._renew_lease)
 
         lease = self._start_lease(bus)
         self._lease = lease
         register = functools.partial(self._log_recovery.on_new_log, bus)
         bus.add_new_log_callback(register)
-        bus.add_connection_lost_callback(lease.renew_now)
         if bus.event_log_id != joined_run.event_log:
             # The event log was replaced before the callback above was installed.
             register()
@@ -312,7 +312,6 @@ class Launcher:
         was_displaced = has_lost_claim or is_withdrawn
         if self._stop_causes.requested.is_set() or not was_displaced:
             return _RunResult.ENDED
-        bus.on_disconnect.remove(lease.renew_now)
         await subscription.stop()
         await lease.release()
         return _RunResult.DISPLACED
