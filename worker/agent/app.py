@@ -704,29 +704,20 @@ class Agent:
 
 
 def _initial_state(context: AgentContext) -> AgentState:
-    state = initial_state(
-        context.node,
-        context.job,
-        context.run,
-        context.nproc,
-        AgentConfig(
-            grace=context.grace, evict_grace=context.evict_grace, host=context.host, pid=os.getpid()
-        ),
+    config = AgentConfig(
+        grace=context.grace,
+        evict_grace=context.evict_grace,
+        host=context.host,
+        pid=os.getpid(),
+        node_rank=context.ranks.node_rank,
+        allow_remote=context.ranks.allow_remote_ranks,
+        unresponsive_timeout=context.unresponsive_timeout,
+        join_timeout=context.join_timeout,
+        failure_grace=context.failure_grace,
     )
+    state = initial_state(context.node, context.job, context.run, context.nproc, config)
     health = Health() if context.health_check else None
-    return replace(
-        state,
-        config=replace(
-            state.config,
-            node_rank=context.ranks.node_rank,
-            allow_remote=context.ranks.allow_remote_ranks,
-            unresponsive_timeout=context.unresponsive_timeout,
-            join_timeout=context.join_timeout,
-            failure_grace=context.failure_grace,
-        ),
-        training_mode=context.mode,
-        health=health,
-    )
+    return replace(state, training_mode=context.mode, health=health)
 
 
 async def supervise(

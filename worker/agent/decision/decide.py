@@ -1,4 +1,4 @@
-"""The agent's reducer, `decide(state, input) -> Decision(state, actions)`.
+"""The agent's reducer, `decide(state, input) -> AgentDecision(state, actions)`.
 
 It reads no clock and performs no I/O.
 """
@@ -57,7 +57,7 @@ from .inputs import (
     StartupCompleted,
     Ticked,
 )
-from .state import AgentState, Decision, WorkerRecord
+from .state import AgentDecision, AgentState, WorkerRecord
 
 _SIGNAL_REASON = "requested by a signal"
 """The reason that is recorded when a node leaves the job because its agent received a signal."""
@@ -67,14 +67,14 @@ both send one.
 """
 
 
-def decide(state: AgentState, trigger: Input) -> Decision:
+def decide(state: AgentState, trigger: Input) -> AgentDecision:
     """Apply one input to the agent's state, and return the new state and the actions to perform.
 
     The input's handler runs first. A fixed sequence of rules then performs whatever is due in the
     new state, such as a fork or the agent's exit, so that no handler has to check for that.
     """
     if state.phase == "ended":
-        return Decision(state)
+        return AgentDecision(state)
     decision = _dispatch(state, trigger)
     # The rules that schedule forks precede `_fork_due`, so that a process starts in this decision.
     # `exit_if_idle` is last, because a fork or a save keeps the agent running.
@@ -94,12 +94,12 @@ def decide(state: AgentState, trigger: Input) -> Decision:
     return decision
 
 
-def _reconcile_resize(state: AgentState, now: float) -> Decision:
+def _reconcile_resize(state: AgentState, now: float) -> AgentDecision:
     # `resize` holds back events until their plan is ready, and then passes them to `_on_event`.
     return resize.reconcile(state, now, _on_event)
 
 
-def _dispatch(state: AgentState, trigger: Input) -> Decision:  # noqa: C901, PLR0912 - There is one case for each input.
+def _dispatch(state: AgentState, trigger: Input) -> AgentDecision:  # noqa: C901, PLR0912 - There is one case for each input.
     match trigger:
         case Dying():
             decision = exits.on_dying(state, trigger)
@@ -139,13 +139,13 @@ def _dispatch(state: AgentState, trigger: Input) -> Decision:  # noqa: C901, PLR
         case StartupCompleted():
             if state.phase == "starting":
                 state = replace(state, phase="running")
-            decision = Decision(state)
+            decision = AgentDecision(state)
         case _:
             assert_never(trigger)
     return decision
 
 
-def _on_event(state: AgentState, trigger: EventReceived) -> Decision:  # noqa: PLR0911 - One return per event type.
+def _on_event(state: AgentState, trigger: EventReceived) -> AgentDecision:  # noqa: PLR0911 - One return per event type.
     """Handle an event from the event log, which the agent also replays at startup.
 
     Events that describe the run apply even if they precede this agent's `node.joined`. Requests and
@@ -153,7 +153,7 @@ def _on_event(state: AgentState, trigger: EventReceived) -> Decision:  # noqa: P
     """
     match trigger.event:
         case JobSubmitted(run=state.run):
-            return Decision(replace(state, submitted=True))
+            return AgentDecision(replace(state, submitted=True))
         case JobFinished(run=state.run) as event if state.phase != "failing":
             return shutdown.finish(state, event, trigger.now)
         case WorldChanged(mode="restart") as event:
@@ -170,7 +170,7 @@ def _on_event(state: AgentState, trigger: EventReceived) -> Decision:  # noqa: P
             return _stop(state, event, trigger.now)
         case event if trigger.seq > state.joined_seq:
             return _on_event_since_joining(state, event, trigger.now)
-    return Decision(state)
+    return AgentDecision(state)
 
 
 def _is_from_rank(event: WorkerFailed) -> bool:
@@ -178,14 +178,14 @@ def _is_from_rank(event: WorkerFailed) -> bool:
     return event.rank >= 0
 
 
-def _on_event_since_joining(state: AgentState, event: Event, now: float) -> Decision:  # noqa: PLR0911 - One return per event type.
+def _on_event_since_joining(state: AgentState, event: Event, now: float) -> AgentDecision:  # noqa: PLR0911 - One return per event type.
     match event:
         case DrainRequested(target=target, reason=reason, replace=replaced):
             return _drain(state, target, reason, now, replaced=replaced)
         case JobScaled():
             # Apply the next target even if it is unchanged, so that workers drained since then are
             # replaced.
-            return Decision(replace(state, target_workers=None))
+            return AgentDecision(replace(state, target_workers=None))
         case WorkerRegistered():
             return membership.on_registered(state, event)
         case WorkerLeasing():
@@ -204,22 +204,22 @@ def _on_event_since_joining(state: AgentState, event: Event, now: float) -> Deci
             return _on_worker_event(state, event)
         case AgentJoined(node=state.node, run=state.run):
             return _leave_if_superseded(state, event, now)
-    return Decision(state)
+    return AgentDecision(state)
 
 
-def _leave_if_superseded(state: AgentState, event: AgentJoined, now: float) -> Decision:
+def _leave_if_superseded(state: AgentState, event: AgentJoined, now: float) -> AgentDecision:
     if event.host == state.config.host and event.pid == state.config.pid:
-        return Decision(state)
+        return AgentDecision(state)
     reason = f"another agent (pid {event.pid} on {event.host}) has taken the name {state.node}"
     return shutdown.leave_immediately(replace(state, root_cause=reason), now, reason, code=1)
 
 
 def _on_worker_event(
     state: AgentState, event: WorkerFailed | WorkerFinished | WorkerLeaving
-) -> Decision:
+) -> AgentDecision:
     record = state.record(event.worker)
     if record is None or event.incarnation < record.incarnation:
-        return Decision(state)
+        return AgentDecision(state)
     match event:
         case WorkerFailed(error=error, step=step):
             record = replace(record, error=error, step=max(record.step, step))
@@ -227,10 +227,10 @@ def _on_worker_event(
             record = replace(record, step=max(record.step, step)).with_participation(finished=True)
         case WorkerLeaving():
             record = record.with_participation(leaving=True)
-    return Decision(state.with_record(record))
+    return AgentDecision(state.with_record(record))
 
 
-def _stop(state: AgentState, request: JobStopRequested, now: float) -> Decision:
+def _stop(state: AgentState, request: JobStopRequested, now: float) -> AgentDecision:
     reason = "the run was stopped"
     if request.reason:
         reason += f": {request.reason}"
@@ -241,18 +241,20 @@ def _stop(state: AgentState, request: JobStopRequested, now: float) -> Decision:
     return shutdown.leave(state, now, reason)
 
 
-def _drain(state: AgentState, target: str, detail: str, now: float, *, replaced: bool) -> Decision:
+def _drain(
+    state: AgentState, target: str, detail: str, now: float, *, replaced: bool
+) -> AgentDecision:
     """Handle a drain request, whose `target` is a node name or a worker ID."""
     reason = f"drained: {detail}" if detail else "drained"
     if target == state.node:
         if state.phase == "draining" and state.exit_reason == _SIGNAL_REASON:
             # The signal arrived before the drain request that explains it.
-            return Decision(replace(state, exit_reason=reason))
+            return AgentDecision(replace(state, exit_reason=reason))
         return shutdown.leave(state, now, reason)
 
     record = state.record(target)
     if record is None:
-        return Decision(state)
+        return AgentDecision(state)
     if replaced:
         if state.training_mode == "ring":
             return membership.start_replacement(state, record, now, detail or "on request")
@@ -265,12 +267,12 @@ def _drain(state: AgentState, target: str, detail: str, now: float, *, replaced:
     return decision.preceded_by(PrintMessage(f"{target} is leaving: {reason}"))
 
 
-def _on_signal(state: AgentState, trigger: Signaled) -> Decision:
+def _on_signal(state: AgentState, trigger: Signaled) -> AgentDecision:
     """Drain the node on the first stop signal, and exit without saving on the second."""
     if state.stop_signal_count == 0:
         state = replace(state, signaled_at=trigger.now, stop_signal=trigger.number)
     elif trigger.now < state.signaled_at + _DUPLICATE_SIGNAL_SECONDS:
-        return Decision(state)
+        return AgentDecision(state)
     state = replace(state, stop_signal_count=state.stop_signal_count + 1)
     name = signal.Signals(trigger.number).name
     if state.stop_signal_count > 1:
@@ -281,11 +283,11 @@ def _on_signal(state: AgentState, trigger: Signaled) -> Decision:
     return shutdown.leave(state, trigger.now, _SIGNAL_REASON)
 
 
-def _on_forked(state: AgentState, trigger: Forked) -> Decision:
+def _on_forked(state: AgentState, trigger: Forked) -> AgentDecision:
     """Record a new process, and stop it if its exit was requested during the fork."""
     record = state.record(trigger.worker)
     if record is None:
-        return Decision(state)
+        return AgentDecision(state)
 
     stop_reason = record.stop_reason or state.exit_reason
     record = replace(
@@ -301,7 +303,7 @@ def _on_forked(state: AgentState, trigger: Forked) -> Decision:
         address=trigger.address,
         rank=None,
     ).with_participation(dying=False)
-    decision = Decision(state.with_record(record)).then(registration.started(state, record))
+    decision = AgentDecision(state.with_record(record)).then(registration.started(state, record))
     if state.skip_grace:
         return decision.chain(shutdown.kill, record, trigger.now, state.exit_reason)
     if not state.should_run(record):
@@ -311,8 +313,8 @@ def _on_forked(state: AgentState, trigger: Forked) -> Decision:
     return decision
 
 
-def _on_tick(state: AgentState, trigger: Ticked) -> Decision:
-    decision = Decision(state)
+def _on_tick(state: AgentState, trigger: Ticked) -> AgentDecision:
+    decision = AgentDecision(state)
     for record in state.records:
         sample = trigger.samples.get(record.worker)
         if sample is None or not record.living:
@@ -345,11 +347,11 @@ def _report_stuck(
     return Post(event, message_id), message
 
 
-def _fork_due(state: AgentState, now: float) -> Decision:
+def _fork_due(state: AgentState, now: float) -> AgentDecision:
     """Fork each worker whose backoff has elapsed."""
     if state.phase != "running" or membership.quarantine_blocks_forks(state):
-        return Decision(state)
-    decision = Decision(state)
+        return AgentDecision(state)
+    decision = AgentDecision(state)
     for record in state.records:
         if record.phase == "waiting" and record.fork_at <= now:
             device = lease_device(decision.state.records, record.worker)

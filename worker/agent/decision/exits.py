@@ -15,7 +15,7 @@ from reknit.job.status.exit_status import describe_exit_code, signal_name
 
 from .actions import Post, PrintMessage
 from .inputs import Dying, Exited, ForkFailed
-from .state import AgentState, Decision, Participation, WorkerRecord
+from .state import AgentDecision, AgentState, Participation, WorkerRecord
 
 # --- Restart backoff ---
 
@@ -109,7 +109,7 @@ def after_exit(
 # --- Exits ---
 
 
-def on_dying(state: AgentState, trigger: Dying) -> Decision:
+def on_dying(state: AgentState, trigger: Dying) -> AgentDecision:
     """Publish that a worker process is terminating, before its exit status is available.
 
     The event also lists the local workers that are dying at the same time. It has a single
@@ -117,9 +117,9 @@ def on_dying(state: AgentState, trigger: Dying) -> Decision:
     """
     record = state.living_record(trigger.worker, pid=trigger.pid)
     if record is None or record.phase == "forking":
-        return Decision(state)
+        return AgentDecision(state)
     if _is_done(record) or state.is_run_over:
-        return Decision(state)
+        return AgentDecision(state)
 
     expected = _is_exit_expected(state, record)
     others = {}
@@ -140,7 +140,7 @@ def on_dying(state: AgentState, trigger: Dying) -> Decision:
     for other in state.records:
         if other.worker == record.worker or other.worker in others:
             state = state.with_record(other.with_participation(dying=True))
-    return Decision(state, (Post(dying, f"dying/{record.worker}/{record.incarnation}"),))
+    return AgentDecision(state, (Post(dying, f"dying/{record.worker}/{record.incarnation}"),))
 
 
 def _is_done(record: WorkerRecord) -> bool:
@@ -148,11 +148,11 @@ def _is_done(record: WorkerRecord) -> bool:
     return bool(record.participation.finished or record.error)
 
 
-def on_exit(state: AgentState, trigger: Exited) -> Decision:
+def on_exit(state: AgentState, trigger: Exited) -> AgentDecision:
     """Publish a worker's exit, and then decide whether to restart the worker."""
     record = state.living_record(trigger.worker, pid=trigger.pid)
     if record is None:
-        return Decision(state)
+        return AgentDecision(state)
     if trigger.code != 0:
         record = replace(record, stderr_tail=trigger.stderr_tail, log_path=trigger.log)
 
@@ -177,14 +177,14 @@ def on_exit(state: AgentState, trigger: Exited) -> Decision:
     return _restart_or_retire(state, record, trigger, expected=expected).preceded_by(post)
 
 
-def on_fork_failed(state: AgentState, trigger: ForkFailed) -> Decision:
+def on_fork_failed(state: AgentState, trigger: ForkFailed) -> AgentDecision:
     """Retry a failed fork with backoff, as if a signal had killed the worker."""
     record = state.record(trigger.worker)
     if record is None or record.phase != "forking":
-        return Decision(state)
+        return AgentDecision(state)
     message = PrintMessage(f"failed to start {record.worker}: {trigger.error}")
     if not state.should_run(record):
-        return Decision(state.with_record(replace(record, phase="empty")), (message,))
+        return AgentDecision(state.with_record(replace(record, phase="empty")), (message,))
     plan = after_exit(
         _KILLED,
         registered=False,
@@ -195,14 +195,14 @@ def on_fork_failed(state: AgentState, trigger: ForkFailed) -> Decision:
     if plan.verdict == "given_up":
         record = replace(record, phase="empty", result="failed", consecutive_failures=plan.failures)
         state = state.with_record(record).with_root_cause(message.text)
-        return Decision(
+        return AgentDecision(
             state, (message, PrintMessage(f"giving up on {record.worker}: {plan.reason}"))
         )
 
     # Always wait, because whatever prevented the fork is probably still in effect.
     due = trigger.now + max(SHORTEST_PAUSE, plan.delay_seconds)
     record = replace(record, phase="waiting", fork_at=due, consecutive_failures=plan.failures)
-    return Decision(state.with_record(record), (message,))
+    return AgentDecision(state.with_record(record), (message,))
 
 
 def _is_exit_expected(state: AgentState, record: WorkerRecord) -> bool:
@@ -214,7 +214,7 @@ def _is_exit_expected(state: AgentState, record: WorkerRecord) -> bool:
 
 def _restart_or_retire(
     state: AgentState, record: WorkerRecord, trigger: Exited, *, expected: bool
-) -> Decision:
+) -> AgentDecision:
     """Decide what follows a worker's exit.
 
     A crashed worker that already has a successor is dropped. Otherwise a worker that should still
@@ -226,7 +226,7 @@ def _restart_or_retire(
         record = replace(
             _reset_record(record), phase="empty", wanted=False, successor=None, result="ok"
         )
-        return Decision(state.with_record(record), (message,))
+        return AgentDecision(state.with_record(record), (message,))
 
     if not state.should_run(record):
         return _retire(state, record, trigger)
@@ -258,7 +258,7 @@ def _with_log(description: str, trigger: Exited) -> str:
     return f"{description}, see {trigger.log}" if trigger.log else description
 
 
-def _retire(state: AgentState, record: WorkerRecord, trigger: Exited) -> Decision:
+def _retire(state: AgentState, record: WorkerRecord, trigger: Exited) -> AgentDecision:
     """Record the outcome of a worker that is not restarted."""
     was_stopped = bool(record.stop_reason) or record.participation.leaving
     has_failed = trigger.code != 0 and not was_stopped
@@ -272,18 +272,18 @@ def _retire(state: AgentState, record: WorkerRecord, trigger: Exited) -> Decisio
         retired = replace(retired, wanted=False)
     state = state.with_record(retired)
     if not has_failed or state.phase == "failing":
-        return Decision(state)
+        return AgentDecision(state)
 
     description = _describe_exit(record, trigger)
     state = state.with_root_cause(_with_log(_with_error(description, record), trigger))
-    return Decision(
+    return AgentDecision(
         replace(state, exit_code=1), (PrintMessage(f"{description} after its last step"),)
     )
 
 
 def _apply_restart_policy(
     state: AgentState, record: WorkerRecord, trigger: Exited, description: str
-) -> Decision:
+) -> AgentDecision:
     """Apply the verdict of `after_exit`, which may also be not to restart the worker."""
     # A worker that its agent killed counts as failed, even if it managed to exit with code 0.
     code = _KILLED if record.respawn else trigger.code
@@ -305,7 +305,9 @@ def _apply_restart_policy(
         case "given_up":
             record = replace(record, phase="empty", result="failed")
             state = state.with_root_cause(_with_log(description, trigger))
-    return Decision(state.with_record(record), (PrintMessage(f"{description}; {plan.reason}"),))
+    return AgentDecision(
+        state.with_record(record), (PrintMessage(f"{description}; {plan.reason}"),)
+    )
 
 
 def _reset_record(record: WorkerRecord) -> WorkerRecord:

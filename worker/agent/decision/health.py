@@ -15,7 +15,7 @@ from reknit.events import Event, NodeUnhealthy, NumericalFaultReported, WorkerFa
 from . import ranks
 from .actions import CheckHealth, Post, PrintMessage
 from .inputs import HealthChecked
-from .state import AgentState, Decision
+from .state import AgentDecision, AgentState
 
 RETRY_SECONDS = 60.0
 """Seconds from the end of a failed check to the start of the next one."""
@@ -51,27 +51,27 @@ def _may_have_caused(state: AgentState, report: NumericalFaultReported) -> bool:
     return not state.saving.is_spare and report.requires_health_check(state.node)
 
 
-def reconcile(state: AgentState, now: float) -> Decision:
+def reconcile(state: AgentState, now: float) -> AgentDecision:
     """Start the check if it is due. Called after every reducer input."""
     health = state.health
     if health is None or not health.is_due(now):
-        return Decision(state)
+        return AgentDecision(state)
     is_between_attempts = state.phase == "running" and not state.in_attempt
     if not is_between_attempts or not ranks.idle_members(state):
-        return Decision(state)
+        return AgentDecision(state)
 
     health = replace(health, running_generation=health.latest_attempt)
-    decision = Decision(replace(state, health=health), (CheckHealth(),))
+    decision = AgentDecision(replace(state, health=health), (CheckHealth(),))
     if state.is_health_check_failing:
         return decision  # Retries are not reported.
     return decision.then(PrintMessage("running the health check"))
 
 
-def on_checked(state: AgentState, checked: HealthChecked) -> Decision:
+def on_checked(state: AgentState, checked: HealthChecked) -> AgentDecision:
     """Let the node announce itself again if it has passed the check, or publish the failure."""
     health = state.health
     if health is None or health.running_generation is None:
-        return Decision(state)
+        return AgentDecision(state)
     # The ranks of a failing run may be saving its snapshot, in which case `announced_members` still
     # describes them.
     if not state.in_attempt:
@@ -83,13 +83,15 @@ def on_checked(state: AgentState, checked: HealthChecked) -> Decision:
             running_generation=None,
             retry_at=None,
         )
-        return Decision(replace(state, health=health), (PrintMessage("the health check passed"),))
+        return AgentDecision(
+            replace(state, health=health), (PrintMessage("the health check passed"),)
+        )
     event = NodeUnhealthy(
         node=state.node, run=state.run, error=checked.error, output=checked.output
     )
     post = Post(event, f"unhealthy/{state.node}/{state.joined_seq}/{checked.now}")
     health = replace(health, running_generation=None, retry_at=checked.now + RETRY_SECONDS)
-    decision = Decision(replace(state, health=health), (post,))
+    decision = AgentDecision(replace(state, health=health), (post,))
     if state.is_health_check_failing:
         return decision  # The quarantine has already been reported.
     message = (

@@ -21,16 +21,16 @@ from reknit.events import (
 
 from .actions import PrintMessage, Watch
 from .shutdown import kill, request_exit, request_exit_all
-from .state import AgentState, Decision, WorkerRecord, add_worker
+from .state import AgentDecision, AgentState, WorkerRecord, add_worker
 
 # --- Admission, eviction and scaling ---
 
 
-def on_world(state: AgentState, world: WorldChanged, now: float) -> Decision:
+def on_world(state: AgentState, world: WorldChanged, now: float) -> AgentDecision:
     """Record which local workers are in a new membership, and which were evicted."""
     if world.run != state.run:
-        return Decision(state)
-    decision = Decision(replace(state, is_ring_training=world.status == "running"))
+        return AgentDecision(state)
+    decision = AgentDecision(replace(state, is_ring_training=world.status == "running"))
     local = {
         (member.worker, member.pid): member for member in world.members if member.node == state.node
     }
@@ -44,49 +44,49 @@ def on_world(state: AgentState, world: WorldChanged, now: float) -> Decision:
     return decision
 
 
-def on_targets(state: AgentState, event: TargetsSet, now: float) -> Decision:
+def on_targets(state: AgentState, event: TargetsSet, now: float) -> AgentDecision:
     """Start or drain workers to reach the count that the membership service has set."""
     if event.run != state.run:
-        return Decision(state)
+        return AgentDecision(state)
     target = event.targets.get(state.node)
     if target is None or target == state.target_workers:
-        return Decision(state)
+        return AgentDecision(state)
     state = replace(state, target_workers=target, target_reason=event.reason)
     return _scale_to_target(state, target, event.spares, now)
 
 
-def on_registered(state: AgentState, event: WorkerRegistered) -> Decision:
+def on_registered(state: AgentState, event: WorkerRegistered) -> AgentDecision:
     """Record that a local worker has requested admission, and start monitoring its process."""
     record = state.living_record(event.worker, pid=event.pid)
     if record is None or event.node != state.node:
-        return Decision(state)
+        return AgentDecision(state)
     record = replace(record, ever_registered=True).with_participation(registered=True)
     # A registration that is repeated after a log loss is not a rejoin.
     if event.incarnation > record.incarnation:
         record = replace(record, incarnation=event.incarnation).with_participation(
             role=None, evicted_at=None
         )
-    return Decision(state.with_record(record), (Watch(record.worker),))
+    return AgentDecision(state.with_record(record), (Watch(record.worker),))
 
 
-def on_leasing(state: AgentState, event: WorkerLeasing) -> Decision:
+def on_leasing(state: AgentState, event: WorkerLeasing) -> AgentDecision:
     """Record that a local worker has started or finished processing leased shards."""
     record = state.living_record(event.worker)
     if record is None or event.incarnation < record.incarnation:
-        return Decision(state)
+        return AgentDecision(state)
     if event.over:
-        return Decision(state.with_record(record.with_participation(leasing=False)))
-    return Decision(
+        return AgentDecision(state.with_record(record.with_participation(leasing=False)))
+    return AgentDecision(
         state.with_record(record.with_participation(leasing=True)), (Watch(record.worker),)
     )
 
 
-def on_refused(state: AgentState, event: WorkerRefused, now: float) -> Decision:
+def on_refused(state: AgentState, event: WorkerRefused, now: float) -> AgentDecision:
     """Report that the job rejected this node or a worker, and stop it if that is permanent."""
     if event.worker == state.node:
         message = PrintMessage(f"{state.node} was rejected by the job: {event.reason}")
         if not event.final:
-            return Decision(state, (message,))
+            return AgentDecision(state, (message,))
         state = replace(
             state,
             phase="draining",
@@ -98,10 +98,10 @@ def on_refused(state: AgentState, event: WorkerRefused, now: float) -> Decision:
         return decision.preceded_by(message)
     refused = state.living_record(event.worker)
     if refused is None or event.incarnation < refused.incarnation:
-        return Decision(state)
+        return AgentDecision(state)
     message = PrintMessage(f"{event.worker} was rejected by the job: {event.reason}")
     if not event.final:
-        return Decision(state, (message,))
+        return AgentDecision(state, (message,))
     # The script also receives the rejection and exits with that error, so only set a deadline.
     record = replace(refused, refusal_reason=event.reason).with_participation(evicted_at=None)
     if record.phase == "alive":
@@ -111,22 +111,22 @@ def on_refused(state: AgentState, event: WorkerRefused, now: float) -> Decision:
             deadline=now + state.config.grace,
             stop_reason="rejected by the job",
         )
-    return Decision(state.with_record(record).with_root_cause(message.text), (message,))
+    return AgentDecision(state.with_record(record).with_root_cause(message.text), (message,))
 
 
-def on_declared_lost(state: AgentState, event: WorkerUnreachable, now: float) -> Decision:
+def on_declared_lost(state: AgentState, event: WorkerUnreachable, now: float) -> AgentDecision:
     """Replace a joining worker that was declared lost during a network partition."""
     record = state.record_in_phase(event.worker, "alive")
     if record is None or event.incarnation < record.incarnation:
-        return Decision(state)
+        return AgentDecision(state)
     return kill(
         state, record, now, "it was declared lost while this node was unreachable", respawn=True
     )
 
 
-def replace_evicted(state: AgentState, now: float) -> Decision:
+def replace_evicted(state: AgentState, now: float) -> AgentDecision:
     """Replace evicted workers that have not rejoined within the eviction grace period."""
-    decision = Decision(state)
+    decision = AgentDecision(state)
     for record in state.records:
         if record.phase != "alive" or record.participation.evicted_at is None:
             continue
@@ -138,28 +138,28 @@ def replace_evicted(state: AgentState, now: float) -> Decision:
 
 def _on_evicted(
     state: AgentState, record: WorkerRecord, world: WorldChanged, now: float
-) -> Decision:
+) -> AgentDecision:
     """Start the period in which a worker that was removed from the membership may rejoin."""
     record = record.with_participation(role=None)
     if record.phase != "alive" or record.is_departing:
-        return Decision(state.with_record(record))
+        return AgentDecision(state.with_record(record))
     state = state.with_record(record.with_participation(evicted_at=now))
     if record.error or record.participation.dying:
         # The process cannot rejoin. It has the grace period to exit, and its exit is reported.
-        return Decision(state)
+        return AgentDecision(state)
     reason = world.reason or "no reason given"
     message = PrintMessage(
         f"{record.worker} was evicted in generation {world.generation} "
         f"({reason}); if it is still running, it has "
         f"{state.config.evict_grace:g} s to rejoin"
     )
-    return Decision(state, (message,))
+    return AgentDecision(state, (message,))
 
 
-def _scale_to_target(state: AgentState, target: int, spares: int, now: float) -> Decision:
+def _scale_to_target(state: AgentState, target: int, spares: int, now: float) -> AgentDecision:
     """Add or stop workers. A worker and its successor count as one."""
     kept = [record for record in state.wanted_records if record.successor is None]
-    decision = Decision(state)
+    decision = AgentDecision(state)
     for record in _select_for_removal(kept, len(kept) - target, spares):
         unwanted = replace(record, wanted=False)
         decision = decision.with_record(unwanted)
@@ -168,7 +168,7 @@ def _scale_to_target(state: AgentState, target: int, spares: int, now: float) ->
         )
     for _ in range(target - len(kept)):
         state, _worker = add_worker(decision.state, now)
-        decision = Decision(state, decision.actions)
+        decision = AgentDecision(state, decision.actions)
     return decision.then(
         PrintMessage(f"scaling {state.node} to {format_count(target, 'worker')} (was {len(kept)})")
     )
@@ -197,23 +197,25 @@ def _select_for_removal(kept: list[WorkerRecord], number: int, spares: int) -> l
 # successor fails to join, the old worker stays.
 
 
-def start_replacement(state: AgentState, record: WorkerRecord, now: float, reason: str) -> Decision:
+def start_replacement(
+    state: AgentState, record: WorkerRecord, now: float, reason: str
+) -> AgentDecision:
     """Start a new worker that will replace a running worker."""
     if state.phase != "running":
-        return Decision(state)
+        return AgentDecision(state)
     if record.successor is not None or record.phase != "alive":
-        return Decision(state)
+        return AgentDecision(state)
     state, successor = add_worker(state, now)
     message = PrintMessage(f"starting {successor} to replace {record.worker}: {reason}")
-    return Decision(state.with_record(replace(record, successor=successor)), (message,))
+    return AgentDecision(state.with_record(replace(record, successor=successor)), (message,))
 
 
-def advance_replacements(state: AgentState, now: float) -> Decision:
+def advance_replacements(state: AgentState, now: float) -> AgentDecision:
     """Gracefully stop each worker whose replacement has joined the job.
 
     If the replacement failed, keep the worker.
     """
-    decision = Decision(state)
+    decision = AgentDecision(state)
     if state.phase != "running":
         return decision
     for record in state.records:
@@ -245,7 +247,7 @@ def advance_replacements(state: AgentState, now: float) -> Decision:
 
 def on_quarantined(
     state: AgentState, event: NodeQuarantined, broker_clock_offset: float, now: float
-) -> Decision:
+) -> AgentDecision:
     """Start no workers while this node is quarantined for repeated failures.
 
     `broker_clock_offset` is the broker's clock minus the agent's monotonic clock, in seconds. A
@@ -254,24 +256,24 @@ def on_quarantined(
     """
     is_for_this_node = event.node == state.node and event.run == state.run
     if not is_for_this_node or event.cause != "failing":
-        return Decision(state)
+        return AgentDecision(state)
     # Limit the wait to the quarantine's full duration, in case the broker's clock was set back.
     remaining = min(event.until - broker_clock_offset - now, event.seconds)
     if remaining <= 0.0:
-        return Decision(state)
+        return AgentDecision(state)
     message = PrintMessage(
         f"{state.node} is quarantined for {remaining:.0f} s ({event.reason}); no workers start "
         "on it until then"
     )
-    return Decision(replace(state, quarantined_until=now + remaining), (message,))
+    return AgentDecision(replace(state, quarantined_until=now + remaining), (message,))
 
 
-def expire_quarantine(state: AgentState, now: float) -> Decision:
+def expire_quarantine(state: AgentState, now: float) -> AgentDecision:
     """Lift the node's quarantine if it has expired."""
     if state.quarantined_until is None or now < state.quarantined_until:
-        return Decision(state)
+        return AgentDecision(state)
     message = PrintMessage(f"{state.node} is no longer quarantined; starting workers again")
-    return Decision(replace(state, quarantined_until=None), (message,))
+    return AgentDecision(replace(state, quarantined_until=None), (message,))
 
 
 def quarantine_blocks_forks(state: AgentState) -> bool:

@@ -27,16 +27,16 @@ from reknit.job.status.exit_status import signal_name
 from . import shutdown
 from .actions import Post, StartRanks
 from .inputs import Blocked, Exited, RankConnecting, RestartRequested
-from .state import NO_ATTEMPT, AgentState, Decision, WorkerRecord
+from .state import NO_ATTEMPT, AgentDecision, AgentState, WorkerRecord
 
 _RESTART_REASON = "the ranks restart"
 _RESPAWN_PAUSE = 0.5  # Seconds before an idle process that died is replaced.
 
 
-def on_world(state: AgentState, world: WorldChanged, now: float) -> Decision:
+def on_world(state: AgentState, world: WorldChanged, now: float) -> AgentDecision:
     """Stop this node's running ranks after a membership change, or start the assigned ones."""
     if world.run != state.run or world.generation <= state.restart.attempt_generation:
-        return Decision(state)
+        return AgentDecision(state)
     state = state.with_restart(is_job_running=world.status == "running")
     if state.in_attempt:
         if not world.planned:
@@ -45,7 +45,7 @@ def on_world(state: AgentState, world: WorldChanged, now: float) -> Decision:
 
     ranks = {member: rank for rank, member in enumerate(world.members) if member.node == state.node}
     if not has_announced(state) or tuple(ranks) != state.restart.announced_members:
-        return Decision(state)
+        return AgentDecision(state)
     for member, rank in ranks.items():
         record = state.record(member.worker)
         assert record is not None
@@ -55,14 +55,16 @@ def on_world(state: AgentState, world: WorldChanged, now: float) -> Decision:
         attempt_generation=world.generation, are_ranks_stopping=False, attempt_failed=False
     )
     state = state.with_restart(has_untrusted_links=spans_hosts and not state.config.allow_remote)
-    return Decision(state, (StartRanks(world, serve_store=not state.restart.has_untrusted_links),))
+    return AgentDecision(
+        state, (StartRanks(world, serve_store=not state.restart.has_untrusted_links),)
+    )
 
 
-def on_connecting(state: AgentState, connecting: RankConnecting) -> Decision:
+def on_connecting(state: AgentState, connecting: RankConnecting) -> AgentDecision:
     """Fail a rank that opens unauthenticated connections between the hosts of a secured cluster."""
     record = state.record_in_phase(connecting.worker, "alive")
     if record is None or not state.restart.has_untrusted_links:
-        return Decision(state)
+        return AgentDecision(state)
     error = (
         "this cluster is secured, but the connections of torch.distributed are not authenticated "
         "or encrypted; pass --trust-network on all nodes to allow them between hosts"
@@ -71,46 +73,46 @@ def on_connecting(state: AgentState, connecting: RankConnecting) -> Decision:
     return _kill_failed(state, record, failure, connecting.now)
 
 
-def on_failure(state: AgentState, failure: WorkerFailed, now: float) -> Decision:
+def on_failure(state: AgentState, failure: WorkerFailed, now: float) -> AgentDecision:
     """Kill a rank that was reported as hung, since it is unlikely to react to SIGTERM."""
     if failure.unattributed:
-        return Decision(state)
+        return AgentDecision(state)
     record = state.living_record(failure.worker)
     if record is None or record.incarnation != failure.incarnation:
-        return Decision(state)
+        return AgentDecision(state)
     return shutdown.kill(state, record, now, "it hangs")
 
 
-def on_blocked(state: AgentState, blocked: Blocked) -> Decision:
+def on_blocked(state: AgentState, blocked: Blocked) -> AgentDecision:
     """After a failure, kill a rank that waits in a collective and cannot handle its signal."""
     record = state.record_in_phase(blocked.worker, "ending")
     if record is None or not state.restart.attempt_failed:
-        return Decision(state)
+        return AgentDecision(state)
     return shutdown.kill(state, record, blocked.now, record.stop_reason)
 
 
-def on_restart_requested(state: AgentState, request: RestartRequested) -> Decision:
+def on_restart_requested(state: AgentState, request: RestartRequested) -> AgentDecision:
     """Restart the ranks at the request of one of them, unless they are already being stopped."""
     if not state.are_ranks_running:
-        return Decision(state)
+        return AgentDecision(state)
     return restart(state, request.now, request.reason)
 
 
-def on_preloaded(state: AgentState, now: float) -> Decision:
+def on_preloaded(state: AgentState, now: float) -> AgentDecision:
     """On a spare node, replace the idle rank processes with new ones that have torch preloaded."""
     if not state.is_spare:
-        return Decision(state)
+        return AgentDecision(state)
     return replace_idle_processes(state, now)
 
 
-def on_exit(state: AgentState, exited: Exited) -> Decision:
+def on_exit(state: AgentState, exited: Exited) -> AgentDecision:
     """Publish the exit of a rank or of an idle process.
 
     If a rank failed, stop the other ranks of this node.
     """
     record = state.living_record(exited.worker, pid=exited.pid)
     if record is None:
-        return Decision(state)
+        return AgentDecision(state)
 
     requested = bool(record.stop_reason) and record.rank_error is None
     event = _exit_event(state, record, exited, requested=requested)
@@ -126,11 +128,11 @@ def on_exit(state: AgentState, exited: Exited) -> Decision:
         if state.should_run(record):
             pause = 0.0 if requested else _RESPAWN_PAUSE
             vacant = replace(vacant, phase="waiting", fork_at=exited.now + pause)
-        return Decision(state.with_record(vacant), (post,))
+        return AgentDecision(state.with_record(vacant), (post,))
 
     state = state.with_record(vacant)
     if event.expected:
-        return Decision(state, (post,))
+        return AgentDecision(state, (post,))
     return _stop_attempt(state.with_restart(attempt_failed=True), exited.now).preceded_by(post)
 
 
@@ -191,32 +193,32 @@ def _unsaved_result_error(exited: Exited) -> RankError | None:
     return RankError(summary=summary, traceback="", origin="", fatal=True)
 
 
-def reconcile(state: AgentState, now: float) -> Decision:
+def reconcile(state: AgentState, now: float) -> AgentDecision:
     """Reconcile this node's rank processes with the desired number of ranks.
 
     Called after every reducer input.
     """
     if state.training_mode == "ring":
-        return Decision(state)
+        return AgentDecision(state)
     if state.in_attempt:
         return _supervise(state, now)
     if state.phase != "running":
-        return Decision(state)
+        return AgentDecision(state)
     if any(record.result == "failed" for record in state.records):
         # Either no process could be forked, or a rank survived SIGKILL and may still hold its
         # device.
         reason = state.root_cause or "a rank could not be killed"
         return shutdown.leave_immediately(state, now, reason, code=1)
     if state.is_health_check_failing:
-        return Decision(state)
+        return AgentDecision(state)
     return _announce_idle_processes(state)
 
 
-def _announce_idle_processes(state: AgentState) -> Decision:
+def _announce_idle_processes(state: AgentState) -> AgentDecision:
     """Publish ``node.ready`` if all idle processes exist and have not been announced yet."""
     members = idle_members(state)
     if not members or members == state.restart.announced_members:
-        return Decision(state)
+        return AgentDecision(state)
 
     checked = None if state.health is None else state.health.passed_generation
     ready = NodeReady(
@@ -231,10 +233,10 @@ def _announce_idle_processes(state: AgentState) -> Decision:
         announced_members=members, announcement_count=state.restart.announcement_count + 1
     )
     message_id = f"ready/{state.node}/{state.joined_seq}/{state.restart.announcement_count}"
-    return Decision(state, (Post(ready, message_id),))
+    return AgentDecision(state, (Post(ready, message_id),))
 
 
-def _supervise(state: AgentState, now: float) -> Decision:
+def _supervise(state: AgentState, now: float) -> AgentDecision:
     """End the attempt if the node drains, its workers change, or a rank stays suspended."""
     if state.restart.are_ranks_stopping:
         return _end_attempt_if_stopped(state, now)
@@ -252,13 +254,13 @@ def _supervise(state: AgentState, now: float) -> Decision:
             summary = f"the process was stopped by a signal for {timeout:g} s"
             error = RankError(summary=summary, traceback="", origin="")
             return _kill_failed(state, record, error, now)
-    return Decision(state)
+    return AgentDecision(state)
 
 
-def _end_attempt_if_stopped(state: AgentState, now: float) -> Decision:
+def _end_attempt_if_stopped(state: AgentState, now: float) -> AgentDecision:
     """Schedule new idle processes once all ranks have exited."""
     if state.living_ranks:
-        return Decision(state)
+        return AgentDecision(state)
     for record in state.records:
         is_vacant = record.phase == "empty" and record.result is None
         if is_vacant and state.should_run(record):
@@ -275,22 +277,22 @@ def _resize_reason(state: AgentState, rank_count: int) -> str:
     return f"the number of ranks on node {state.node} changed to {rank_count}"
 
 
-def restart(state: AgentState, now: float, reason: str) -> Decision:
+def restart(state: AgentState, now: float, reason: str) -> AgentDecision:
     """Publish that this node's ranks exit for a planned restart, and stop them."""
-    decision = Decision(state)
+    decision = AgentDecision(state)
     for record in state.living_ranks:
         event = WorkerLeaving(worker=record.worker, incarnation=record.incarnation, reason=reason)
         decision = decision.then(Post(event, f"leaving/{record.worker}/{record.incarnation}"))
     return decision.chain(_stop_attempt, now)
 
 
-def _stop_attempt(state: AgentState, now: float) -> Decision:
+def _stop_attempt(state: AgentState, now: float) -> AgentDecision:
     """Request the exit of all local ranks, with a shorter grace period after a failure."""
     grace = state.config.grace
     if state.restart.attempt_failed:
         grace = min(grace, state.config.failure_grace)
 
-    decision = Decision(state.with_restart(are_ranks_stopping=True))
+    decision = AgentDecision(state.with_restart(are_ranks_stopping=True))
     for record in state.living_ranks:
         # A rank that is already stopping keeps its deadline, because it may be saving its state.
         if record.phase == "alive":
@@ -298,7 +300,9 @@ def _stop_attempt(state: AgentState, now: float) -> Decision:
     return decision
 
 
-def _kill_failed(state: AgentState, record: WorkerRecord, error: RankError, now: float) -> Decision:
+def _kill_failed(
+    state: AgentState, record: WorkerRecord, error: RankError, now: float
+) -> AgentDecision:
     return shutdown.kill(state, replace(record, rank_error=error), now, "it failed")
 
 
@@ -308,9 +312,9 @@ def has_announced(state: AgentState) -> bool:
     return bool(announced) and announced == idle_members(state)
 
 
-def replace_idle_processes(state: AgentState, now: float) -> Decision:
+def replace_idle_processes(state: AgentState, now: float) -> AgentDecision:
     """Kill the idle rank processes, so that new ones take their place."""
-    decision = Decision(state)
+    decision = AgentDecision(state)
     for record in state.records:
         if record.phase == "alive" and record.rank is None:
             decision = decision.chain(shutdown.kill, record, now, "it is idle")

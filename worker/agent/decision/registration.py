@@ -8,7 +8,7 @@ from reknit.events import WorkerStarted
 
 from .actions import Post
 from .inputs import Registered
-from .state import AgentState, Decision, WorkerRecord
+from .state import AgentDecision, AgentState, WorkerRecord
 
 
 def started(state: AgentState, record: WorkerRecord) -> Post:
@@ -23,7 +23,7 @@ def started(state: AgentState, record: WorkerRecord) -> Post:
     return Post(event, f"started/{record.worker}/{record.incarnation}/{state.joined_seq}")
 
 
-def on_registered(state: AgentState, registered: Registered) -> Decision:
+def on_registered(state: AgentState, registered: Registered) -> AgentDecision:
     """Announce the node's processes, its readiness and its health.
 
     Only the processes are published here. Clearing `announced_members` makes `ranks.reconcile`
@@ -36,4 +36,4 @@ def on_registered(state: AgentState, registered: Registered) -> Decision:
     if state.health is not None and state.health.retry_at is not None:
         state = replace(state, health=replace(state.health, retry_at=registered.now))
     running = [record for record in state.living_records if record.phase != "forking"]
-    return Decision(state, tuple(started(state, record) for record in running))
+    return AgentDecision(state, tuple(started(state, record) for record in running))

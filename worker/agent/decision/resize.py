@@ -31,7 +31,7 @@ from reknit.events import (
 from . import ranks
 from .actions import Post, PrepareStandbys, PrintMessage
 from .inputs import EventReceived, StandbysChecked
-from .state import AgentState, Decision, Resize
+from .state import AgentDecision, AgentState, Resize
 
 # Seconds after which a node reports itself as prepared, although its standbys are still importing.
 PREPARE_TIMEOUT = 300.0
@@ -39,10 +39,10 @@ PREPARE_TIMEOUT = 300.0
 _HOLD_TIMEOUT = PREPARE_TIMEOUT + 30.0
 
 # Handles an event without postponing it.
-Handler = Callable[[AgentState, EventReceived], Decision]
+Handler = Callable[[AgentState, EventReceived], AgentDecision]
 
 
-def on_event(state: AgentState, received: EventReceived, handle: Handler) -> Decision:
+def on_event(state: AgentState, received: EventReceived, handle: Handler) -> AgentDecision:
     """Handle an event of the job, or postpone it if it would resize this node."""
     match event := received.event:
         case ResizePlanned(run=state.run):
@@ -63,7 +63,7 @@ def _may_wait(event: Event) -> bool:
     return isinstance(event, TargetsSet)
 
 
-def _postpone(state: AgentState, received: EventReceived, handle: Handler) -> Decision:
+def _postpone(state: AgentState, received: EventReceived, handle: Handler) -> AgentDecision:
     """Postpone an event if it changes the node's workers or follows a postponed event."""
     held = (*state.resize.held_events, received)
     before = _future_workers(state, state.resize.held_events, handle)
@@ -74,7 +74,7 @@ def _postpone(state: AgentState, received: EventReceived, handle: Handler) -> De
             return handle(state, received)
         resize = replace(resize, held_until=received.now + _HOLD_TIMEOUT)
 
-    decision = Decision(replace(state, resize=resize))
+    decision = AgentDecision(replace(state, resize=resize))
     if before == after:
         return decision
     resizing = NodeResizing(
@@ -92,26 +92,26 @@ def _postpone(state: AgentState, received: EventReceived, handle: Handler) -> De
     )
 
 
-def on_standbys_checked(state: AgentState, checked: StandbysChecked) -> Decision:
+def on_standbys_checked(state: AgentState, checked: StandbysChecked) -> AgentDecision:
     """Record whether the standbys depend on their rank, and whether they are ready."""
     state = state.with_restart(depends_on_rank=checked.depends_on_rank)
     if not checked.are_ready:
-        return Decision(state)
+        return AgentDecision(state)
     return _end_imports(state, checked.now)
 
 
-def _end_imports(state: AgentState, now: float) -> Decision:
+def _end_imports(state: AgentState, now: float) -> AgentDecision:
     """Stop waiting for the standbys. A joining node makes them its idle processes."""
     resize = state.resize
     if resize.plan is None or resize.stage != "importing":
-        return Decision(state)
+        return AgentDecision(state)
     state = replace(state, resize=replace(resize, stage="imported"))
     if resize.is_joining and state.restart.is_job_running:
         return ranks.replace_idle_processes(state, now)
-    return Decision(state)
+    return AgentDecision(state)
 
 
-def reconcile(state: AgentState, now: float, handle: Handler) -> Decision:
+def reconcile(state: AgentState, now: float, handle: Handler) -> AgentDecision:
     """Handle the postponed events that can no longer wait, or report that the node is prepared."""
     resize = state.resize
     may_hold = _is_training(state) and now < resize.held_until
@@ -120,27 +120,29 @@ def reconcile(state: AgentState, now: float, handle: Handler) -> Decision:
 
     plan = resize.plan
     if plan is None:
-        return Decision(state)
+        return AgentDecision(state)
     if resize.stage == "importing" and now >= resize.deadline:
         return _end_imports(state, now)
     has_processes = state.in_attempt or ranks.has_announced(state)
     if resize.stage != "imported" or not has_processes:
-        return Decision(state)
+        return AgentDecision(state)
 
     prepared = NodePrepared(
         node=state.node, run=state.run, generation=plan.generation, layout=plan.layout
     )
-    decision = Decision(replace(state, resize=replace(resize, stage="reported")))
+    decision = AgentDecision(replace(state, resize=replace(resize, stage="reported")))
     return decision.then(
         Post(prepared, f"prepared/{state.node}/{state.joined_seq}/{resize.deadline}")
     )
 
 
-def _on_planned(state: AgentState, plan: ResizePlanned, now: float, handle: Handler) -> Decision:
+def _on_planned(
+    state: AgentState, plan: ResizePlanned, now: float, handle: Handler
+) -> AgentDecision:
     """Prepare standbys for a new plan, or handle the held events if the plan is ready."""
     if plan.ready:
         if plan.generation != state.restart.attempt_generation:
-            return Decision(state)
+            return AgentDecision(state)
         return _handle_held_events(state, now, handle)
 
     nodes = tuple(node for node, count in plan.layout for _ in range(count))
@@ -154,7 +156,7 @@ def _on_planned(state: AgentState, plan: ResizePlanned, now: float, handle: Hand
     if state.node in nodes:
         resize = replace(resize, plan=plan)
         workers = _future_workers(state, resize.held_events, handle)
-    return Decision(replace(state, resize=resize), (PrepareStandbys(nodes, workers),))
+    return AgentDecision(replace(state, resize=resize), (PrepareStandbys(nodes, workers),))
 
 
 def _is_training(state: AgentState) -> bool:
@@ -175,8 +177,8 @@ def _future_workers(
     return tuple(record.worker for record in state.wanted_records)
 
 
-def _handle_held_events(state: AgentState, now: float, handle: Handler) -> Decision:
-    decision = Decision(replace(state, resize=replace(state.resize, held_events=())))
+def _handle_held_events(state: AgentState, now: float, handle: Handler) -> AgentDecision:
+    decision = AgentDecision(replace(state, resize=replace(state.resize, held_events=())))
     for received in state.resize.held_events:
         decision = decision.chain(handle, replace(received, now=now))
     return decision

@@ -12,7 +12,7 @@ from reknit.job.run.grace import saver_delay
 
 from .actions import PrintMessage, SaveSnapshot
 from .inputs import SnapshotsChanged
-from .state import AgentState, Decision
+from .state import AgentDecision, AgentState
 
 SAVE_TIMEOUT = 1800.0
 """Seconds for which a finished run may try to write its latest snapshot, for example to a file
@@ -57,36 +57,36 @@ def discard(state: AgentState) -> AgentState:
     return replace(state, saving=replace(state.saving, is_discarded=True))
 
 
-def on_snapshots_changed(state: AgentState, changed: SnapshotsChanged) -> Decision:
+def on_snapshots_changed(state: AgentState, changed: SnapshotsChanged) -> AgentDecision:
     """Record that the node may hold an unsaved snapshot."""
     saving = replace(state.saving, may_be_unsaved=True, ranks_are_saving=changed.ranks_are_saving)
-    return Decision(replace(state, saving=saving))
+    return AgentDecision(replace(state, saving=saving))
 
 
-def on_save_ended(state: AgentState) -> Decision:
+def on_save_ended(state: AgentState) -> AgentDecision:
     """Record that a `SaveSnapshot` action has ended."""
-    return Decision(replace(state, saving=replace(state.saving, is_running=False)))
+    return AgentDecision(replace(state, saving=replace(state.saving, is_running=False)))
 
 
-def reconcile(state: AgentState, now: float) -> Decision:
+def reconcile(state: AgentState, now: float) -> AgentDecision:
     """Start or abandon the save of an exiting agent. Called after every reducer input."""
     if not state.is_exiting:
-        return Decision(state)
+        return AgentDecision(state)
     since = now if state.saving.exiting_since is None else state.saving.exiting_since
     saving = replace(state.saving, exiting_since=since)
     state = replace(state, saving=saving)
     if not saving.delays_exit:
-        return Decision(state)
+        return AgentDecision(state)
     if now >= _deadline(state, since):
-        decision = Decision(discard(state))
+        decision = AgentDecision(discard(state))
         if saving.is_running:
             message = PrintMessage(f"failed to save the latest snapshot within {now - since:.0f} s")
             decision = decision.then(message)
         return decision
     if saving.is_running or _may_workers_save(state, since, now):
-        return Decision(state)
+        return AgentDecision(state)
     saving = replace(saving, may_be_unsaved=False, is_running=True)
-    return Decision(replace(state, saving=saving), (SaveSnapshot(saving.after_failure),))
+    return AgentDecision(replace(state, saving=saving), (SaveSnapshot(saving.after_failure),))
 
 
 def _may_workers_save(state: AgentState, exiting_since: float, now: float) -> bool:

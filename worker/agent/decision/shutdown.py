@@ -14,7 +14,7 @@ from reknit.events import AgentLeft, JobFinished
 from . import saving
 from .actions import End, Kill, Post, PrintMessage, RequestExit
 from .inputs import Ticked
-from .state import AgentState, Decision, WorkerRecord
+from .state import AgentDecision, AgentState, WorkerRecord
 
 REAP_SECONDS = 120.0
 """Seconds after SIGKILL before a process is considered stuck in the kernel.
@@ -33,13 +33,13 @@ GIVE_UP_SECONDS = 5.0
 
 def request_exit(
     state: AgentState, record: WorkerRecord, now: float, seconds: float, reason: str
-) -> Decision:
+) -> AgentDecision:
     """Ask a worker to exit gracefully.
 
     The worker is killed if it is still running after `seconds`.
     """
     deadline = now + seconds
-    decision = Decision(state)
+    decision = AgentDecision(state)
     match record.phase:
         case "waiting":
             record = replace(record, phase="empty", stop_reason=reason)
@@ -66,26 +66,28 @@ def kill(
     reason: str | None,
     *,
     respawn: bool = False,
-) -> Decision:
+) -> AgentDecision:
     """Kill a worker's process. If `respawn` is set, a new process replaces it.
 
     During a fork, this only records the reason. The handler of `Forked` kills the new process if
     `skip_grace` is set, and requests its exit if it should no longer run.
     """
     if record.phase == "waiting":
-        return Decision(state.with_record(replace(record, phase="empty", stop_reason=reason)))
+        return AgentDecision(state.with_record(replace(record, phase="empty", stop_reason=reason)))
     if record.phase not in {"alive", "ending"}:
-        return Decision(state.with_record(replace(record, stop_reason=reason, respawn=respawn)))
+        return AgentDecision(
+            state.with_record(replace(record, stop_reason=reason, respawn=respawn))
+        )
     dying = replace(
         record, phase="killed", stop_reason=reason, respawn=respawn, killed_at=now
     ).with_participation(evicted_at=None)
-    return Decision(state.with_record(dying), (Kill(record.worker),))
+    return AgentDecision(state.with_record(dying), (Kill(record.worker),))
 
 
-def leave(state: AgentState, now: float, reason: str) -> Decision:
+def leave(state: AgentState, now: float, reason: str) -> AgentDecision:
     """Drain the node by stopping its workers gracefully, unless they are already being stopped."""
     if state.phase in {"draining", "failing"}:
-        return Decision(state)
+        return AgentDecision(state)
     if state.phase == "finishing":  # A save that is in progress gets the whole grace period.
         state = replace(state, saving=replace(state.saving, exiting_since=now))
     state = replace(state, phase="draining", exit_reason=reason)
@@ -93,35 +95,37 @@ def leave(state: AgentState, now: float, reason: str) -> Decision:
     return request_exit_all(state, now, state.config.grace, reason).preceded_by(message)
 
 
-def leave_if_stalled(state: AgentState, tick: Ticked) -> Decision:
+def leave_if_stalled(state: AgentState, tick: Ticked) -> AgentDecision:
     """In ring mode, drain a node that has had no broker and no step for `join_timeout` seconds."""
     has_timeout = state.training_mode == "ring" and state.config.join_timeout > 0
     if not has_timeout or state.phase != "running":
-        return Decision(state)
+        return AgentDecision(state)
     if tick.connected or tick.ring_step is None:
-        return Decision(replace(state, stalled_since=None))
+        return AgentDecision(replace(state, stalled_since=None))
     since = state.stalled_since
     if since is None or tick.ring_step > state.ring_step:
         since = tick.now
     state = replace(state, stalled_since=since, ring_step=tick.ring_step)
     if tick.now - since < state.config.join_timeout:
-        return Decision(state)
+        return AgentDecision(state)
     reason = (
         f"the broker was unreachable and no step was completed for {state.config.join_timeout:g} s"
     )
     return leave(replace(state, exit_code=MISSING_NODES_EXIT_CODE), tick.now, reason)
 
 
-def leave_immediately(state: AgentState, now: float, reason: str, code: int) -> Decision:
+def leave_immediately(state: AgentState, now: float, reason: str, code: int) -> AgentDecision:
     """Kill all workers of the node, and then exit with `code`."""
     state = replace(state, phase="draining", exit_reason=reason, exit_code=code, skip_grace=True)
-    decision = Decision(state, (PrintMessage(f"{state.node} is leaving immediately: {reason}"),))
+    decision = AgentDecision(
+        state, (PrintMessage(f"{state.node} is leaving immediately: {reason}"),)
+    )
     for record in state.records:
         decision = decision.chain(kill, record, now, reason)
     return decision
 
 
-def finish(state: AgentState, event: JobFinished, now: float) -> Decision:
+def finish(state: AgentState, event: JobFinished, now: float) -> AgentDecision:
     """Shut down the node at the end of the run.
 
     If training has reached its end, the scripts are allowed to finish, even if the run failed
@@ -134,7 +138,7 @@ def finish(state: AgentState, event: JobFinished, now: float) -> Decision:
 
     if event.outcome == "stopped":
         if state.phase == "draining":
-            return Decision(state)
+            return AgentDecision(state)
         reason = event.reason or "the run was stopped"
         return request_exit_all(
             replace(state, phase="draining", exit_reason=reason), now, state.config.grace, reason
@@ -165,8 +169,8 @@ def _has_training_ended(state: AgentState) -> bool:
     return all(record.participation.finished for record in members)
 
 
-def _let_scripts_finish(state: AgentState, now: float, reason: str) -> Decision:
-    decision = Decision(replace(state, phase="finishing", exit_reason=reason))
+def _let_scripts_finish(state: AgentState, now: float, reason: str) -> AgentDecision:
+    decision = AgentDecision(replace(state, phase="finishing", exit_reason=reason))
     for record in state.records:
         # A worker that is not a member would wait for admission forever.
         if not record.participation.finished and not record.participation.is_member:
@@ -174,10 +178,10 @@ def _let_scripts_finish(state: AgentState, now: float, reason: str) -> Decision:
     return decision
 
 
-def enforce_deadlines(state: AgentState, now: float) -> Decision:
+def enforce_deadlines(state: AgentState, now: float) -> AgentDecision:
     """Kill the workers that have missed their deadline, and abandon those that survive SIGKILL."""
     reap_seconds = REAP_SECONDS if state.phase == "running" else REAP_SECONDS_WHILE_LEAVING
-    decision = Decision(state)
+    decision = AgentDecision(state)
     for record in state.records:
         match record.phase:
             case "killed" if now >= record.killed_at + reap_seconds:
@@ -195,25 +199,25 @@ def enforce_deadlines(state: AgentState, now: float) -> Decision:
     return decision
 
 
-def exit_if_idle(state: AgentState, now: float) -> Decision:
+def exit_if_idle(state: AgentState, now: float) -> AgentDecision:
     """Stop the agent if it has no workers left to supervise."""
     if any(record.is_living_or_scheduled for record in state.records):
         if state.linger_until is not None:
             state = replace(state, linger_until=None)
-        return Decision(state)
+        return AgentDecision(state)
     if state.is_exiting:
         if state.saving.delays_exit:
-            return Decision(state)
+            return AgentDecision(state)
         return _end(state)
     if state.training_mode != "ring":
         # If a rank on another node fails, the ranks that have finished start again.
-        return Decision(state)
+        return AgentDecision(state)
     if state.phase == "running" and state.wanted_records:
         return _exit_after_outcome(state, now)
-    return Decision(state)
+    return AgentDecision(state)
 
 
-def _exit_after_outcome(state: AgentState, now: float) -> Decision:
+def _exit_after_outcome(state: AgentState, now: float) -> AgentDecision:
     """Wait for the run's outcome in an agent without workers, and exit after a timeout."""
     has_failed = any(record.result == "failed" for record in state.wanted_records)
     has_registered = any(record.ever_registered for record in state.wanted_records)
@@ -222,9 +226,9 @@ def _exit_after_outcome(state: AgentState, now: float) -> Decision:
 
     if state.linger_until is None:
         timeout = GIVE_UP_SECONDS if has_failed else LINGER_SECONDS
-        return Decision(replace(state, linger_until=now + timeout))
+        return AgentDecision(replace(state, linger_until=now + timeout))
     if now < state.linger_until:
-        return Decision(state)
+        return AgentDecision(state)
     if has_failed:
         return _end(
             replace(state, exit_reason="no worker on this node can continue", exit_code=1),
@@ -237,27 +241,29 @@ def _exit_after_outcome(state: AgentState, now: float) -> Decision:
     )
 
 
-def request_exit_all(state: AgentState, now: float, seconds: float, reason: str) -> Decision:
+def request_exit_all(state: AgentState, now: float, seconds: float, reason: str) -> AgentDecision:
     """Ask all workers of the node to exit gracefully within `seconds`."""
-    decision = Decision(state)
+    decision = AgentDecision(state)
     for record in state.records:
         decision = decision.chain(request_exit, record, now, seconds, reason)
     return decision
 
 
-def _abandon_worker(state: AgentState, record: WorkerRecord, now: float) -> Decision:
+def _abandon_worker(state: AgentState, record: WorkerRecord, now: float) -> AgentDecision:
     """Mark a worker as failed if its fork hangs, or its process survives SIGKILL."""
     if record.phase == "forking":
-        return Decision(state.with_record(replace(record, phase="empty", result="failed")))
+        return AgentDecision(state.with_record(replace(record, phase="empty", result="failed")))
     # The worker is not restarted, because the process may still hold its device.
     seconds = now - record.killed_at
     message = PrintMessage(
         f"{record.worker}: PID {record.pid} not reaped: still running {seconds:.0f} s after SIGKILL"
     )
-    return Decision(state.with_record(replace(record, phase="empty", result="failed")), (message,))
+    return AgentDecision(
+        state.with_record(replace(record, phase="empty", result="failed")), (message,)
+    )
 
 
-def _end(state: AgentState, *, gave_up: bool = False) -> Decision:
+def _end(state: AgentState, *, gave_up: bool = False) -> AgentDecision:
     """Publish `node.left` and exit. `gave_up` means that failed workers, not a stop, caused it."""
     done = state.phase != "draining" and state.exit_code == 0
     left = AgentLeft(
@@ -268,7 +274,7 @@ def _end(state: AgentState, *, gave_up: bool = False) -> Decision:
         gave_up=gave_up,
     )
     summary = state.root_cause if state.exit_code == 1 else None
-    return Decision(
+    return AgentDecision(
         replace(state, phase="ended"),
         (Post(left, f"left/{state.node}/{state.joined_seq}"), End(state.exit_code, summary)),
     )

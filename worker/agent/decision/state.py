@@ -502,31 +502,31 @@ def next_incarnation(wall_ms: int, fork_count: int, last: int) -> int:
 
 
 @dataclass(frozen=True, slots=True)
-class Decision:
+class AgentDecision:
     """The result of the agent's reducer: the next state and the actions to perform."""
 
     state: AgentState
     actions: tuple[Action, ...] = ()
 
-    def then(self, *actions: Action) -> Decision:
+    def then(self, *actions: Action) -> AgentDecision:
         """Return a copy of this decision with actions appended."""
-        return Decision(self.state, self.actions + actions)
+        return AgentDecision(self.state, self.actions + actions)
 
-    def preceded_by(self, action: Action) -> Decision:
+    def preceded_by(self, action: Action) -> AgentDecision:
         """Return a copy of this decision with an action prepended."""
-        return Decision(self.state, (action, *self.actions))
+        return AgentDecision(self.state, (action, *self.actions))
 
-    def with_record(self, record: WorkerRecord) -> Decision:
+    def with_record(self, record: WorkerRecord) -> AgentDecision:
         """Return a copy of this decision in which one worker's record is replaced."""
-        return Decision(self.state.with_record(record), self.actions)
+        return AgentDecision(self.state.with_record(record), self.actions)
 
     def chain(
         self,
-        rule: Callable[Concatenate[AgentState, _P], Decision],
+        rule: Callable[Concatenate[AgentState, _P], AgentDecision],
         /,
         *args: _P.args,
         **kwargs: _P.kwargs,
-    ) -> Decision:
+    ) -> AgentDecision:
         """Apply a further rule to this decision's state, and append the rule's actions."""
         following = rule(self.state, *args, **kwargs)
-        return Decision(following.state, self.actions + following.actions)
+        return AgentDecision(following.state, self.actions + following.actions)

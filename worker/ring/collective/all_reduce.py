@@ -185,6 +185,8 @@ class Reduction:
     chunks: tuple[BufferChunk, ...] = ()
 
     _result: Buffer | None = dataclasses.field(default=None, init=False)
+    # Whether `check_shape` has passed.
+    _has_checked_shape: bool = dataclasses.field(default=False, init=False)
     # This worker's sums, once all of their bytes are ready.
     _complete_sums: Sequence[SlotSum] | None = dataclasses.field(default=None, init=False)
 
@@ -243,9 +245,12 @@ class Reduction:
 
     def check_shape(self) -> None:
         """Raise `SchemaMismatch` unless this worker's slots have the shape of the all-reduce."""
+        if self._has_checked_shape:
+            return
         local_shape = self.local_shape()
         if not local_shape.matches(self.shape):
             raise SchemaMismatch(self.step, local_shape.schema, self.shape.schema)
+        self._has_checked_shape = True
 
     def assemble(self) -> None:
         """Wait until all workers have their first chunk, and agree on the buffer shape.
@@ -440,7 +445,6 @@ class _ChunkExchange:
         self._following = work.following
         self._control = control
         self._digest = digest
-        self._has_checked_shape = False
         # The index of the next chunk to add. The control message counts as the chunk after the
         # last.
         self._chunks_reduced = first_chunk
@@ -578,9 +582,8 @@ class _ChunkExchange:
         """
         route = self._route
         # A worker whose slots are all empty has nothing to compare.
-        if sums and not self._has_checked_shape:
+        if sums:
             self._work.check_shape()
-            self._has_checked_shape = True
 
         chunk = self._work.chunks[self._chunks_reduced]
         stored = self._work.result[chunk.start : chunk.end]
@@ -613,9 +616,8 @@ class _ChunkExchange:
         """Return whether to add directly into the link's shared memory, which saves a copy."""
         if self._route.is_last:  # It must keep the sum as its result.
             return False
-        if (
-            self._work.sends_open_block
-        ):  # That frame would separate the reservation from its own frame.
+        # The open block's frame would separate the reservation from the frame that uses it.
+        if self._work.sends_open_block:
             return False
         is_only_term = self._route.is_first and len(sums) == 1
         return not is_only_term  # A single term needs no addition.

@@ -195,9 +195,8 @@ class BackwardOverlap:
         self._warn(f"{reason}, so --overlap is disabled for the rest of this run")
         message = f"overlap: {reason}; repeating the all-reduce without overlap"
         if copy.is_sending and self._partial_slot.invalidate(message):
-            return CopiedGradients(
-                buffer=None, copied=[]
-            )  # The ring thread may still be sending the buffer.
+            # The ring thread may still be sending the buffer.
+            return CopiedGradients(buffer=None, copied=[])
         return CopiedGradients(copy.buffer, copied=[])
 
     def _find_obstacle(self, copy: _SlotCopy, *, scaled: bool) -> str | None:

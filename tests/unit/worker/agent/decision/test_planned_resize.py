@@ -11,8 +11,8 @@ from reknit.worker.agent.decision.inputs import EventReceived, Signaled, Standby
 from reknit.worker.agent.decision.resize import PREPARE_TIMEOUT
 from reknit.worker.agent.decision.state import (
     AgentConfig,
+    AgentDecision,
     AgentState,
-    Decision,
     RestartState,
     WorkerRecord,
 )
@@ -39,11 +39,11 @@ DEPENDENT = TRAINING.with_restart(depends_on_rank=True)
 PLAN = ResizePlanned(run="run", generation=3, layout=(("a", 1), ("b", 2)))
 
 
-def receive(state: AgentState, event: Event) -> Decision:
+def receive(state: AgentState, event: Event) -> AgentDecision:
     return decide(state, EventReceived(event, 10, 0.0))
 
 
-def posted(decision: Decision) -> list[Event]:
+def posted(decision: AgentDecision) -> list[Event]:
     return [action.event for action in decision.actions if isinstance(action, Post)]
 
 
