@@ -112,7 +112,7 @@ class Coordinator:
             saved = components.starter.start(items)
             if saved is None:  # The loops have no position to return to.
                 self.restored()
-        prepared_schedulers.report_sizes(items, saved, self.group)
+        prepared_schedulers.restrict_world_size(items, saved, self.group)
         return saved
 
     def hold_final_state(self, locate: Locate, *, on_all_ranks: bool) -> None:
@@ -382,7 +382,7 @@ class Coordinator:
             components.memory.wait_for_replication()
             outcome = components.checkpoints.finish_result()
             components.final_save.end(is_saved=outcome is not ResultOutcome.RETRYING)
-            self.group.barrier()
+            self.group.exit_barrier()
 
     def finish_saving(self) -> None:
         """Complete the saves that are in progress, because the script is leaving its loop."""

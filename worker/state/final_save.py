@@ -74,7 +74,7 @@ class FinalSave:
             is_committed = self._checkpoints.finish()
             if is_committed and success_message is not None:
                 self._group.report(success_message)
-            self._group.barrier()  # No rank may exit before all have the result of the commit.
+            self._group.exit_barrier()  # No rank may exit before all have the result of the commit.
         return is_committed
 
     def end(self, *, is_saved: bool) -> None:

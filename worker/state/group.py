@@ -93,7 +93,7 @@ class Group:
         if self.size == 1:
             return value
         sent = value if self.rank == source else None
-        (message,) = self._padded([sent])
+        (message,) = self._pad_on_all_ranks([sent])
         self._wait(dist.broadcast(message, source, group=self._group, async_op=True))
         return msgpack_codec.decode(_unpadded(message), kind)
 
@@ -129,11 +129,18 @@ class Group:
         extremes = zip(maxima[::2], maxima[1::2], strict=True)
         return all(highest <= -negated_lowest for highest, negated_lowest in extremes)
 
-    def barrier(self) -> None:
-        """Wait until all ranks have arrived. The ranks may exit afterward."""
-        # A rank that exits first can break the collective for the other ranks.
+    def barrier_or_raise(self) -> None:
+        """Wait until all ranks have arrived, or raise the error of the collective."""
+        self.maximum([0.0])
+
+    def exit_barrier(self) -> None:
+        """Try to wait for all ranks, at a point after which they may exit.
+
+        This is best effort. A rank that exits first can break the collective for the other ranks,
+        so every error of the collective is ignored, including a timeout.
+        """
         with suppress(RuntimeError):
-            self.maximum([0.0])
+            self.barrier_or_raise()
 
     def all_gather(self, value: object, kind: Any) -> list[Any]:
         """Return each rank's ``value``.
@@ -162,7 +169,7 @@ class Group:
         if self.size == 1:
             return [msgpack_codec.encode(value)]
 
-        (sent,) = self._padded([value])
+        (sent,) = self._pad_on_all_ranks([value])
         if self.rank != 0:
             self._wait(dist.gather(sent, dst=0, group=self._group, async_op=True))
             return []
@@ -179,15 +186,15 @@ class Group:
             return values[0]
 
         if self.rank == 0:
-            messages = self._padded(values)
+            messages = self._pad_on_all_ranks(values)
             received = torch.empty_like(messages[0])
         else:
             messages = None
-            (received,) = self._padded([None])
+            (received,) = self._pad_on_all_ranks([None])
         self._wait(dist.scatter(received, messages, src=0, group=self._group, async_op=True))
         return msgpack_codec.decode(_unpadded(received), kind)
 
-    def _padded(self, values: Sequence[object]) -> list[torch.Tensor]:
+    def _pad_on_all_ranks(self, values: Sequence[object]) -> list[torch.Tensor]:
         """Encode values as messages that have the same length on all ranks. This is collective."""
         encoded = [msgpack_codec.encode(value) for value in values]
         (longest,) = self.maximum([max(len(data) for data in encoded)])
@@ -203,7 +210,10 @@ class Group:
         work.wait()
 
     def rotate(self, size: int) -> None:
-        """Send ``size`` bytes to the next rank while receiving as many from the previous one."""
+        """Send ``size`` zeros to the next rank while receiving as many from the previous one.
+
+        The caller times this exchange to measure the bandwidth between the ranks.
+        """
         outgoing = torch.zeros(size, dtype=torch.uint8, device="cpu")
         incoming = torch.zeros_like(outgoing)
         receiving = dist.irecv(incoming, (self.rank - 1) % self.size, group=self._group)

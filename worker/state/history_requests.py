@@ -88,11 +88,11 @@ class HistoryRequests:
                 instead.
         """
         if self._group.rank == 0:
-            self._history = self._current_history()
+            self._reconcile_history()
         self._history = self._group.broadcast(self._history, History, source=0)
 
         for request in self._history.pending:
-            outcome = self._decide(request)
+            outcome = self._apply_or_refuse(request)
             self._apply_and_publish(outcome)
             # The steps that a replay would check are no longer the next ones.
             if isinstance(outcome, HistoryChanged):
@@ -100,8 +100,8 @@ class HistoryRequests:
                 self._attached = msgspec.structs.replace(self._attached, numerical_checks=checks)
         return self._attached.with_history(self._history)
 
-    def _current_history(self) -> History:
-        """Return the history, including recorded changes that are missing from the event log."""
+    def _reconcile_history(self) -> None:
+        """Apply the stored changes that the event log lacks, and publish the pending ones."""
         changes = []
         if self._history.pending:
             changes = self._retrying(self._read_changes)
@@ -114,9 +114,9 @@ class HistoryRequests:
         for change in changes:
             if change.event.request in self._history.pending:
                 self._apply_and_publish(change.event)
-        return history.with_records(self._history, self._context.run, changes)
+        self._history = history.with_records(self._history, self._context.run, changes)
 
-    def _decide(self, request: HistoryRequest) -> HistoryChanged | HistoryChangeRefused:
+    def _apply_or_refuse(self, request: HistoryRequest) -> HistoryChanged | HistoryChangeRefused:
         """Apply or refuse a request. This is collective.
 
         Rank 0 plans the change, all ranks verify its target checkpoint, and rank 0 records it. A
@@ -235,20 +235,26 @@ class HistoryRequests:
         records = RunRecords(self._directory.parent, context.job)
 
         def append() -> None:
+            # Like a checkpoint, a change may be written only on behalf of the event log that the
+            # storage records as the current one for this run.
             if self._attached.event_log:
                 records.wait_for_term(context.run, self._attached.event_log)
             for item in list_checkpoints(context.checkpoint_dir, context.job):
                 # The steps after this checkpoint are now meant to differ.
                 if run_of_listed(item) in change.runs:
                     remove_step_record(item.path)
-            while change not in (changes := self._read_changes()):
+            # Another writer may take the next number first, so read back until the change is there.
+            changes = self._read_changes()
+            while change not in changes:
                 path = change_path(self._directory, len(changes) + 1)
                 write_record(path, msgspec.json.encode(change), overwrite=False)
+                changes = self._read_changes()
 
         try:
             self._retrying(append)
         except (CheckpointError, OSError):
-            # A change that readers see cannot be refused.
+            # The write may have succeeded despite the error. Every later resume would then apply
+            # the change, so this attempt must apply it too.
             if change not in self._retrying(self._read_changes):
                 raise
 

@@ -67,7 +67,8 @@ def initialize(
         items: The items. Their parameters may be DTensors.
         path: The argument of ``--init-from``.
         digest: Its digest at the time when the run was submitted.
-        is_true_on_all: Returns whether a condition holds on all ranks.
+        is_true_on_all: A collective that returns whether a condition holds on all ranks. If it is
+            given, all ranks must call this function. By default, this process decides alone.
 
     Raises:
         UsageError: If the file has no weights that match the models. The message lists missing and
@@ -98,21 +99,14 @@ def initialize(
     }
     loaded, pairs = _match_models(models, tensors, source, path)
 
-    originals = [tensors[name] for name in loaded]
-    copies = []
-    for name, candidate in tensors.items():
-        if name in loaded:
-            continue
-        copied = _match_copy(candidate, originals, is_true_on_all)
-        if copied:
-            copies.append(name)
-        pairs |= {id(copy): _Pair(copy, pairs[id(original)].source) for copy, original in copied}
+    copy_names, copy_pairs = _match_copies(tensors, loaded, pairs, is_true_on_all)
+    pairs |= copy_pairs
     source.copy(pairs.values())
 
     notes = [f"initialized {', '.join(loaded)} from {path}"]
-    if copies:
-        notes.append(f"also initialized the copies {', '.join(copies)}")
-    kept = [name for name in models if name not in loaded + copies]
+    if copy_names:
+        notes.append(f"also initialized the copies {', '.join(copy_names)}")
+    kept = [name for name in models if name not in loaded + copy_names]
     if kept:
         notes.append(f"did not change {', '.join(kept)}, for which the file has no weights")
     if source.checkpoint is not None:
@@ -324,6 +318,28 @@ def _pair(name: str, tensors: Tensors, values: Tensors, source: _Source) -> _Pai
     return pairs
 
 
+def _match_copies(
+    tensors: Mapping[str, Tensors],
+    loaded: list[str],
+    model_pairs: _Pairs,
+    is_true_on_all: Callable[[bool], bool],
+) -> tuple[list[str], _Pairs]:
+    """Return the modules that are copies of ``loaded`` models, and pair them with the same values."""
+    originals = [tensors[name] for name in loaded]
+    names = []
+    pairs: _Pairs = {}
+    for name, candidate in tensors.items():
+        if name in loaded:
+            continue
+        copied = _match_copy(candidate, originals, is_true_on_all)
+        if copied:
+            names.append(name)
+        for copy, original in copied:
+            saved = model_pairs[id(original)].source
+            pairs[id(copy)] = _Pair(copy, saved)
+    return names, pairs
+
+
 def _match_copy(
     tensors: Tensors, models: Iterable[Tensors], is_true_on_all: Callable[[bool], bool]
 ) -> list[_Pair]:
@@ -368,7 +384,7 @@ def _load_optimizer(
 
     state_dict = optimizer.state_dict()
     parameters = list(optimizers.numbered_parameters(optimizer, state_dict))
-    copies: list[_Pair] = []
+    transfers: list[_Pair] = []
     states = {}
     for number, parameter in parameters:
         pair = pairs.get(id(parameter))
@@ -376,23 +392,23 @@ def _load_optimizer(
             continue
         if state := saved.get(id(pair.source)):
             states[number] = {
-                key: _allocate(f"{name}.{key}", value, parameter, copies)
+                key: _allocate(f"{name}.{key}", value, parameter, transfers)
                 for key, value in state.items()
             }
 
-    checkpoint.copy(copies)
+    checkpoint.copy(transfers)
     optimizer.load_state_dict({**state_dict, "state": state_dict["state"] | states})
     return f"loaded the state of {name} for {len(states)} of {len(parameters)} parameters"
 
 
 def _states_by_weight(
-    checkpoint: LazyCheckpoint, name: str, groups: Mapping[str, Tensors]
+    checkpoint: LazyCheckpoint, name: str, model_states: Mapping[str, Tensors]
 ) -> dict[int, Any]:
     """Return a saved optimizer's state for each parameter, by the ID of its placeholder."""
     weights = {
         strip_wrappers(f"{root}.{key}"): placeholder
-        for root, group in groups.items()
-        for key, placeholder in group.items()
+        for root, model_state in model_states.items()
+        for key, placeholder in model_state.items()
     }
     state_dict = checkpoint.state_dict(name)
     numbers = [number for group in state_dict["param_groups"] for number in group["params"]]
@@ -408,10 +424,10 @@ def _states_by_weight(
     }
 
 
-def _allocate(path: str, value: Any, parameter: torch.Tensor, copies: list[_Pair]) -> Any:
-    """Replace each placeholder in an optimizer state with a tensor, and add both to ``copies``."""
+def _allocate(path: str, value: Any, parameter: torch.Tensor, transfers: list[_Pair]) -> Any:
+    """Replace the placeholders in an optimizer state with tensors, and extend ``transfers``."""
     if isinstance(value, list):
-        return [_allocate(path, element, parameter, copies) for element in value]
+        return [_allocate(path, element, parameter, transfers) for element in value]
     if not isinstance(value, torch.Tensor):
         return value
     if value.shape == parameter.shape and not path.endswith(".step"):
@@ -424,7 +440,7 @@ def _allocate(path: str, value: Any, parameter: torch.Tensor, copies: list[_Pair
         )
     else:
         tensor = torch.empty_like(value, device="cpu")
-    copies.append(_Pair(tensor, value))
+    transfers.append(_Pair(tensor, value))
     return tensor
 
 

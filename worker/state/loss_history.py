@@ -54,12 +54,43 @@ class LossHistory(msgspec.Struct, frozen=True, kw_only=True):
 
     first_step: int = 0  # The step at which the current training started.
     latest_step: int | None = None
-    window: tuple[float, ...] = ()  # The latest losses before `outliers`.
+    window: tuple[float, ...] = ()  # The latest losses before `pending`.
     scale: float = 0.0  # The median magnitude of the losses during the warmup.
     last_normal: Loss | None = None
-    outliers: tuple[Loss, ...] = ()  # The latest consecutive outliers, which are not a spike yet.
+    # The losses that have not entered the window. Between calls, they are all outliers.
+    pending: tuple[Loss, ...] = msgspec.field(default=(), name="outliers")
     since_spike: int | None = None  # The number of losses since the latest spike of the training.
     spikes: tuple[LossSpike, ...] = ()  # Oldest first.
+
+
+class _Thresholds(msgspec.Struct, frozen=True, kw_only=True):
+    """The levels with which a loss is compared.
+
+    With a mean of 2.0, a standard deviation of 0.1 and a scale of 4.0, the margin is the larger of
+    0.6 and 0.4. A loss is then normal up to 2.2, an outlier above 2.6, and extreme above 8.0. A
+    spike has recovered once the mean is at most 2.04.
+    """
+
+    mean: float
+    normal: float
+    outlier: float
+    extreme: float
+    recovery: float
+
+
+def _thresholds(window: tuple[float, ...], scale: float) -> _Thresholds:
+    mean = sum(window) / len(window)
+    # This is the sample standard deviation, which `statistics.stdev` computes much more slowly.
+    deviation = math.dist(window, [mean] * len(window)) / math.sqrt(len(window) - 1)
+    smallest_margin = max(_RELATIVE_MARGIN * scale, _ABSOLUTE_MARGIN)
+    margin = max(_OUTLIER_DEVIATIONS * deviation, smallest_margin)
+    return _Thresholds(
+        mean=mean,
+        normal=mean + _NORMAL_DEVIATIONS * deviation,
+        outlier=mean + margin,
+        extreme=mean + _EXTREME_MARGINS * margin,
+        recovery=mean + _RECOVERY_TOLERANCE * smallest_margin,
+    )
 
 
 def start_training(history: LossHistory, step: int) -> LossHistory:
@@ -71,7 +102,7 @@ def observe(history: LossHistory, loss: Loss) -> LossHistory:
     """Return the history after a loss. Only the first finite loss of each step counts.
 
     A loss is an *outlier* if it exceeds the mean of the window by a *margin*. Each loss first joins
-    ``outliers``, which stay outside the window so that they do not raise their own limit. They move
+    ``pending``. These stay outside the window so that they do not raise their own limit. They move
     into it when the latest loss is no outlier, or when they form a spike.
     """
     if loss.step == history.latest_step or not math.isfinite(loss.value):
@@ -79,25 +110,22 @@ def observe(history: LossHistory, loss: Loss) -> LossHistory:
 
     clamped = max(-_MAX_MAGNITUDE, min(loss.value, _MAX_MAGNITUDE))
     loss = Loss(loss.step, clamped)
-    history = replace(history, latest_step=loss.step, outliers=(*history.outliers, loss))
+    history = replace(history, latest_step=loss.step, pending=(*history.pending, loss))
     window = history.window
     if len(window) < _MIN_VALUES or loss.step - history.first_step < _WARMUP_STEPS:
         scale = statistics.median(map(abs, (*window, loss.value)))
         return _extend_window(replace(history, last_normal=loss, scale=scale))
 
-    mean = sum(window) / len(window)
-    deviation = math.dist(window, [mean] * len(window)) / math.sqrt(len(window) - 1)
-    smallest_margin = max(_RELATIVE_MARGIN * history.scale, _ABSOLUTE_MARGIN)
-    margin = max(_OUTLIER_DEVIATIONS * deviation, smallest_margin)
-    if loss.value <= mean + _NORMAL_DEVIATIONS * deviation:
+    thresholds = _thresholds(window, history.scale)
+    if loss.value <= thresholds.normal:
         history = replace(history, last_normal=loss)
-    if loss.value <= mean + margin:
-        return _extend_window(_mark_recoveries(history, mean))
+    if loss.value <= thresholds.outlier:
+        return _extend_window(_mark_recoveries(history, thresholds.mean))
 
-    if not _form_spike(history.outliers, extreme_level=mean + _EXTREME_MARGINS * margin):
+    if not _form_spike(history.pending, extreme_level=thresholds.extreme):
         return history
     if not _is_in_spike(history):
-        history = _add_spike(history, recovery_level=mean + _RECOVERY_TOLERANCE * smallest_margin)
+        history = _add_spike(history, recovery_level=thresholds.recovery)
     return _extend_window(replace(history, since_spike=0))
 
 
@@ -114,12 +142,12 @@ def _is_in_spike(history: LossHistory) -> bool:
 
 def _extend_window(history: LossHistory) -> LossHistory:
     """Move the pending losses into the window, so that the limit adapts to their distribution."""
-    values = [loss.value for loss in history.outliers]
+    values = [loss.value for loss in history.pending]
     window = (*history.window, *values)[-WINDOW:]
     since_spike = history.since_spike
     if since_spike is not None:
         since_spike += len(values)
-    return replace(history, window=window, outliers=(), since_spike=since_spike)
+    return replace(history, window=window, pending=(), since_spike=since_spike)
 
 
 def _mark_recoveries(history: LossHistory, mean: float) -> LossHistory:
@@ -137,8 +165,9 @@ def _add_spike(history: LossHistory, *, recovery_level: float) -> LossHistory:
     """Record the pending outliers as a spike, and keep at most ``MAX_SPIKES`` spikes."""
     assert history.last_normal is not None
     spike = LossSpike(
-        step=history.outliers[0].step + 1,
-        loss=max(outlier.value for outlier in history.outliers),
+        # A loss that is logged after n completed steps belongs to step n + 1.
+        step=history.pending[0].step + 1,
+        loss=max(outlier.value for outlier in history.pending),
         normal_loss=history.last_normal.value,
         good_step=history.last_normal.step,
         recovery_level=recovery_level,

@@ -61,7 +61,11 @@ class LossWatcher:
 
     @property
     def priority(self) -> int:
-        """A number that is highest on the lowest rank that has logged a loss, or else on rank 0."""
+        """A number that is highest on the lowest rank that has logged a loss, or else on rank 0.
+
+        If ranks 2 and 3 of four have logged one, the priorities are 0, -1, 2 and 1, so rank 2 wins.
+        If none has, they are 0, -1, -2 and -3.
+        """
         if self._has_logged:
             return self._size - self._rank
         return -self._rank
@@ -122,7 +126,11 @@ class LossWatcher:
             agent_channel.send(self._agent, agent_channel.SpikesChanged(event))
 
     def _locate(self, spike: LossSpike) -> LossSpike:
-        """Add the latest checkpoint before a spike, unless the storage is unavailable."""
+        """Add the latest checkpoint before a spike, unless the storage is unavailable.
+
+        ``good_step`` is the step to roll back to. The detector sets it to that of the last normal
+        loss, and this method lowers it to the nearest step that has a checkpoint.
+        """
         try:
             step = self._find_checkpoint(spike.good_step)
         except (ReknitError, OSError):

@@ -31,8 +31,11 @@ _UNVERIFIED = (
 )
 
 
-def report_sizes(items: Items, saved: SavedState | None, group: Group) -> None:
-    """Restrict a job with a declared global batch to its size if a scheduler is not convertible."""
+def restrict_world_size(items: Items, saved: SavedState | None, group: Group) -> None:
+    """Restrict a job with a declared global batch to its size if a scheduler is not convertible.
+
+    This ends the attempt if such a state was saved at another size.
+    """
     if declared_batch() is None:
         return
     if not all(_is_convertible(scheduler) for scheduler in _schedulers(items)):
@@ -54,14 +57,19 @@ def resize(items: Items, saved: SavedState, group: Group, *, has_same_iterations
         # samples.
         return
 
-    if not all(convert(scheduler, saved.world_size, group.size) for scheduler in schedulers):
-        restorable_sizes.require(saved.world_size, _DEPENDS_ON_SIZE, group, source="scheduler")
+    for scheduler in schedulers:
+        is_converted = convert(scheduler, saved.world_size, group.size)
+        if not is_converted:
+            # This ends the attempt, so the schedulers that were already moved are never used.
+            restorable_sizes.require(saved.world_size, _DEPENDS_ON_SIZE, group, source="scheduler")
     if any(_has_constant_rates(scheduler) for scheduler in schedulers):
         group.report_once(_UNVERIFIED)
 
 
 def convert(scheduler: Any, old_size: int, new_size: int) -> bool:
     """Move a scheduler to the position that a run at the new size would have.
+
+    After 100 optimizer steps, ``last_epoch`` is 400 with four processes, and 200 with two.
 
     Returns:
         False, without moving the scheduler, if its learning rates could differ at that position.
@@ -105,8 +113,7 @@ def _adapts_accumulation(items: Items, saved: SavedState) -> bool:
     restorer = Restorer(items, saved)
     for name, item in items.values.items():
         if is_accelerator(item) and name in saved.description.items:
-            _kind, encoded, *_ = saved.description.items[name]
-            if restorer.decode(encoded)["accumulation_steps"] != item.gradient_accumulation_steps:
+            if restorer.decode_item(name)["accumulation_steps"] != item.gradient_accumulation_steps:
                 return True
     return False
 

@@ -115,13 +115,16 @@ class RankComponents:
         self.snapshotter = RankSnapshotter(
             self.group, attached, self.memory, self.checkpoints, self.steps.counter
         )
+        announced_step = None
+        if attached.latest_checkpoint is not None:
+            _generation, announced_step = attached.latest_checkpoint
         self.search = StateSearch(
             self.group,
             self.context,
             self.memory,
             self.checkpoints.finder,
             self.trainings,
-            announced=attached.latest_checkpoint,
+            announced_step=announced_step,
         )
         self.batch_planner = BatchPlanner(self.group, self.search.find_header)
 
@@ -214,4 +217,4 @@ class RankComponents:
             self.checkpoints.wait(schedule.Wait.UNTIL_STALLED)
             self.step_recorder.discard_after(self.guard.good_step)
         self.final_save.end(is_saved=False)
-        self.group.barrier()
+        self.group.exit_barrier()

@@ -1,4 +1,9 @@
-"""Reads the snapshot or checkpoint that a rank resumes from."""
+"""Reads the snapshot or checkpoint that a rank resumes from.
+
+A *segment* holds the bytes of the tensors that are identical on a set of ranks. Each of those ranks
+has stored one *slice* of it in its *part*. A *block* is a rectangular region of a tensor, such as a
+shard. To bound the memory, a tensor is read in small blocks, whose data are called *pieces*.
+"""
 
 from __future__ import annotations
 
@@ -37,7 +42,7 @@ class PartSource(Protocol):
     """Reads each rank's saved data from an in-memory snapshot or a checkpoint."""
 
     parts: Sequence[Part]  # In rank order.
-    copies: int  # The number of copies of each part that are worth trying.
+    max_copies: int  # The number of copies of each part that are worth trying.
 
     def read(self, rank: int, offset: int, size: int, copy: int) -> Buffer:
         """Return ``size`` bytes of a copy of the part that ``rank`` saved.
@@ -62,15 +67,15 @@ class SavedState:
     Args:
         source: The snapshot or checkpoint.
         rank: This rank.
-        world_size: The current world size, or None to read any shards regardless of it.
+        current_world_size: The size of the job now, or None to read any shards regardless of it.
 
     Raises:
         CheckpointError: If the metadata is damaged.
     """
 
-    def __init__(self, source: PartSource, rank: int, world_size: int | None) -> None:
+    def __init__(self, source: PartSource, rank: int, current_world_size: int | None) -> None:
         self._source = source
-        self._new_world_size = world_size
+        self._new_world_size = current_world_size
         self._segments = slices_by_segment(source.parts)
         # The pieces of the smallest tensors, which `verify` keeps so that they are read only once.
         self._cache: dict[StoredTensor, dict[Block, torch.Tensor]] = {}
@@ -78,8 +83,8 @@ class SavedState:
         self.header = source.parts[0]
         self.losses = loss_history_of(source.parts)
         self.step = self.header.step
-        self.world_size = len(source.parts)
-        self.resized = world_size != self.world_size
+        self.world_size = len(source.parts)  # The size at which the state was saved.
+        self.resized = current_world_size != self.world_size
         self.rank_is_new = rank >= self.world_size
         self.description = read_description(source, rank % self.world_size)
         self.is_reshardable = is_reshardable(source.parts)
@@ -298,7 +303,7 @@ def _close_if_alive(reference: weakref.ref[SavedState]) -> None:
         saved.close()
 
 
-def has_checksum(stored: StoredTensor, data: Buffer) -> bool:
+def matches_checksum(stored: StoredTensor, data: Buffer) -> bool:
     """Return whether the bytes of a saved tensor are intact. This function uses no accelerator."""
     checksum = RunningChecksum(device_checksum=stored.device_checksum)
     checksum.update(data)
@@ -345,7 +350,7 @@ def first_intact(
 ) -> T:
     """Return the first intact copy of some data, or raise ``CheckpointError`` if there is none."""
     problems = []
-    for copy in range(source.copies):
+    for copy in range(source.max_copies):
         try:
             data = read(copy)
             if is_intact(data):

@@ -28,7 +28,7 @@ from .checkpoints.rank_checkpoints import Checkpoints
 from .group import Group
 from .restore_order import is_superseded
 from .save_requests import GroupSave
-from .saved import PartSource, first_intact, has_checksum, read_description
+from .saved import PartSource, first_intact, matches_checksum, read_description
 from .snapshots.contents import WrittenPart
 from .snapshots.inherited import InheritedSnapshots
 from .snapshots.parts import Part, assign_writers, complete_snapshots
@@ -132,7 +132,7 @@ def _save_snapshot(
     if any(traces):
         record_written = checkpoints.create_record().copy_from(traces)
         wait([record_written], timeout=LISTING_TIMEOUT)
-    group.barrier()
+    group.exit_barrier()
 
 
 def _by_preference(headers: list[Part]) -> list[Part]:
@@ -235,7 +235,7 @@ def _read_intact(source: PartSource, part: Part) -> WrittenPart:
             stored = description.tensors[piece.tensor]
             if piece.size != stored.size:
                 continue
-            if not has_checksum(stored, data[piece.offset : piece.offset + piece.size]):
+            if not matches_checksum(stored, data[piece.offset : piece.offset + piece.size]):
                 return False
         return True
 

@@ -88,8 +88,8 @@ class Measurements:
         resize_deferred: A resize is waiting for the end of the epoch.
         may_resize: The job has a range of nodes or a declared global batch, and keeps snapshots in
             memory.
-        incomplete_update: The state is not saved, because a resize has broken, or would break, its
-            update.
+        incomplete_update: The state is not saved, because it is inside a gradient accumulation
+            whose optimizer step has, or after a resize would have, the wrong number of samples.
     """
 
     step: float
@@ -123,6 +123,11 @@ class Measurements:
     resize_deferred: float = 0.0
     may_resize: float = 0.0
     incomplete_update: float = 0.0
+
+    @property
+    def has_snapshot(self) -> bool:
+        """Whether the ranks have timed a snapshot of this training."""
+        return self.snapshot_seconds != 0
 
     @property
     def is_stopping(self) -> bool:
@@ -322,8 +327,9 @@ def _is_snapshot_due(intervals: Intervals, measured: Measurements, previous_step
         return False
     if not intervals.snapshot_steps:
         return measured.since_snapshot >= snapshot_interval(measured.snapshot_seconds)
-    is_first = not measured.snapshot_seconds
-    return is_first or passed_multiple(int(measured.step), previous_step, intervals.snapshot_steps)
+    if not measured.has_snapshot:
+        return True
+    return passed_multiple(int(measured.step), previous_step, intervals.snapshot_steps)
 
 
 def _steps_until_coordination(intervals: Intervals, step: int, step_seconds: float) -> int:

@@ -96,7 +96,7 @@ class SnapshotProcedure:
         if not kind.is_result and not self.snapshotter.has_snapshot:
             self.live_state.report_unsaved_parameters(state.captured)
         header = self._header(start_time, evaluation, kind)
-        contents = self.snapshotter.divide(self._annotate(state), header)
+        contents = self.snapshotter.start_snapshot(self._annotate(state), header)
         # All ranks have now read their tensors, and `state_dict()` may have run further
         # collectives.
         self.steps.check_collectives()

@@ -19,7 +19,7 @@ from . import schedule
 from .checkpoints.rank_checkpoints import Checkpoints
 from .group import Group
 from .snapshots.buffers import SnapshotMemory
-from .snapshots.contents import PartContents
+from .snapshots.contents import PartContents, WrittenPart
 from .snapshots.parts import Part
 from .snapshots.replicated import ReplicatedSnapshots
 from .snapshots.sharing import Holders
@@ -39,8 +39,8 @@ class RankSnapshotter:
     """Writes this rank's part of each snapshot, and measures what that costs.
 
     At a coordination point, :meth:`advance_checkpoints` precedes :meth:`plan`. If a snapshot is
-    due, :meth:`divide` and :meth:`store` follow. Once a snapshot exceeds a node's memory budget,
-    ``intervals.in_memory`` remains false, and the state is copied only for checkpoints.
+    due, :meth:`start_snapshot` and :meth:`store` follow. Once a snapshot exceeds a node's memory
+    budget, ``intervals.in_memory`` remains false, and the state is copied only for checkpoints.
 
     Attributes:
         intervals: How often the ranks save.
@@ -81,7 +81,9 @@ class RankSnapshotter:
     @property
     def expected_seconds(self) -> float:
         """The expected duration of a snapshot, or 0 before the first one."""
-        # An outage of 30 s during one snapshot must not postpone the next one by half an hour.
+        # The automatic interval is a large multiple of this duration. The minimum keeps one
+        # snapshot that an outage has delayed from postponing the next one by that multiple of the
+        # outage.
         return min(self._durations, default=0.0)
 
     def start_training(self, snapshot_every: int | None) -> None:
@@ -120,7 +122,9 @@ class RankSnapshotter:
         This is collective. It returns the measurements with an updated field ``writing``.
         """
         if measured.stop_requested and measured.saver_succeeded:
-            self._checkpoints.cancel()  # The savers have superseded them.
+            # The agents have already written the latest snapshot as a checkpoint, which makes the
+            # ranks' pending checkpoints obsolete.
+            self._checkpoints.cancel()
         if measured.writing:
             self._checkpoints.warn_if_slow()
 
@@ -134,7 +138,7 @@ class RankSnapshotter:
             return dataclasses.replace(measured, writing=self._checkpoints.has_pending)
         return measured
 
-    def divide(self, state: RankState, header: Part) -> PartContents:
+    def start_snapshot(self, state: RankState, header: Part) -> PartContents:
         """Number the next snapshot, and return this rank's share of it. This is collective."""
         self._snapshots_taken += 1
         header = msgspec.structs.replace(
@@ -156,12 +160,30 @@ class RankSnapshotter:
         """Write a snapshot to memory if all nodes have enough of it. This is collective.
 
         Args:
-            contents: The result of :meth:`divide`.
+            contents: The result of :meth:`start_snapshot`.
             start_time: When the rank started to read the state.
             checkpoint: Whether to start a checkpoint from the snapshot.
             evaluation: The value of the metric of ``--keep-best`` for this state, by name.
             leaving: Whether this node is leaving the job.
         """
+        part = contents.part
+        written = self._write(contents, checkpoint=checkpoint, leaving=leaving)
+
+        # The schedule advances even if nothing was written, because the state has been read.
+        now = time.monotonic()
+        self.last_snapshot = SavePoint(part.step, now)
+        self._durations.append(now - start_time - self._memory.allocation_seconds)
+        _log.debug("snapshot taken", step=part.step, rank=part.rank, seconds=self.expected_seconds)
+
+        if checkpoint:
+            assert written is not None
+            self._checkpoints.start([written], evaluation=evaluation)
+            self.last_checkpoint = SavePoint(part.step, time.monotonic())
+
+    def _write(
+        self, contents: PartContents, *, checkpoint: bool, leaving: bool
+    ) -> WrittenPart | None:
+        """Copy a part, or return None if it exceeds the budget and no checkpoint needs it."""
         part = contents.part
         if self.intervals.in_memory:
             fits = self._memory.prepare(part.size, leaving=leaving)
@@ -170,16 +192,10 @@ class RankSnapshotter:
         if self.intervals.in_memory:
             written = self._memory.write(contents, in_use=self._checkpoints.snapshots_in_use)
             self._counter.store_snapshot(part.step)
-        elif checkpoint:
-            # The node may not have enough memory for a second private copy.
-            self._checkpoints.finish()
-            written, _ = contents.write(SnapshotMemory().reserve(part.size))
-
-        now = time.monotonic()
-        self.last_snapshot = SavePoint(part.step, now)
-        self._durations.append(now - start_time - self._memory.allocation_seconds)
-        _log.debug("snapshot taken", step=part.step, rank=part.rank, seconds=self.expected_seconds)
-
-        if checkpoint:
-            self._checkpoints.start([written], evaluation=evaluation)
-            self.last_checkpoint = SavePoint(part.step, time.monotonic())
+            return written
+        if not checkpoint:
+            return None
+        # The node may not have enough memory for a second private copy.
+        self._checkpoints.finish()
+        written, _ = contents.write(SnapshotMemory().reserve(part.size))
+        return written

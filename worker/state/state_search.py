@@ -1,4 +1,9 @@
-"""Finds and reads the saved state with which a training starts in restart mode."""
+"""Finds and reads the saved state with which a training starts in restart mode.
+
+A *training* is an outermost ``state.loop()`` or one call of a Trainer, and they are numbered from
+1. If a script pretrains and then fails while it fine-tunes, a restart skips training 1 by restoring
+its final checkpoint, and resumes training 2 from the latest state.
+"""
 
 from __future__ import annotations
 
@@ -52,8 +57,7 @@ class StateSearch:
 
     The public methods are collective.
 
-    ``announced`` is the generation and the step of the run's latest checkpoint in the event log, if
-    there is one.
+    ``announced_step`` is the step of the run's latest checkpoint in the event log, if there is one.
     """
 
     def __init__(
@@ -64,22 +68,25 @@ class StateSearch:
         checkpoints: CheckpointFinder,
         trainings: Trainings,
         *,
-        announced: tuple[int, int] | None,
+        announced_step: int | None,
     ) -> None:
         self._group = group
         self._context = context
         self._memory = memory
         self._checkpoints = checkpoints
         self._trainings = trainings
-        self._announced_step: int | None = None
-        if announced is not None:
-            _, self._announced_step = announced
+        self._announced_step = announced_step
 
     def has_candidates(self) -> bool:
         """Return whether the run has a snapshot or a checkpoint, without reading it."""
+        # All ranks take the same branch. They have the same options, have exchanged their lists of
+        # copies, and receive the position from rank 0.
         if complete_snapshots(self._memory.inherited.copies) or self._context.resume_run:
             return True
-        return self._checkpoints.find_latest_position() is not None or self._is_saved(step=1)
+        if self._checkpoints.find_latest_position() is not None:
+            return True
+        # Any checkpoint counts, including one that only the event log has.
+        return self._is_saved_on_any_rank(min_step=1)
 
     def find_header(self, training: int) -> Part | None:
         """Return rank 0's header of the latest saved state.
@@ -101,7 +108,8 @@ class StateSearch:
     def find(self, items: Items, *, fixed_interval: bool, is_rollback: bool) -> FoundState | None:
         """Return the state of the current training, if it has one.
 
-        The options are those of :func:`choose`.
+        If a later training has a saved state, this also marks the current one as skipped. The
+        options are those of :func:`choose`.
         """
         read = functools.partial(self._read, items)
         snapshot = self._find_snapshot(read, fixed_interval=fixed_interval, is_rollback=is_rollback)
@@ -129,11 +137,12 @@ class StateSearch:
             )
 
         manifest, saved = opened
+        if saved.header.training == self._trainings.number:
+            return FromCheckpoint(saved, manifest.directory)
+        saved.close()  # Only its header is needed.
         if saved.header.training > self._trainings.number:
             return FromFinishedTraining(self._trainings.skip(saved.header, read))
-        if saved.header.training < self._trainings.number:
-            return None
-        return FromCheckpoint(saved, manifest.directory)
+        return None
 
     def _find_snapshot(
         self, read: _Read, *, fixed_interval: bool, is_rollback: bool
@@ -155,7 +164,8 @@ class StateSearch:
                 except CheckpointError as error:
                     # The ranks may have failed before they could commit it.
                     self._report_skipped(part, str(error))
-            if part.training != self._trainings.number:
+                    continue
+            if part.training < self._trainings.number:
                 continue
             if part.previous in complete and self._is_unsaved_result(part):
                 # A Trainer that resumed after its last step would not write the final checkpoint
@@ -171,14 +181,16 @@ class StateSearch:
 
     def _is_unsaved_result(self, part: Part) -> bool:
         """Return whether resuming from a snapshot would skip an uncommitted final checkpoint."""
-        return part.is_result and part.planned and not self._is_saved(part.step)
+        if not (part.is_result and part.planned):
+            return False
+        return not self._is_saved_on_any_rank(min_step=part.step)
 
-    def _is_saved(self, step: int) -> bool:
-        """Return whether the storage or the event log has a checkpoint of at least this step."""
+    def _is_saved_on_any_rank(self, *, min_step: int) -> bool:
+        """Return whether the storage or the event log has such a checkpoint. This is collective."""
         latest, _ = self._checkpoints.latest_step_and_age()
         if self._announced_step is not None:
             latest = max(latest, self._announced_step)
-        return self._group.is_true_on_any(latest >= step)
+        return self._group.is_true_on_any(latest >= min_step)
 
     def _read(self, items: Items, source: PartSource) -> SavedState:
         """Open a state, and verify its tensors if it belongs to the current training."""

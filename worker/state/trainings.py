@@ -72,6 +72,15 @@ def label_candidates(items: Items) -> dict[str, object]:
     return {"torch.initial_seed()": torch.initial_seed(), **items.values}
 
 
+@dataclasses.dataclass(slots=True)
+class _FinalState:
+    """What is known about the final state of one training."""
+
+    checkpoint: str | None = None  # Its directory, once it has one.
+    held: RankState | None = None  # A copy, if the training has ended without a checkpoint.
+    copy_error: str | None = None  # Why that copy has failed.
+
+
 class Trainings:
     """The trainings that this process has started.
 
@@ -82,7 +91,6 @@ class Trainings:
     Attributes:
         earlier: The directory of each earlier training's final checkpoint, or None for one that has
             none.
-        final_checkpoint: That directory for the current training, once it is known.
         is_skipped: Whether the current training had finished, and a later one had started, before
             the restart.
         labels: The values that identify the current training.
@@ -91,10 +99,8 @@ class Trainings:
     def __init__(self, group: Group, context: RunContext) -> None:
         self._group = group
         self._context = context
-        self._held: RankState | None = None
-        self._copy_error: str | None = None
+        self._final = _FinalState()
         self.earlier: tuple[str | None, ...] = ()
-        self.final_checkpoint: str | None = None
         self.is_skipped = False
         self.labels = TrainingLabels()
 
@@ -106,30 +112,30 @@ class Trainings:
     def hold(self, copy: Callable[[], RankState]) -> None:
         """Keep the final state of a training without a checkpoint, in case a training follows."""
         try:
-            self._held = copy()
+            self._final.held = copy()
         except Exception as error:  # noqa: BLE001
             # The script may be failing, and its own error must be reported.
-            self._copy_error = (
+            self._final.copy_error = (
                 f"rank {self._group.rank} failed to copy it: {type(error).__name__}: {error}"
             )
 
     def record_final_checkpoint(self, directory: str) -> None:
         """Record which checkpoint holds the final state of the current training."""
-        self.final_checkpoint = directory
+        self._final.checkpoint = directory
 
     def take_held(self) -> RankState | None:
         """Return the final state that still needs a checkpoint, if all ranks have it.
 
         This is collective.
         """
-        held = self._held
-        self._held = None
-        if self.final_checkpoint is not None:
+        held = self._final.held
+        self._final.held = None
+        if self._final.checkpoint is not None:
             return None
         if self._group.is_true_on_all(held is not None):
             return held
 
-        cause = self._group.first(self._copy_error, str)
+        cause = self._group.first(self._final.copy_error, str)
         if cause is None:
             cause = "it has ended with an exception"
         self._group.report(
@@ -154,10 +160,9 @@ class Trainings:
             )
         if self.number == 1 and not self.is_skipped:
             self._explain(limit)
-        self.earlier += (self.final_checkpoint,)
-        self.final_checkpoint = None
+        self.earlier += (self._final.checkpoint,)
+        self._final = _FinalState()
         self.is_skipped = False
-        self._copy_error = None
 
     def skip(self, later: Part, read: Callable[[PartSource], SavedState]) -> SavedState:
         """Return the final state of the current training, given a state of a ``later`` one.
@@ -194,8 +199,12 @@ class Trainings:
             )
 
         assert saved is not None
-        self._check_labels(saved.header, later)
-        self.final_checkpoint = directory
+        try:
+            self._check_labels(saved.header, later)
+        except StateError:
+            saved.close()
+            raise
+        self._final.checkpoint = directory
         self.is_skipped = True
         self._group.report(
             f"skipping training {self.number}, and restoring its final state from checkpoint "

@@ -68,8 +68,9 @@ class CheckpointFinder:
     def latest_step_and_age(self) -> tuple[int, float]:
         """Return the step and the age in seconds of the latest checkpoint.
 
-        This uses the listing of :meth:`find_latest_position`. Without a checkpoint, the step is 0
-        and the age is infinite.
+        :meth:`find_latest_position` must have been called, because this reuses its listing instead
+        of waiting for the storage again. Without a checkpoint, the step is 0 and the age is
+        infinite.
         """
         if self._group.rank != 0:  # Only rank 0 lists the checkpoints.
             local = (0, 0.0)

@@ -34,14 +34,14 @@ class _Reduction:
         bucket: DDP's buffer, which receives the result.
         padded: The values to send, padded to a multiple of the world size. The all-gather
             overwrites them. Without a conversion or padding, this is ``bucket`` itself.
-        slices: This rank's slice of every rank's bucket, with the shape (world size, n). It is
-            emptied once the all-gather has started.
+        slices: This rank's slice of every rank's bucket, with the shape (world size, n), during the
+            all-to-all. It is None during the all-gather, which frees its memory.
         work: The collective in progress, which is first the all-to-all and then the all-gather.
     """
 
     bucket: torch.Tensor
     padded: torch.Tensor
-    slices: torch.Tensor
+    slices: torch.Tensor | None
     work: Any
     result: torch.futures.Future[torch.Tensor]
 
@@ -64,9 +64,9 @@ class HookState:
         gradient_bytes: The size of the gradients as they are sent.
         reductions: The buckets of the current backward pass that collectives are reducing.
         on_servers: The buckets of the current backward pass that servers are adding.
-        finished: The latest collectives. If a gloo thread held the last reference to one, it would
-            need the GIL to free its tensors. Waiting for the GIL while the interpreter exits aborts
-            the process.
+        keep_alive_work: The latest collectives. If a gloo thread held the last reference to one, it
+            would need the GIL to free its tensors. Waiting for the GIL while the interpreter exits
+            aborts the process.
     """
 
     group: dist.ProcessGroup
@@ -76,7 +76,7 @@ class HookState:
     servers: "RankServers | None" = None
     reductions: list[_Reduction] = dataclasses.field(default_factory=list)
     on_servers: list[_OnServers] = dataclasses.field(default_factory=list)
-    finished: list[Any] = dataclasses.field(default_factory=list)
+    keep_alive_work: list[Any] = dataclasses.field(default_factory=list)
 
     def may_use_servers(self, method: ReductionMethod) -> bool:
         """Return whether this model may use reduction servers with a value of ``--reduction``."""
@@ -240,18 +240,18 @@ def _finish_collectives(state: HookState) -> None:
         if reduction.padded is not reduction.bucket:
             reduction.bucket.copy_(reduction.padded[: reduction.bucket.numel()])
         reduction.result.set_result(reduction.bucket)
-    state.finished = [reduction.work for reduction in reductions[-_GLOO_THREADS:]]
+    state.keep_alive_work = [reduction.work for reduction in reductions[-_GLOO_THREADS:]]
     reductions.clear()
 
 
 def _sum_and_gather(reduction: _Reduction, group: dist.ProcessGroup) -> None:
     """Add this rank's slices in rank order and start the all-gather, unless that is done."""
-    if not reduction.slices.numel():
+    if reduction.slices is None or not reduction.bucket.numel():
         return
     reduction.work.wait()
     total = reduction.slices[0].clone()
     for addend in reduction.slices[1:]:
         total += addend
-    reduction.slices = total.new_empty(0)
+    reduction.slices = None
     outputs = list(reduction.padded.view(group.size(), -1))
     reduction.work = dist.all_gather(outputs, total, group=group, async_op=True)

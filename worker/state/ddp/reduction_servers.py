@@ -106,16 +106,20 @@ class RankServers:
         """
         # If a rank hangs, the remaining ranks wait in this collective, where the hang detection and
         # torch's timeout apply.
-        self._group.maximum([0.0])
+        self._group.barrier_or_raise()
         failed = frozenset[str]()
         while any(pending.transfer is not None for pending in sums):
             failed |= _wait_for_transfers(sums)
+            # A server may have failed for only one rank, but all ranks must send its chunks again.
+            # `confirm` checks whether the ranks can continue unchanged. If not, `agree` merges
+            # their failures and selects the servers for the retry.
             if not self._exchange.confirm(failed, self._workload):
                 failed = self.agree(failed)
             for pending in sums:
-                self._retry_failed_chunks(pending, failed)
+                self._complete_or_retry(pending, failed)
 
-    def _retry_failed_chunks(self, pending: ServerSum, failed: frozenset[str]) -> None:
+    def _complete_or_retry(self, pending: ServerSum, failed: frozenset[str]) -> None:
+        """Mark the chunks of working servers as done, and upload those of ``failed`` ones again."""
         if pending.transfer is None:
             return
         pending.missing = pending.transfer.chunks_of(failed)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import functools
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any
@@ -28,6 +29,7 @@ from reknit.worker.state.tensors import devices, module_extras
 from reknit.worker.state.tensors.dtensors import is_dtensor, local, shard_grid, shard_offset
 
 from . import optimizers, random_state
+from .encoded_item import EncodedItem
 from .items import Items, accessors, is_rng, needs_object
 
 _SUPPORTED_TYPES_HINT = (
@@ -84,17 +86,24 @@ def _rejecting_optimizer_initialization(name: str) -> Iterator[None]:
     ``get_optimizer_state_dict`` does that for an optimizer that has not stepped yet, which advances
     Adam's step count.
     """
-    sizes: list[int] = []
+    # The size of each optimizer's state before its first step. A wrapper's steps can be nested.
+    initial_sizes: dict[int, int] = {}
+    has_initialized = False
 
-    def record(optimizer: torch.optim.Optimizer, *_: object) -> None:
-        sizes.append(len(optimizer.state))
+    def before_step(optimizer: torch.optim.Optimizer, *_: object) -> None:
+        initial_sizes.setdefault(id(optimizer), len(optimizer.state))
 
-    with register_optimizer_step_pre_hook(record), register_optimizer_step_post_hook(record):
+    def after_step(optimizer: torch.optim.Optimizer, *_: object) -> None:
+        nonlocal has_initialized
+        size = len(optimizer.state)
+        has_initialized |= size != initial_sizes.get(id(optimizer), size)
+
+    with (
+        register_optimizer_step_pre_hook(before_step),
+        register_optimizer_step_post_hook(after_step),
+    ):
         yield
-
-    before_steps = sizes[::2]
-    after_steps = sizes[1::2]
-    if before_steps != after_steps:
+    if has_initialized:
         raise StateError(
             f"{name}.state_dict() called step() on an optimizer that has not been used yet, which "
             "changes training",
@@ -108,14 +117,14 @@ def _rejecting_optimizer_initialization(name: str) -> Iterator[None]:
 class _ItemEncoder:
     """Serializes the items of a ``State`` and collects their tensors.
 
-    Call :meth:`add` for each item, and then :meth:`finish`. An item becomes a list of its kind and
-    its state, in which indices replace the tensors. The kind determines how it is restored:
+    Call :meth:`add` for each item, and then :meth:`finish`. Each item becomes an ``EncodedItem``,
+    in which indices replace the tensors. Its kind determines how it is restored:
 
-    * "module": By ``load_state_dict()``. A third element holds its ``module_extras``.
+    * "module": By ``load_state_dict()``. Its extras are its ``module_extras``.
     * "object" and "generator": Through its :func:`accessors`.
     * "unstarted loader": As the state from which the loader will start.
     * "declared value": In place, because the script may refer to the very object that it has passed
-      to ``State``. A third element may hold its gradient.
+      to ``State``. The extras of a parameter are its gradient.
     * "value": By replacing the item.
     """
 
@@ -139,28 +148,27 @@ class _ItemEncoder:
         # The position of each tensor in `_tensors` and `_stored_tensors`, by its `identity`.
         self._indices: dict[Any, int] = {}
         self._optimizer_indices: list[int] = []
-        self._in_plain_container = False
 
     def add(self, name: str, item: Any) -> None:
         deepspeed_items.reject_part_of_engine(name, item)
         first = len(self._stored_tensors)
-        self._in_plain_container = False
 
         if isinstance(item, nn.Module):
             state = self._encode(item.state_dict(), name)
             extras = module_extras.read(item, gradients=self._includes_gradients)
-            coded = ["module", state, self._encode(extras, name)]
+            coded = EncodedItem("module", state, self._encode(extras, name), has_extras=True)
         elif _torchdata_compat.is_unstarted_loader(item):
-            coded = ["unstarted loader", self._encode(_torchdata_compat.pending_state(item), name)]
+            state = self._encode(_torchdata_compat.pending_state(item), name)
+            coded = EncodedItem("unstarted loader", state)
         elif needs_object(item):
-            kind = "generator" if is_rng(item) else "object"
-            coded = [kind, self._encode(accessors(item).read(), name)]
+            state = self._encode(accessors(item).read(), name)
+            coded = EncodedItem("generator" if is_rng(item) else "object", state)
         else:
             coded = self._encode_plain_value(name, item)
 
         if isinstance(item, torch.optim.Optimizer):
             self._optimizer_indices += range(first, len(self._stored_tensors))
-        self._encoded_items[name] = coded
+        self._encoded_items[name] = coded.to_stored()
 
     def finish(self) -> CapturedState:
         shards = filter(has_plain_data, map(local, self._items.parameters()))
@@ -182,31 +190,33 @@ class _ItemEncoder:
         )
         return CapturedState(description, self._tensors, self._optimizer_indices, self._indices)
 
-    def _encode_plain_value(self, name: str, value: Any) -> list[Any]:
-        self._in_plain_container = not isinstance(value, torch.Tensor)
-        is_declared = name in self._items.originals and self._items.originals[name] is value
-        if not is_declared:
-            return ["value", self._encode(value, name)]
-
-        coded = ["declared value", self._encode(value, name)]
+    def _encode_plain_value(self, name: str, value: Any) -> EncodedItem:
+        state = self._encode(value, name, in_plain_container=not isinstance(value, torch.Tensor))
+        is_original = name in self._items.originals and self._items.originals[name] is value
+        if not is_original:
+            return EncodedItem("value", state)
         if self._includes_gradients and _is_trainable(value):
-            coded.append(self._encode(value.grad, f"{name}.grad"))
-        return coded
+            gradient = self._encode(value.grad, f"{name}.grad")
+            return EncodedItem("declared value", state, gradient, has_extras=True)
+        return EncodedItem("declared value", state)
 
-    def _encode(self, value: Any, path: str) -> Any:
+    def _encode(self, value: Any, path: str, *, in_plain_container: bool = False) -> Any:
         # Storing the encoder would form a reference cycle, which would keep the gradients allocated
         # after `zero_grad`.
-        return Encoder(self._collect_tensor).encode(value, path)
+        collect = functools.partial(self._collect_tensor, in_plain_container=in_plain_container)
+        return Encoder(collect).encode(value, path)
 
-    def _collect_tensor(self, tensor: Any, path: str) -> int:
+    def _collect_tensor(self, tensor: Any, path: str, *, in_plain_container: bool) -> int:
         """Collect a tensor and return its index, which tied tensors share."""
-        if self._in_plain_container and _is_trainable(tensor):
+        if in_plain_container and _is_trainable(tensor):
             raise StateError(
                 f"{path} is a parameter in a plain container, where its gradient would not be saved"
             )
         shard = local(tensor)
         check_tensor(shard, path)
 
+        # The empty shards of different DTensors can have the same identity, but each needs its own
+        # entry with its global shape.
         is_empty_shard = is_dtensor(tensor) and not shard.numel()
         key = path if is_empty_shard else identity(shard)
         index = self._indices.setdefault(key, len(self._stored_tensors))

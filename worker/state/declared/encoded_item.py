@@ -32,3 +32,9 @@ class EncodedItem(NamedTuple):
         if extras:
             return cls(kind, state, extras[0], has_extras=True)
         return cls(kind, state)
+
+    def to_stored(self) -> list[Any]:
+        """Return the entry for ``Description.items``."""
+        if self.has_extras:
+            return [self.kind, self.state, self.extras]
+        return [self.kind, self.state]

@@ -52,16 +52,20 @@ class HeldModules:
         self._warn = warn
         self._report_difference = report_difference
         self._unchanged_checksums = {
-            path: self._reproducible_checksums(tensors) for path, tensors in self._tensors().items()
+            path: self._reproducible_checksums(tensors)
+            for path, tensors in self._reshard_and_collect().items()
         }
         """The checksum of each tensor that has the values that a restart recreates, by module and
         name.
         """
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the tensors that have changed, and a digest of the remaining parameters."""
+        """Return the tensors that have changed, and a digest of the remaining parameters.
+
+        A changed tensor is marked, so that all later calls return it without another checksum.
+        """
         modules = {}
-        for path, tensors in self._tensors().items():
+        for path, tensors in self._reshard_and_collect().items():
             if path in self._unchanged_checksums:
                 modules[path] = self._collect_changes(path, tensors)
             elif tensors:
@@ -82,7 +86,7 @@ class HeldModules:
         """Copy the saved tensors, which may be on the host, into the current ones."""
         for engine in filter(deepspeed_items.is_engine, self.modules().values()):
             engine.empty_partition_cache()  # Gathered weights would become stale.
-        for path, tensors in self._tensors().items():
+        for path, tensors in self._reshard_and_collect().items():
             if path in saved["modules"]:
                 self._load_module(path, tensors, saved["modules"][path])
 
@@ -95,7 +99,7 @@ class HeldModules:
     def restore_targets(self) -> dict[str, Any]:
         """Return the tensors that a restore overwrites, in the structure of :meth:`state_dict`."""
         modules = {}
-        for path, tensors in self._tensors().items():
+        for path, tensors in self._reshard_and_collect().items():
             whole = {
                 name: tensor
                 for name, tensor in tensors.items()
@@ -106,7 +110,7 @@ class HeldModules:
 
     def sharded_tensors(self) -> Iterator[tuple[str, Any]]:
         """Yield the path and the value of each DTensor of the modules."""
-        for path, tensors in self._tensors().items():
+        for path, tensors in self._reshard_and_collect().items():
             for name, tensor in tensors.items():
                 if is_dtensor(tensor):
                     yield f"{path}.{name}", tensor
@@ -114,40 +118,44 @@ class HeldModules:
     def _reproducible_checksums(self, tensors: Mapping[str, torch.Tensor]) -> dict[str, int]:
         """Return the checksums of a module's tensors, except for copies of the trained weights.
 
-        A restarted script may copy other weights, for example in a hook that runs again at the
-        start of the epoch.
+        For example, an exponential moving average starts as a copy of the model. A restarted script
+        may copy other weights, as in a hook that runs again at the start of the epoch, so the
+        average is saved even while it is unchanged. Only its copies of frozen weights are
+        reproducible.
         """
-        initial = _checksums(tensors)
-        weights = {
-            initial[name] for name, tensor in tensors.items() if isinstance(tensor, nn.Parameter)
+        initial_checksums = _checksums(tensors)
+        held_checksums = {
+            initial_checksums[name]
+            for name, tensor in tensors.items()
+            if isinstance(tensor, nn.Parameter)
         }
-        if not weights:
-            return initial
+        if not held_checksums:
+            return initial_checksums
 
-        parameters = list(self._declared_parameters())
-        trained = set(checksums([_shard(weight) for weight in parameters if weight.requires_grad]))
-        frozen = set(
-            checksums([_shard(weight) for weight in parameters if not weight.requires_grad])
-        )
-        is_copy = weights <= trained | frozen
-        if not is_copy:
-            return initial
-
-        constant = frozen - trained
-        # An expanded buffer cannot be written, neither by the script nor by a restore.
-        return {
-            name: value
-            for name, value in initial.items()
-            if value in constant or 0 in tensors[name].stride()
-        }
-
-    def _declared_parameters(self) -> Iterator[torch.Tensor]:
         for model in self._declared_modules():
             _reshard(model)
-        for model in self._declared_modules():
-            for parameter in model.parameters():
-                if has_plain_data(_shard(parameter)):
-                    yield parameter
+        trained_checksums = self._declared_checksums(requires_grad=True)
+        frozen_checksums = self._declared_checksums(requires_grad=False)
+        is_copy = held_checksums <= trained_checksums | frozen_checksums
+        if not is_copy:
+            return initial_checksums
+
+        constant_checksums = frozen_checksums - trained_checksums
+        return {
+            name: checksum
+            for name, checksum in initial_checksums.items()
+            if checksum in constant_checksums or _is_expanded(tensors[name])
+        }
+
+    def _declared_checksums(self, *, requires_grad: bool) -> set[int]:
+        """Return the checksums of the declared modules' trained or frozen parameters."""
+        shards = [
+            _shard(parameter)
+            for model in self._declared_modules()
+            for parameter in model.parameters()
+            if parameter.requires_grad == requires_grad
+        ]
+        return set(checksums(list(filter(has_plain_data, shards))))
 
     def _declared_modules(self) -> list[nn.Module]:
         return [item for item in self._declared.values() if isinstance(item, nn.Module)]
@@ -210,8 +218,8 @@ class HeldModules:
                         modules[path] = module
         return modules
 
-    def _tensors(self) -> dict[str, dict[str, torch.Tensor]]:
-        """Return the parameters and buffers that can be saved, by module and name."""
+    def _reshard_and_collect(self) -> dict[str, dict[str, torch.Tensor]]:
+        """Reshard the modules, and return the tensors that can be saved, by module and name."""
         tensors = {}
         for path, module in self.modules().items():
             _reshard(module)
@@ -259,6 +267,11 @@ def _reshard(module: nn.Module) -> None:
     for part in module.modules():
         if isinstance(part, sharded):
             part.reshard()
+
+
+def _is_expanded(tensor: torch.Tensor) -> bool:
+    """Return whether elements share memory, so that neither script nor restore can write them."""
+    return 0 in tensor.stride()
 
 
 def _shard(tensor: torch.Tensor) -> torch.Tensor:

@@ -13,9 +13,22 @@ from reknit.worker.state.adapters import deepspeed_items
 from reknit.worker.state.adapters.accelerate_items import unwrap_optimizer
 
 Hyperparameters = dict[str, list[str | None]]
-"""For each option of an optimizer, its formatted default, followed by its value in each parameter
-group.
-"""
+"""The stored form of an optimizer's :class:`_OptionValues`, by option."""
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class _OptionValues:
+    """The formatted values of one option. A value is None if it cannot be formatted."""
+
+    default: str | None
+    groups: list[str | None]  # Empty if the optimizer had already been loaded or stepped.
+
+    @classmethod
+    def parse(cls, stored: list[str | None]) -> _OptionValues:
+        return cls(default=stored[0], groups=stored[1:])
+
+    def to_stored(self) -> list[str | None]:
+        return [self.default, *self.groups]
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -69,10 +82,14 @@ def read(item: object) -> Hyperparameters:
     state = getattr(optimizer, "state", None)
     # The groups of an optimizer that has been loaded or stepped may be at any point of a schedule.
     is_new = isinstance(state, Mapping) and not state
-    sources = [defaults]
-    if is_new:
-        sources += _groups(optimizer)
-    return {str(option): [_value(source, option) for source in sources] for option in defaults}
+    groups = _groups(optimizer) if is_new else []
+    options = {}
+    for option in defaults:
+        values = _OptionValues(
+            _value(defaults, option), [_value(group, option) for group in groups]
+        )
+        options[str(option)] = values.to_stored()
+    return options
 
 
 def compare(saved: Hyperparameters, declared: Hyperparameters) -> Iterator[OptionChange]:
@@ -81,9 +98,13 @@ def compare(saved: Hyperparameters, declared: Hyperparameters) -> Iterator[Optio
     The parameter groups take precedence over the default.
     """
     for option in sorted(saved.keys() & declared.keys()):
-        default, *groups = zip(saved[option], declared[option], strict=False)
-        candidates = list(enumerate(groups))
-        candidates.append((0, default))  # A changed default is attributed to the first group.
+        old = _OptionValues.parse(saved[option])
+        new = _OptionValues.parse(declared[option])
+        # The script may have added groups, or one side may have none. Only common ones are
+        # compared.
+        candidates = list(enumerate(zip(old.groups, new.groups, strict=False)))
+        # A changed default is attributed to the first group.
+        candidates.append((0, (old.default, new.default)))
         for group, (before, now) in candidates:
             if before is None or now is None:
                 continue

@@ -14,6 +14,7 @@ from reknit.worker.state.tensors import dtensors
 
 from . import optimizers, random_state
 from .capture import identity
+from .encoded_item import EncodedItem
 from .items import Items, accessors
 from .tensor_reader import (
     RestoreSource,
@@ -27,8 +28,8 @@ from .tensor_reader import (
 class LiveTensors:
     """Matches the current tensors of a ``State`` with the saved ones.
 
-    A saved tensor is identified by its index in the description. A *target* is a live tensor into
-    which a saved tensor is read directly.
+    A saved tensor is identified by its index in the description, and a *coded* value has these
+    indices in place of its tensors. A *target* is a live tensor into which a saved one is read.
     """
 
     def __init__(self, items: Items, saved: RestoreSource, reader: TensorReader) -> None:
@@ -68,8 +69,9 @@ class LiveTensors:
         buffers = collections.Counter(
             shard_identity(buffer) for _, buffer in module.named_buffers(remove_duplicate=False)
         )
-        # A tied buffer may have separated from a non-persistent one, whose values would overwrite
-        # it.
+        # A new module may register one tensor as `mean` and as a non-persistent `initial_mean`,
+        # although they differed when they were saved. Loading `initial_mean` would then overwrite
+        # the saved values in the target of `mean`, so tied buffers are not targets.
         untied_buffers = {key for key, count in buffers.items() if count == 1}
         registered = untied_buffers.union(map(shard_identity, module.parameters()))
         candidates = {
@@ -112,20 +114,25 @@ class LiveTensors:
         weights = self._weight_indices()
         weight_indices = set(weights.values())
         declared = self._declared_storages()
+
+        def claim(shard: torch.Tensor, index: int) -> bool:
+            # Tensors that share memory at the start of a run, such as a weight and its average, may
+            # have had different values when they were saved.
+            key = identity(shard)
+            if key in weights:  # A live weight receives only its own saved values.
+                return weights[key] == index
+            if index in weight_indices:  # A saved weight belongs only in the live weight.
+                return False
+            if shard.untyped_storage() in declared:  # This would change another item.
+                return False
+            # Any other memory belongs to the first saved tensor that claims it.
+            return self._index_by_target.setdefault(key, index) == index
+
         targets = {}
         for path, index in indices.items():
             if path not in current or not self._reader.can_hold(current[path], index):
                 continue
-            # Tensors that share memory at the start of a run, such as a weight and its average, may
-            # have separated.
-            shard = dtensors.local(current[path])
-            key = identity(shard)
-            is_weight = key in weights or index in weight_indices
-            if is_weight or shard.untyped_storage() in declared:
-                owner = weights.get(key)
-            else:
-                owner = self._index_by_target.setdefault(key, index)
-            if owner == index:
+            if claim(dtensors.local(current[path]), index):
                 targets[index] = current[path]
         return targets
 
@@ -168,8 +175,7 @@ class LiveTensors:
 
         indices = {}
         for name in sorted(readers.keys() & self._encoded_items.keys()):
-            _, coded_state, *_ = self._encoded_items[name]
-            saved = tensor_indices(coded_state)
+            saved = tensor_indices(EncodedItem.parse(self._encoded_items[name]).state)
             for path, tensor in self.by_path(readers[name]).items():
                 key = shard_identity(tensor)
                 if path in saved and key is not None:

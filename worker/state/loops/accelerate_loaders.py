@@ -19,12 +19,16 @@ from reknit.worker.state.declared.random_state import RandomState
 
 from . import skipping
 
+NO_RNG_STATE = b""
+"""How a checkpoint stores that no RNG state must be restored for the prefetched batch."""
+
 
 class PrefetchState(TypedDict):
     """The saved state of an :class:`AccelerateIterator`."""
 
     epoch: int
-    # The global generators before the prefetched batch was loaded. Empty if workers loaded it.
+    # The global RNGs before the prefetched batch was loaded, or `NO_RNG_STATE` if workers loaded
+    # it.
     before_fetch: bytes
     exhausted: bool
 
@@ -42,10 +46,10 @@ def source(iterable: Any) -> Any:
     return iterable.base_dataloader if _has_class(iterable, "DataLoaderShard") else iterable
 
 
-def samples_per_step(loader: Any) -> int:
-    """Return ``Frame.samples_per_step`` for any iterable.
+def samples_per_step(loader: Any) -> int | None:
+    """Return the global batch size of any iterable.
 
-    This is the global batch size, or 0 if the order of the samples may depend on the world size.
+    It is None if the order of the samples may depend on the world size.
     """
     if not is_prepared(loader):
         return skipping.samples_per_step(loader)
@@ -55,13 +59,13 @@ def samples_per_step(loader: Any) -> int:
     batches = _unsharded(loader.base_dataloader.batch_sampler)
     if _is_independent_of_world_size(batches) and not loader.use_stateful_dataloader:
         return int(loader.total_batch_size)
-    return 0
+    return None
 
 
-def _dispatched_samples_per_step(loader: Any) -> int:
+def _dispatched_samples_per_step(loader: Any) -> int | None:
     base = loader.base_dataloader
     if not isinstance(base.dataset, IterableDataset) or not base.batch_size:
-        return 0
+        return None
     if loader.split_batches:
         return int(base.batch_size)
     # Rank 0 reads the batches of all ranks, one after the other.
@@ -113,7 +117,6 @@ class AccelerateIterator:
         self._saved = saved
         self._epoch: int = loader.iteration
         self._batches: Iterator[Any] = iter(loader)
-        self._position = 0
         self._has_started = False
         self._before_fetch: RandomState | None = None
 
@@ -126,14 +129,21 @@ class AccelerateIterator:
         if not self._loader.num_workers:
             self._before_fetch = random_state.capture(device=None)
         if self._has_started:
-            batch = next(self._batches)
-        else:
-            batch = self._start(open_source=lambda: self._open_source(0))
-        self._position += 1
-        return batch
+            return next(self._batches)
+        return self._start(open_source=lambda: self._open_source(0))
 
     def skip(self, count: int) -> None:
-        """Advance past ``count`` batches, and load only the one that had been prefetched."""
+        """Advance past ``count`` batches, and load only the one that had been prefetched.
+
+        The RNG state is captured at the start of each ``next()``::
+
+            call   loads     returns   the RNG state precedes
+            1      1 and 2   1         batch 1
+            2      3         2         batch 3
+
+        After the first call, no saved state directly precedes the prefetched batch. That call is
+        therefore repeated if possible, which loads both batches.
+        """
 
         def batches() -> Iterator[Any]:
             exhausted = self._saved is not None and self._saved["exhausted"]
@@ -147,10 +157,9 @@ class AccelerateIterator:
 
         can_reload = not self._loader.num_workers and not self._loader.use_stateful_dataloader
         if count == 1 and can_reload:
-            next(self)  # The saved generator states precede both of the first two batches.
+            next(self)
         elif count:
             self._start(batches)
-            self._position = count
 
     def replay(self, count: int, report: Callable[[str], None]) -> None:
         """Load and discard ``count`` batches."""
@@ -161,7 +170,7 @@ class AccelerateIterator:
 
     def state_dict(self) -> PrefetchState:
         """Return what is needed, besides the number of consumed batches, to continue."""
-        before_fetch = b""
+        before_fetch = NO_RNG_STATE
         if self._before_fetch is not None:
             before_fetch = msgspec.msgpack.encode(self._before_fetch)
         return PrefetchState(
@@ -171,7 +180,7 @@ class AccelerateIterator:
         )
 
     def _restore_generators(self) -> None:
-        if self._saved is not None and self._saved["before_fetch"]:
+        if self._saved is not None and self._saved["before_fetch"] != NO_RNG_STATE:
             self._before_fetch = msgspec.msgpack.decode(
                 self._saved["before_fetch"], type=RandomState
             )

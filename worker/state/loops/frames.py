@@ -16,6 +16,9 @@ from .loader_iterator import LoaderIterator
 from .resizability import Resizable
 from .wrapped_loaders import WrappedLoader
 
+NOT_REDISTRIBUTABLE = 0
+"""The stored ``Frame.samples_per_step`` of a loop whose order may depend on the world size."""
+
 Moment = tuple[bytes, dict[str, Any]]
 """The encoded global RNG state and ``Items.small_values()`` at one point of the script.
 
@@ -41,8 +44,8 @@ class Frame(msgspec.Struct, kw_only=True):
     fingerprint: int
     # The number of iterations that have started.
     started: int = 0
-    # The global batch size, or 0 if the loop is not redistributable.
-    samples_per_step: int = 0
+    # The global batch size.
+    samples_per_step: int = NOT_REDISTRIBUTABLE
     # Samples of this epoch that were used at other world sizes.
     samples_before: int = 0
     # The state was saved after the loop.
@@ -77,7 +80,7 @@ class Frame(msgspec.Struct, kw_only=True):
     @property
     def is_redistributable(self) -> bool:
         """Whether the rest of an epoch can be divided among another number of ranks."""
-        return self.samples_per_step > 0
+        return self.samples_per_step != NOT_REDISTRIBUTABLE
 
     def has_batch_size_of(self, other: Frame) -> bool:
         """Return whether both loops are known to have the same global batch size."""

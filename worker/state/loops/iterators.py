@@ -16,7 +16,7 @@ from reknit.worker.state.declared.random_state import RandomState
 from reknit.worker.state.saved import SavedState
 
 from . import accelerate_loaders, skipping
-from .accelerate_loaders import AccelerateIterator, PrefetchState
+from .accelerate_loaders import NO_RNG_STATE, AccelerateIterator, PrefetchState
 from .frames import Frame, OpenLoop
 from .loader_iterator import LoaderIterator, LoaderState, fresh_state, is_first_epoch
 from .position_transfer import PositionTransfer
@@ -297,7 +297,7 @@ def _saved_prefetching(loop: OpenLoop, depth: int, resume: LoopResume) -> Prefet
     state: PrefetchState | None = resume.values["prefetching"][depth]
     if state is not None and _has_other_samples(loop, resume.saved):
         # The prefetched batch is now a different one, so no RNG state is restored for it.
-        return PrefetchState(epoch=state["epoch"], before_fetch=b"", exhausted=False)
+        return PrefetchState(epoch=state["epoch"], before_fetch=NO_RNG_STATE, exhausted=False)
     return state
 
 

@@ -16,6 +16,7 @@ import torch
 from reknit._compat import torch_internals
 from reknit._utils import msgpack_codec
 from reknit._utils.errors import StateError, UsageError
+from reknit.events import Workload
 from reknit.worker.state.changes import ScriptChanges
 from reknit.worker.state.coordinator import Coordinator
 from reknit.worker.state.declared import framework_checks, random_state
@@ -26,7 +27,7 @@ from reknit.worker.state.saved import SavedState
 
 from . import accelerate_loaders, skipping, workload, wrapped_loaders
 from .data_order import DataOrder, OrderContext
-from .frames import Frame, LoopPosition, Moment, OpenLoop
+from .frames import NOT_REDISTRIBUTABLE, Frame, LoopPosition, Moment, OpenLoop
 from .iterators import END, LoopIterators
 from .loop_stack import LoopStack
 from .pipeline_state import Histories
@@ -275,6 +276,14 @@ class Loops:
         """Record the generators with which the first item is about to be produced."""
         loop.frame.at_first_item = random_state.capture(self._device)
 
+    def mark_fetches_ahead(self, loop: OpenLoop) -> None:
+        """Record that a framework holds one item of a loop on which it has not trained yet."""
+        loop.frame.fetches_ahead = True
+
+    def set_workload(self, known: Workload) -> None:
+        """Report a framework's workload, instead of deriving one from the open loops."""
+        self.coordinator.milestones.workload = known
+
     def complete_step(self, *, irregular: bool, resumable: bool) -> None:
         """Count a step, and save the state if that is due.
 
@@ -375,7 +384,9 @@ class Loops:
         target = self._resume.frames[-1]
         if not target.started:
             return True
-        return target.is_redistributable and accelerate_loaders.samples_per_step(iterable) > 0
+        if not target.is_redistributable:
+            return False
+        return accelerate_loaders.samples_per_step(iterable) is not None
 
     def _can_resume_before_first_item(self, loop: OpenLoop) -> bool:
         return not is_stateful_stream(loop.iterable) and self._stack.can_reenter_enclosing_loops()
@@ -399,7 +410,9 @@ class Loops:
             self._has_raised = False
             skips_step = False
             if self._resume is None:
-                skips_step = self.skipped_steps.skips(iterations, loop.iterable, loop.frame.started)
+                skips_step = self.skipped_steps.try_skip(
+                    iterations, loop.iterable, loop.frame.started
+                )
             if not skips_step:
                 yield item
 
@@ -421,7 +434,7 @@ class Loops:
                 )
                 steps_in_a_row = 0
             else:
-                iterations["has_steps"] = True
+                self.skipped_steps.step_ends(iterations)
                 self._complete_iteration(loop, is_irregular=is_irregular, skips_step=skips_step)
                 steps_in_a_row += 1
             # The duration of a skipped step must not determine the next coordination point.
@@ -465,7 +478,6 @@ class Loops:
 
     def _complete_iteration(self, loop: OpenLoop, *, is_irregular: bool, skips_step: bool) -> None:
         """Count an iteration that had no inner loop as a step."""
-        self.skipped_steps.warn_if_missed()
         frame = loop.frame
         samples = frame.samples_per_step if frame.is_redistributable else None
         self.coordinator.batches.iteration_completed(
@@ -487,7 +499,7 @@ class Loops:
             at_start=random_state.capture(self._device),
             fingerprint=skipping.fingerprint(iterable),
             continues_stream=self._position_transfer.is_unfinished(iterable),
-            samples_per_step=accelerate_loaders.samples_per_step(iterable),
+            samples_per_step=accelerate_loaders.samples_per_step(iterable) or NOT_REDISTRIBUTABLE,
         )
 
     def _reenter(self, loop: OpenLoop, depth: int, resume: LoopResume) -> None:

@@ -266,7 +266,7 @@ def _members(value: Any) -> dict[str, Any]:
     if _has_type(value, list, tuple):
         return {str(index): member for index, member in enumerate(value)}
     if type(value) is enumerate:
-        return {"iterator": skipping.enumerated(value)}
+        return {"iterator": skipping.unwrap_enumerate(value)}
     if _has_type(value, types.GeneratorType):
         is_unstarted = inspect.getgeneratorstate(value) == inspect.GEN_CREATED
         return dict(inspect.getgeneratorlocals(value)) if is_unstarted else {}

@@ -105,15 +105,16 @@ class SkippedSteps:
                 "before the loop, or use --rollback-to"
             )
 
-    def skips(self, iterations: Iterations, iterable: object, number: int) -> bool:
-        """Return whether to omit a loop's starting iteration ``number``.
+    def try_skip(self, iterations: Iterations, iterable: object, number: int) -> bool:
+        """Return whether to omit a loop's starting iteration ``number``, and record it if so.
 
-        This is collective within a skipped range.
+        This is collective within a skipped range, whose first step it reports.
         """
+        if not self._is_skip_requested:
+            return False
         group = self._coordinator.group
-        if not self._is_skip_requested or not group.is_true_on_all(
-            yields_steps(iterations, iterable)
-        ):
+        is_step = group.is_true_on_all(yields_steps(iterations, iterable))
+        if not is_step:
             return False
         if self._last_skipped != self._step - 1:
             group.report(
@@ -125,8 +126,9 @@ class SkippedSteps:
         self._last_skipped = self._step
         return True
 
-    def warn_if_missed(self) -> None:
-        """Warn if the step that is ending has run although it was to be skipped."""
+    def step_ends(self, iterations: Iterations) -> None:
+        """Record that an iteration had no inner loop, and warn if it should have been skipped."""
+        iterations["has_steps"] = True
         if self._is_skip_requested and self._last_skipped != self._step:
             self._coordinator.group.report(
                 f"warning: step {self._step} was not skipped, because state.loop() could not "
@@ -158,6 +160,7 @@ class SkippedSteps:
 
     @property
     def _step(self) -> int:
+        """The number of the step that is starting or running. Steps count from 1."""
         return self._coordinator.step + 1
 
     @property

@@ -17,6 +17,8 @@ from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, Itera
 from reknit._utils.optional_classes import class_if_imported
 from reknit.worker.state.declared.items import has_state_dict
 
+# Checkpoints store this fingerprint for all iterables that are not hashed, so they compare equal.
+_UNHASHED = 0
 _PROGRESS_SECONDS = 10.0
 
 Observe = Callable[[Iterator[Any]], Iterator[Any]]
@@ -37,7 +39,7 @@ def length(iterable: object) -> int | None:
         return None
 
 
-def enumerated(numbered: enumerate[Any]) -> object:
+def unwrap_enumerate(numbered: enumerate[Any]) -> object:
     """Return the iterator inside an ``enumerate``, which only the pickle protocol exposes."""
     return numbered.__reduce__()[1][0]
 
@@ -52,7 +54,7 @@ def without_progress_bar(iterable: Any) -> Any:
 
 
 def fingerprint(iterable: object) -> int:
-    """Return a hash of a range or of a list of indices or names, or 0 for other iterables.
+    """Return a hash of a range or of a list of indices or names, or else a constant.
 
     The end of a range is not hashed, so that a run can be resumed with more iterations.
     """
@@ -62,7 +64,7 @@ def fingerprint(iterable: object) -> int:
         iterable = iterable.start, iterable.step
     if isinstance(iterable, list | tuple) and all(type(item) in (int, str) for item in iterable):
         return xxhash.xxh3_64_intdigest(ascii(iterable).encode())
-    return 0
+    return _UNHASHED
 
 
 def saves_position(iterable: object) -> bool:
@@ -137,8 +139,14 @@ def start_at(
 ) -> Iterator[Any]:
     """Return an iterator that has already advanced past the first ``index`` items.
 
-    A loader with worker processes loads these items. ``LoaderIterator`` avoids that. ``observe``
-    receives the indices of a loader without worker processes, and otherwise the items.
+    Args:
+        iterable: Any iterable. Unless it :func:`skips_without_loading`, the items are produced.
+        index: The number of items to skip.
+        before_first_item: Called only for a loader without workers that skips items, after its
+            iterator is created and before its sampler yields an index. It can restore the RNG from
+            which the sampler draws.
+        observe: Receives the indices of such a loader, or else the items. It is not used for a
+            range, whose :func:`fingerprint` already determines its order.
     """
     if isinstance(iterable, range):
         return iter(iterable[index:])
@@ -189,10 +197,10 @@ def can_redistribute(iterable: Any) -> bool:
     )
 
 
-def samples_per_step(iterable: Any) -> int:
-    """Return ``Frame.samples_per_step``: the global batch size, or 0 if it is unknown."""
+def samples_per_step(iterable: Any) -> int | None:
+    """Return the global batch size of a loader that can be redistributed, or else None."""
     if not can_redistribute(iterable):
-        return 0
+        return None
     samples: int = iterable.batch_size * iterable.sampler.num_replicas
     return samples
 

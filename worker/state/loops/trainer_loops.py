@@ -126,7 +126,8 @@ class TrainerLoops:
             )
 
         self._batches = self._loops.enter(loader, replay=replay, resizable=self._resizable)
-        self._batches.frame.fetches_ahead = fetches_ahead
+        if fetches_ahead:
+            self._loops.mark_fetches_ahead(self._batches)
         return _until_end(
             functools.partial(self._loops.advance, self._batches, encloses_loops=False)
         )
@@ -143,7 +144,7 @@ class TrainerLoops:
         """
         assert self._batches is not None
         # A step has the same global batch at every world size.
-        self._loops.coordinator.milestones.workload = Workload(1.0, remaining_steps)
+        self._loops.set_workload(Workload(1.0, remaining_steps))
         self._loops.complete_step(irregular=irregular, resumable=True)
 
     def start_step(self) -> None:
@@ -157,17 +158,17 @@ class TrainerLoops:
             self._loops.leave(self._batches)
             self._batches = None
 
-    def finish(self, *, step_completed: bool = False) -> None:
+    def finish(self, *, has_uncounted_step: bool = False) -> None:
         """Write a checkpoint of the finished training.
 
         A resume from it restores all items in :meth:`start`.
 
         Args:
-            step_completed: Whether the last step has not been counted yet.
+            has_uncounted_step: Whether :meth:`step_completed` was not called for the last step.
         """
         assert self._epochs is not None
         self.end_epoch()
-        if step_completed:
+        if has_uncounted_step:
             self._loops.complete_step(irregular=False, resumable=False)
         self._loops.save_end(self._epochs, resumable=True)
         self.close()
@@ -181,7 +182,8 @@ class TrainerLoops:
         if self._is_closed:
             return
         if self._epochs is None:
-            self.start(())
+            # The framework has stopped before `start`, but a final state needs a loop's position.
+            self.start(counters=())
         assert self._epochs is not None
         self.end_epoch()
         self._loops.finish_saving()

@@ -32,7 +32,8 @@ class _PersistentWorkers:
     key: str
     # The script has started the current epoch itself, and may still continue it.
     is_used_outside: bool = False
-    # A snapshot in another loop has included these workers.
+    # A snapshot has included these workers while they were idle, so a resume could give their state
+    # to a later loader with the same key.
     was_saved: bool = False
     # Why a snapshot in another loop could not include them.
     problem: str | None = None
@@ -44,6 +45,11 @@ class WorkerLoaders:
     Persistent workers keep their generators while other loops run, so every snapshot includes them.
     A loader has no name, so it is recognized after a restart by its dataset's type and length, its
     batch size and its worker count.
+
+    For example, a snapshot in a validation loop also saves the idle workers of the training loader.
+    If both loaders look the same, it omits them, and the next training epoch warns. That epoch also
+    warns if the script had started a plain ``for`` loop over the training loader before the
+    snapshot.
 
     Args:
         idle: The result of :meth:`drain_and_save_idle_workers` in the snapshot to resume from.
@@ -58,7 +64,8 @@ class WorkerLoaders:
         self._persistent: weakref.WeakKeyDictionary[LoaderIterator, _PersistentWorkers] = (
             weakref.WeakKeyDictionary()
         )
-        # The most recently started workers for each key.
+        # The most recently started workers for each key. An entry outlives its loader, because a
+        # restarted script could not distinguish a deleted loader from its replacement either.
         self._latest: dict[str, _PersistentWorkers] = {}
         # The keys that several loaders share. Their idle workers are not saved.
         self._ambiguous: set[str] = set()

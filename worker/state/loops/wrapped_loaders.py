@@ -44,7 +44,7 @@ def _search(value: Any, depth: int) -> WrappedLoader | None:
     if isinstance(value, DataLoader):
         return _of_loader(value)
     if type(value) is enumerate:
-        return _search(skipping.enumerated(value), depth - 1)
+        return _search(skipping.unwrap_enumerate(value), depth - 1)
     if isinstance(value, types.GeneratorType):
         return _search(_iterable_of(value), depth - 1)
     if type(value).__module__ == DataLoader.__module__:

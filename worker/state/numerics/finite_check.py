@@ -26,6 +26,10 @@ from .rules import Level
 class FiniteCheck:
     """Compares the tensors of one training with the levels that they had when the state was good.
 
+    The *level* of a tensor is its worst value: finite, infinite or NaN. A tensor is *suspect* if
+    its level is worse than the tolerated one. A mask that starts with ``-inf`` is suspect only with
+    NaN.
+
     It reads the live tensors instead of calling ``state_dict()``, which may communicate, and may
     fail before the first step or inside an accumulation.
 
@@ -49,7 +53,11 @@ class FiniteCheck:
         self.tolerated: dict[str, int] = {}
 
     def resume(self, saved: Description) -> None:
-        """Keep tolerating what a saved state did, because a buffer may be finite only at times."""
+        """Adopt the tolerated levels of a saved state.
+
+        They cannot be measured again, because a buffer that uses NaN as a placeholder may have been
+        finite when it was saved.
+        """
         self._saved = saved
         self.tolerated = dict(saved.tolerated)
 
@@ -59,16 +67,28 @@ class FiniteCheck:
         After a resize, they can be in the shard of another rank.
         """
         measured, _ = self._measure(items)
-        if self._saved is not None:
-            self._checked.update(measured)
-        if self._saved is None or self._saved.is_finite:
-            for name, level in measured.items():
-                if level > self.tolerated.get(name, Level.FINITE):
-                    self.tolerated[name] = level
+        saved = self._saved
         self._saved = None
+        if saved is None:  # The script has created these values intentionally.
+            self._tolerate(measured)
+            return
+
+        # Restored tensors have been trained, so their first check must not treat them as new.
+        self._checked.update(measured)
+        # A job that only alerts also saves faulty states, whose values must remain suspect.
+        if saved.is_finite:
+            self._tolerate(measured)
+
+    def _tolerate(self, measured: dict[str, Level]) -> None:
+        for name, level in measured.items():
+            if level > self.tolerated.get(name, Level.FINITE):
+                self.tolerated[name] = level
 
     def find_suspect(self, items: Items) -> str | None:
-        """Return the name of the first suspect tensor on this rank, if there is one."""
+        """Return the name of the first suspect tensor on this rank, if there is one.
+
+        A tensor that is checked for the first time may be added to ``tolerated``.
+        """
         measured, buffers = self._measure(items)
         new = measured.keys() - self._checked
         self.tolerated = rules.tolerate_new(self.tolerated, measured, new, buffers)
@@ -76,7 +96,7 @@ class FiniteCheck:
         return rules.first_suspect(measured, self.tolerated, buffers)
 
     def _parameters(self, path: str, module: nn.Module) -> Iterator[tuple[str, torch.Tensor]]:
-        """Yield the parameters that this rank owns.
+        """Yield the parameters that this rank owns, and remember the sharded ones for later calls.
 
         After an evaluation, FSDP2 may leave gathered copies in place.
         """

@@ -68,12 +68,15 @@ class ReplicaCheck:
     def compare(self) -> ReplicaDifference | None:
         """Return how the replicas that were equal now differ.
 
-        This is collective, and normally reduces one number.
+        This is collective, and normally reduces one number. The digests that were read become the
+        baseline of the next call.
         """
         group = self._group
-        previous = self._current | self._previous
+        previous = dict(self._current)  # A model that is new in this check is its own baseline.
+        previous.update(self._previous)
         self._previous = self._current
-        if not group.total(rules.imbalance(self._current.values(), group.rank)):
+        # Three replicas with the digests a, b and c contribute -2a, b and c, which cancel if equal.
+        if group.total(rules.imbalance(self._current.values(), group.rank)) == 0:
             return None
 
         before = rules.find_divergences(group.all_gather(previous, dict[str, ReplicaDigest]))

@@ -45,9 +45,9 @@ class OriginEvidence(msgspec.Struct, frozen=True):
     """
 
     step: int
-    local_gradients: bool | None = None
-    batch: bool = False
-    loss: bool = False
+    non_finite_gradients: bool | None = msgspec.field(default=None, name="local_gradients")
+    non_finite_batch: bool = msgspec.field(default=False, name="batch")
+    non_finite_loss: bool = msgspec.field(default=False, name="loss")
     samples: tuple[int, ...] = ()
 
 
@@ -124,16 +124,22 @@ def find_divergences(
 def find_origin(
     evidence: Sequence[OriginEvidence | None], detected_step: int
 ) -> tuple[int, int | None]:
-    """Return the first step with non-finite values, and their rank if one stands out."""
+    """Return the first step with non-finite values, and the rank on which they have originated.
+
+    The first symptom that only some ranks have decides, and the lowest of those ranks is returned.
+    Without such a symptom, the rank is None, unless the job has a single rank with a symptom.
+    """
     by_rank = {rank: record for rank, record in enumerate(evidence) if record is not None}
     step = min((record.step for record in by_rank.values()), default=detected_step)
     earliest = [rank for rank, record in by_rank.items() if record.step == step]
 
-    by_gradients = [rank for rank in earliest if by_rank[rank].local_gradients]
-    by_loss = [rank for rank in earliest if by_rank[rank].loss]
-    by_batch = [rank for rank in earliest if by_rank[rank].batch]
+    by_gradients = [rank for rank in earliest if by_rank[rank].non_finite_gradients]
+    by_loss = [rank for rank in earliest if by_rank[rank].non_finite_loss]
+    by_batch = [rank for rank in earliest if by_rank[rank].non_finite_batch]
+    has_single_rank = len(evidence) == 1
     for ranks in (by_gradients, by_loss, by_batch):
         # A symptom on all ranks may have spread through a collective, or be caused by the model.
-        if len(ranks) == 1 or 0 < len(ranks) < len(evidence):
+        is_localized = has_single_rank or len(ranks) < len(evidence)
+        if ranks and is_localized:
             return step, ranks[0]
     return step, None

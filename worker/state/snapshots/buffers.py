@@ -88,6 +88,7 @@ class SnapshotMemory:
             # Writing to a sparse file on a full disk would raise SIGBUS.
             os.posix_fallocate(file.fileno(), 0, size)
             mapped = mmap.mmap(file.fileno(), size)
+        mapped.madvise(mmap.MADV_DONTFORK)
         self.spilled = True
         _log.warning(
             "too little free memory; the snapshot is stored in a file",

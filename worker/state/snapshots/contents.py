@@ -1,4 +1,9 @@
-"""Determines what a rank stores for a snapshot, and copies it into a buffer."""
+"""Determines what a rank stores for a snapshot, and copies it into a buffer.
+
+The ranks compare their tensors in groups, called *buckets*. The *holders* of a bucket are the ranks
+on which it is identical. All buckets with the same holders form a *segment*, of which each holder
+stores one *slice*. See ``sharing.py``.
+"""
 
 from __future__ import annotations
 
@@ -72,6 +77,9 @@ def agree_on_holders(
     holders = {bucket.id: previous.get(bucket.id, all_ranks) for bucket in buckets}
     segments = {bucket.key: holders[bucket.id].segment for bucket in buckets}
     sample = group.broadcast(segments, dict[int, int], source=number % group.size)
+    # The terms of a bucket's holders cancel if it is still identical on exactly those ranks. A
+    # nonzero value at the index `bucket.check` therefore means that its holders must be determined
+    # again.
     failures = group.xor(sharing.check_terms(buckets, holders, sample, group.rank))
     if any(failures):
         changed = [bucket for bucket in buckets if failures[bucket.check]]
@@ -150,7 +158,11 @@ class PartContents:
 def append_metadata(
     header: Part, slices: Sequence[Slice], description: Description
 ) -> tuple[Part, bytes]:
-    """Return the complete header of a part, and the metadata that follows its ``slices``."""
+    """Return the complete header of a part, and the metadata that follows its ``slices``.
+
+    The last slice must be the one that no other rank shares, as ``sharing.place`` guarantees. It
+    can therefore grow to hold the metadata.
+    """
     encoded = msgpack_codec.encode(description)
     table = shard_table.encode(description)
     *shared, private = slices

@@ -38,11 +38,11 @@ class MemorySource:
     ) -> None:
         self._context = context
         # The copies of each rank's part, starting with the one on this node.
-        self._copies: list[list[PartCopy]] = [[] for _ in range(copies[0].part.world_size)]
+        self._copies_by_rank: list[list[PartCopy]] = [[] for _ in range(copies[0].part.world_size)]
         for copy in sorted(copies, key=lambda copy: copy.node != context.node):
-            self._copies[copy.part.rank].append(copy)
-        self.parts: Sequence[Part] = [rank_copies[0].part for rank_copies in self._copies]
-        self.copies = max(map(len, self._copies))
+            self._copies_by_rank[copy.part.rank].append(copy)
+        self.parts: Sequence[Part] = [rank_copies[0].part for rank_copies in self._copies_by_rank]
+        self.max_copies = max(map(len, self._copies_by_rank))
         # A private mapping shares the pages of the file, and is writable, as torch expects.
         self._mapped = {
             copy.name: mmap.mmap(files[copy.name], 0, access=mmap.ACCESS_COPY)
@@ -59,9 +59,13 @@ class MemorySource:
     def read(self, rank: int, offset: int, size: int, copy: int) -> Buffer:
         """Return a byte range of a rank's part.
 
+        ``copy`` is an index below ``max_copies``. It wraps around for a part with fewer copies,
+        because one tensor may span several parts.
+
         Raises ``CheckpointError`` if its node does not respond.
         """
-        chosen = self._copies[rank][copy % len(self._copies[rank])]
+        available = self._copies_by_rank[rank]
+        chosen = available[copy % len(available)]
         if chosen.node == self._context.node:
             return _view(self._mapped[chosen.name], DATA_OFFSET + offset, size)
 
@@ -113,10 +117,15 @@ class MemorySource:
 
 
 def _view(mapped: mmap.mmap, offset: int, size: int) -> Buffer:
-    """Return a range of a mapping. Its pages count toward this process only while it is in use."""
+    """Return a range of a mapping. Its pages count toward this process only while it is in use.
+
+    Callers must not write to the result. Freeing a view resets the private pages in and around it
+    to the contents of the file, which would also discard writes to neighboring views.
+    """
     view = np.frombuffer(mapped, np.uint8)[offset : offset + size]
     if len(view):
         start = max(0, offset - offset % mmap.PAGESIZE - _FAULT_AROUND)
         length = offset + size + _FAULT_AROUND - start
-        weakref.finalize(view, mapped.madvise, mmap.MADV_DONTNEED, start, length).atexit = False
+        release_pages = weakref.finalize(view, mapped.madvise, mmap.MADV_DONTNEED, start, length)
+        release_pages.atexit = False
     return view

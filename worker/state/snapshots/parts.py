@@ -30,6 +30,14 @@ SnapshotId = tuple[int, int]
 class Part(StoredPart, frozen=True, kw_only=True):
     """The header of one rank's part of a snapshot. A snapshot of ring mode has a single part.
 
+    Checkpoints store these fields. Three flags encode the ``SnapshotKind``::
+
+        kind                       planned   is_result   loop_ended
+        PERIODIC                   no        no          no
+        PLANNED                    yes       no          no
+        RESULT                     yes       yes         no
+        RESULT_NEEDING_LAST_STEP   no        yes         yes
+
     Attributes:
         shard_table_size: The bytes of the table that follows the description; see `shard_table.py`.
         first_shard_digest: Covers the sharded parameters, if this rank has their first shards.
@@ -186,6 +194,9 @@ def choose(
       verified, and the steps between the two snapshots are cheap to repeat. With
       ``fixed_interval``, at most one step is repeated for this purpose. This does not apply to a
       rollback, which has announced its step.
+
+    Neither case applies if the latest snapshot was ``planned``, or if one of the two snapshots was
+    taken at another world size than the current one.
     """
     latest = complete[max(complete)]
     part = latest[0].part

@@ -37,7 +37,7 @@ def connect(context: RunContext, node: str, address: str) -> socket.socket:
     peer = Member(worker=node, incarnation=0, node=node, pid=0, address=address)
     hello = Hello(context.job, PURPOSE, 0, context.node, 0, node)
     return peer_connection.connect(
-        peer, hello, context.secret, cancelled=bool, tls=MutualTls.of(context)
+        peer, hello, context.secret, cancelled=lambda: False, tls=MutualTls.of(context)
     )
 
 
@@ -122,7 +122,9 @@ def _receive_file(
     for position in range(0, size, len(buffer)):
         piece = buffer[: size - position]
         peer_connection.receive_into(connection, piece)
-        os.pwrite(descriptor, piece, position)
+        written = 0
+        while written < len(piece):  # If memory is exhausted, the call after a short write raises.
+            written += os.pwrite(descriptor, piece[written:], position + written)
 
 
 def _send_range(
@@ -130,5 +132,8 @@ def _send_range(
 ) -> None:
     for position in range(0, size, len(buffer)):
         piece = buffer[: size - position]
-        os.preadv(descriptor, [piece], offset + position)
+        count = os.preadv(descriptor, [piece], offset + position)
+        # A memory file returns fewer bytes only at its end. The reply has a fixed size, so zeros
+        # replace the missing data, which the reader's checksum then rejects.
+        piece[count:] = bytes(len(piece) - count)
         peer_connection.send_bytes(connection, piece)

@@ -76,7 +76,16 @@ class Block(NamedTuple):
 def expected_holders(grid: ShardGrid, shape: tuple[int, ...], wanted: Block) -> list[int]:
     """Return the ranks whose shards of a tensor overlap a nonempty block.
 
-    This assumes that each dimension is split as by ``torch.chunk``.
+    This assumes that each dimension is split as by ``torch.chunk``. Each split divides the
+    remaining cells, and keeps those that overlap the block. For a 4 x 4 tensor on a 2 x 2 grid::
+
+        0 0 1 1
+        0 0 1 1
+        2 2 3 3
+        2 2 3 3   <- wanted
+
+    The split of the rows keeps the lower half, which has the number 1. The split of the columns
+    keeps both of its chunks, with the numbers ``1 * 2 + 0`` and ``1 * 2 + 1``.
     """
     # A cell is a block that overlaps `wanted`, with its row-major number in the grid so far.
     cells = [(0, Block.whole(shape))]
@@ -84,7 +93,8 @@ def expected_holders(grid: ShardGrid, shape: tuple[int, ...], wanted: Block) -> 
         smaller = []
         for number, cell in cells:
             length = math.ceil(cell.shape[dim] / count)
-            rows = cell.intersect(wanted).within(cell)[dim]
+            overlap = cell.intersect(wanted)
+            rows = overlap.within(cell)[dim]  # Relative to the start of the cell.
             for chunk in range(rows.start // length, math.ceil(rows.stop / length)):
                 shard = cell.narrow(dim, chunk * length, length)
                 smaller.append((number * count + chunk, shard))

@@ -35,8 +35,10 @@ _ROW_BYTES = 4 * _ROW_WORDS
 _MIN_BLOCK_ROWS = 64
 _MAX_BLOCK_ROWS = 1024
 _PREFERRED_BLOCKS = 128
-# The constants of SplitMix64.
-_MULTIPLIERS = np.array([0x9E3779B97F4A7C15, 0xBF58476D1CE4E5B9, 0x94D049BB133111EB], np.uint64)
+# The constants of SplitMix64. Checkpoints store checksums, so a change of these constants, of the
+# row size or of the keys would make existing checkpoints appear damaged.
+_POSITION_INCREMENT = np.uint64(0x9E3779B97F4A7C15)
+_MIX_MULTIPLIERS = np.array([0xBF58476D1CE4E5B9, 0x94D049BB133111EB], np.uint64)
 
 
 def checksums(tensors: Sequence[torch.Tensor]) -> list[int]:
@@ -83,15 +85,19 @@ class RunningChecksum:
             self._hasher.update(data.data)
             return
 
-        missing = _row_padding(len(self._incomplete_row))
-        first_row = np.concatenate([self._incomplete_row, data[:missing]])
-        if len(data) < missing:
+        # If a row had 8 bytes and 3 were carried over, 23 new bytes would consist of a head of 5
+        # that completes that row, 2 whole rows, and a tail of 2 that is carried over.
+        head_size = _row_padding(len(self._incomplete_row))
+        first_row = np.concatenate([self._incomplete_row, data[:head_size]])
+        if len(data) < head_size:
             self._incomplete_row = first_row
             return
 
-        end = len(data) - (len(data) - missing) % _ROW_BYTES
-        self._sums += [_sum_on_host(rows) for rows in (first_row, data[missing:end]) if len(rows)]
-        self._incomplete_row = data[end:].copy()
+        tail_size = (len(data) - head_size) % _ROW_BYTES
+        tail_start = len(data) - tail_size
+        whole_rows = data[head_size:tail_start]
+        self._sums += [_sum_on_host(rows) for rows in (first_row, whole_rows) if len(rows)]
+        self._incomplete_row = data[tail_start:].copy()
 
     def value(self) -> int:
         """Return the checksum of all pieces."""
@@ -197,8 +203,8 @@ def _blocks(
 def _combine(sums: torch.Tensor) -> int:
     """Mix the row sums of a tensor with their positions, and add them up."""
     positions = np.arange(1, len(sums) + 1, dtype=np.uint64)
-    mixed = sums.numpy().view(np.uint64) + positions * _MULTIPLIERS[0]
-    for multiplier in _MULTIPLIERS[1:]:
+    mixed = sums.numpy().view(np.uint64) + positions * _POSITION_INCREMENT
+    for multiplier in _MIX_MULTIPLIERS:
         mixed = (mixed ^ (mixed >> 32)) * multiplier
     return int(mixed.sum())
 

@@ -33,9 +33,9 @@ class LoadHistory:
         for stored, tensor in tensors.items():
             block = dtensors.own_block(tensor)
             # The states of ring mode have no checksums of single tensors.
-            has_checksum = stored.checksum != 0
+            matches_checksum = stored.checksum != 0
             has_same_algorithm = stored.device_checksum or tensor.is_cpu
-            if has_checksum and has_same_algorithm and block == Block.of(stored):
+            if matches_checksum and has_same_algorithm and block == Block.of(stored):
                 self._checksums[stored, block] = stored.checksum
             elif (stored, block) not in self._checksums:
                 unknown[stored] = tensor

@@ -331,7 +331,7 @@ class ResumeCheck:
         self._group.report(
             f"resume test: restarting the ranks to repeat the steps after step {test.step}"
         )
-        self._group.barrier()
+        self._group.exit_barrier()
         agent_channel.send(self._agent, agent_channel.ResumeTestProgress(self._plan, test))
         while True:
             agent_channel.receive(self._agent)
@@ -377,7 +377,7 @@ class ResumeCheck:
 
         is_mismatch_fatal = test is not None or self._attached.on_resume_mismatch == "stop"
         if verdict.outcome == "differs" and is_mismatch_fatal:
-            self._group.barrier()  # Rank 0 must have sent the event before another rank exits.
+            self._group.exit_barrier()  # Rank 0 must have sent the event before another rank exits.
             cause = "--on-resume-mismatch stop" if test is None else "a resume test"
             raise StateError(
                 f"the resume after step {self._resumed_step} differs, and {cause} stops the job "

@@ -20,10 +20,10 @@ from reknit.worker.state.tensors.dtensors import local
 _MAX_NESTING = 8
 
 
-def of_step(items: Items, batch: int) -> StepDigests:
+def of_step(items: Items, batch_digest: int) -> StepDigests:
     """Return the digests of the step that has just ended.
 
-    ``batch`` is the result of :func:`of_value` for its batch.
+    ``batch_digest`` is the result of :func:`of_value` for its batch.
     """
     parameters = items.parameters()
     # A step that only accumulates gradients leaves the parameters unchanged, whatever it computes.
@@ -32,10 +32,12 @@ def of_step(items: Items, batch: int) -> StepDigests:
     generators = random_state.capture(items.device())
     weights = of_value([parameters, gradients])
     if levels.worst([*parameters, *gradients]) is Level.NAN:
+        # The stored record has no separate flag, so the top 24 bits serve as one. One in 2**24
+        # ordinary digests has them set by chance. The other 40 bits still distinguish the weights.
         weights |= NAN_MARK
 
     return StepDigests(
-        batch=batch,
+        batch=batch_digest,
         learning_rates=of_value([_learning_rates(optimizer) for optimizer in optimizers]),
         torch_generators=of_value([generators.cpu, generators.accelerator]),
         numpy_generator=of_value(generators.numpy),
