@@ -129,7 +129,7 @@ class Group:
         extremes = zip(maxima[::2], maxima[1::2], strict=True)
         return all(highest <= -negated_lowest for highest, negated_lowest in extremes)
 
-    def barrier_or_raise(self) -> None:
+    def barrier(self) -> None:
         """Wait until all ranks have arrived, or raise the error of the collective."""
         self.maximum([0.0])
 
@@ -140,7 +140,7 @@ class Group:
         so every error of the collective is ignored, including a timeout.
         """
         with suppress(RuntimeError):
-            self.barrier_or_raise()
+            self.barrier()
 
     def all_gather(self, value: object, kind: Any) -> list[Any]:
         """Return each rank's ``value``.

@@ -324,7 +324,7 @@ def _match_copies(
     model_pairs: _Pairs,
     is_true_on_all: Callable[[bool], bool],
 ) -> tuple[list[str], _Pairs]:
-    """Return the modules that are copies of ``loaded`` models, and pair them with the same values."""
+    """Return the names of the ``loaded`` models' copies, and their paired tensors."""
     originals = [tensors[name] for name in loaded]
     names = []
     pairs: _Pairs = {}

@@ -57,6 +57,9 @@ class LossWatcher:
         # The step of the checkpoint that was reported for each spike, by the step of the spike. The
         # reporting thread replaces the whole dictionary, so readers need no lock.
         self._found_checkpoints: dict[int, int] = {}
+
+    def subscribe(self) -> None:
+        """Become the receiver of the losses that this process logs."""
         recorder.on_sampled_loss = self.observe
 
     @property

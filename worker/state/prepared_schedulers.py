@@ -113,7 +113,8 @@ def _adapts_accumulation(items: Items, saved: SavedState) -> bool:
     restorer = Restorer(items, saved)
     for name, item in items.values.items():
         if is_accelerator(item) and name in saved.description.items:
-            if restorer.decode_item(name)["accumulation_steps"] != item.gradient_accumulation_steps:
+            saved_steps = restorer.decode_item(name)["accumulation_steps"]
+            if saved_steps != item.gradient_accumulation_steps:
                 return True
     return False
 

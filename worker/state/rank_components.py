@@ -138,6 +138,7 @@ class RankComponents:
             size=self.group.size,
             find_checkpoint=self.checkpoints.finder.latest_step_up_to,
         )
+        self.losses.subscribe()
         self.resume_check = ResumeCheck(self.items, self.group, self.agent, attached, self.context)
         self.step_recorder = StepRecorder(
             self.resume_check, self.memory, self.steps.queue, rank=self.group.rank

@@ -144,7 +144,9 @@ class RankSnapshotter:
         header = msgspec.structs.replace(
             header, snapshot=(self._generation, self._snapshots_taken), previous=self._memory.latest
         )
-        contents = PartContents(state.captured, state.position, header, self._group, self._holders)
+        contents = PartContents.agree(
+            state.captured, state.position, header, self._group, self._holders
+        )
         self._holders = contents.holders
         return contents
 

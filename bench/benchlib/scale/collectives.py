@@ -168,7 +168,7 @@ def _run_rank(store: str, size: int, rank: int) -> _Counts:
         contextlib.redirect_stderr(io.StringIO()),
     ):
         ResumeCheck(items, group, agent, attached, context).conclude()
-    group.barrier()
+    group.exit_barrier()
     return meter.counts
 
 

@@ -169,13 +169,13 @@ def _save_ring(path: Path, items: Items, _: Group) -> None:
 def _save(directory: str, files: Sequence[int], items: Items, group: Group) -> Part:
     _train(items)
     header = Part(step=1, rank=group.rank, world_size=group.size, snapshot=(1, 1))
-    contents = PartContents(capture(items, items.values), b"", header, group)
+    contents = PartContents.agree(capture(items, items.values), b"", header, group)
     written, _ = contents.write(SnapshotFile(files[group.rank]).allocate(contents.part.size))
     agent, _agent_end = agent_channel.pair()
     checkpoints = Checkpoints(group, agent, _context("node0", directory))
     checkpoints.start([written])
     assert checkpoints.finish()
-    group.barrier()
+    group.exit_barrier()
     return written.part
 
 
@@ -252,7 +252,7 @@ def _observe(
     assert all(
         dtensors.local(parameter).min() == 1 for parameter in items.values["model"].parameters()
     )
-    group.barrier()
+    group.exit_barrier()
     return temporary, amplification
 
 

@@ -143,7 +143,7 @@ def _part(mesh: Mesh, rank: int, layers: int) -> tuple[Part, bytes]:
 class _Metadata:
     """A snapshot without its tensors, which records the rank and the size of each read."""
 
-    copies = 1
+    max_copies = 1
 
     def __init__(self, parts: list[tuple[Part, bytes]]) -> None:
         self.parts: Sequence[Part] = [part for part, _ in parts]

@@ -196,7 +196,9 @@ def test_final_wait_counts_progress_on_the_previous_checkpoint(
     final = fast.save(6, "ab", is_final=True, awaits_commit=True)
 
     def observations() -> int:
-        return sum(previous.directory in operation for operation in tuple(final.operations))
+        return sum(
+            previous.directory in operation for operation in tuple(final.progress.operations)
+        )
 
     try:
         wait_until(lambda: observations() == 1, what="the previous checkpoint is listed")

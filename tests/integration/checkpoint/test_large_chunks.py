@@ -135,5 +135,5 @@ def test_growing_file_of_another_writer_counts_as_progress(tmp_path: Path) -> No
             bytes(size)
         )
         saver._observe_other_writers(pending)
-        counts.append(len(pending.operations))
+        counts.append(len(pending.progress.operations))
     assert counts[0] < counts[1] == counts[2]

@@ -270,7 +270,7 @@ class BackgroundSnapshots:
             snapshot = pending.copy.result()
             if problem := check(snapshot):
                 _log.debug("skipped an in-memory snapshot", step=snapshot.step, reason=problem)
-            snapshot.script = pending.script
+            snapshot.stream_position = pending.script
             ledger = self._export_ledger()
 
             with self._lock:

@@ -38,7 +38,7 @@ from reknit.worker.ring.protocol import events as ev
 from reknit.worker.ring.runtime.driver import RingDriver
 from reknit.worker.ring.runtime.ledger_queue import LedgerQueue
 from reknit.worker.state.checkpoints.committer import Committer, no_event_log
-from reknit.worker.state.checkpoints.pending import PendingCheckpoint, Share, Stage
+from reknit.worker.state.checkpoints.pending import ManifestFields, PendingCheckpoint, Share, Stage
 from reknit.worker.state.checkpoints.writer import flat_files
 from reknit.worker.state.snapshots.buffers import Snapshot
 
@@ -371,7 +371,7 @@ class Checkpointer:
     ) -> PendingCheckpoint:
         """Return the checkpoint that the committer writes from this worker's copy."""
         driver = self._driver
-        snapshot.script = script
+        snapshot.stream_position = script
         chunk_bytes = self._committer.writer.chunk_bytes(snapshot.layout.total, len(writers))
         files = flat_files(
             snapshot, self._assigned_files(writers, snapshot.layout.total), chunk_bytes
@@ -386,12 +386,18 @@ class Checkpointer:
             fingerprint=xxhash.xxh3_64_intdigest(msgspec.msgpack.encode([snapshot.chain, sizes])),
             cost=snapshot.seconds,
             commits_locally=True,
-            workers=len(committed.owners),
-            evaluation=self._evaluations.get(snapshot.step),
-            terms=driver.terms,
-            chain=snapshot.chain,
-            verified_steps=partial(
-                verified_steps, snapshot.step, driver.terms, driver.ledger, self._preloaded_steps
+            manifest=ManifestFields(
+                workers=len(committed.owners),
+                evaluation=self._evaluations.get(snapshot.step),
+                terms=driver.terms,
+                chain=snapshot.chain,
+                verified_steps=partial(
+                    verified_steps,
+                    snapshot.step,
+                    driver.terms,
+                    driver.ledger,
+                    self._preloaded_steps,
+                ),
             ),
         )
 
@@ -400,7 +406,7 @@ class Checkpointer:
 
     def _is_finite(self, snapshot: Snapshot) -> bool:
         parameters = {name for name, _ in self._tracked.parameters()}
-        return weights_are_finite(snapshot.layout, snapshot.memory, parameters, snapshot.first)
+        return weights_are_finite(snapshot.layout, snapshot.memory, parameters, snapshot.offset)
 
     def confirm(self, step: int, weights_digest: int, optimizer_digest: int) -> None:
         """Verify the copies of the state before ``step`` against the workers' agreed digests."""
@@ -420,7 +426,7 @@ class Checkpointer:
                 continue
             pending.cost += self.stall_seconds
             # The script may have evaluated after the copy.
-            pending.evaluation = self._evaluations.get(step)
+            pending.manifest.evaluation = self._evaluations.get(step)
             self._committer.mark_verified(pending)
         self.memory.seal_async(step, partial(self._verifier.check_memory_snapshot, weights_digest))
 

@@ -202,7 +202,7 @@ class FinalCheckpoint:
         """End the wait on all workers if this node does not share the checkpoint directory."""
         if self._driver.state.saved_step:
             return  # An earlier checkpoint was committed, so the directory is shared.
-        has_written = pending.stage is Stage.REPORTED and bool(pending.files)
+        has_written = pending.stage is Stage.REPORTED and bool(pending.progress.files)
         if not has_written or len(pending.writers) <= 1:
             return  # This worker is not waiting for its peers.
         if time.monotonic() - self._committer.progress_at < STALL_TIMEOUT:

@@ -22,7 +22,7 @@ from reknit.worker.process.script_misuse import print_notice
 from reknit.worker.ring.runtime.event_sink import EventSink
 from reknit.worker.ring.runtime.ledger_queue import LedgerQueue
 from reknit.worker.state.checkpoints.committer import Committer
-from reknit.worker.state.checkpoints.pending import PendingCheckpoint, Share
+from reknit.worker.state.checkpoints.pending import ManifestFields, PendingCheckpoint, Share
 from reknit.worker.state.checkpoints.writer import flat_files
 from reknit.worker.state.restore_order import position_in, restore_order
 from reknit.worker.state.save_requests import RingSave
@@ -142,10 +142,14 @@ def _save_if_newer(
         generation=snapshot.generation,
         writers=[context.node],
         shares=[Share(files, is_finite)],
-        after_failure=request.after_failure,
-        terms=request.terms,
-        chain=snapshot.chain,
-        verified_steps=partial(verified_steps, snapshot.step, request.terms, ledger, request.done),
+        manifest=ManifestFields(
+            after_failure=request.after_failure,
+            terms=request.terms,
+            chain=snapshot.chain,
+            verified_steps=partial(
+                verified_steps, snapshot.step, request.terms, ledger, request.done
+            ),
+        ),
     )
 
     committer.start(pending)

@@ -38,7 +38,7 @@ def seal(file: SnapshotFile, snapshot: Snapshot, ledger: bytes) -> None:
     description = msgpack_codec.encode(
         _Description(
             layout=snapshot.layout.encode(),
-            script=snapshot.script,
+            script=snapshot.stream_position,
             ledger=ledger,
             chain=snapshot.chain,
             checksum=_checksum(snapshot.memory),
@@ -92,7 +92,7 @@ def read(pair: FilePair, part: Part, *, copy: bool = False) -> tuple[Snapshot, b
         generation=part.generation,
         layout=Layout.decode(description.layout),
         memory=memory,
-        script=description.script,
+        stream_position=description.script,
     )
     return snapshot, description.ledger
 

@@ -170,7 +170,7 @@ class Snapshotter:
                 captured.layout,
                 memory,
                 seconds=seconds,
-                first=span.start,
+                offset=span.start,
                 digests=digests,
             )
 

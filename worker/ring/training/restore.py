@@ -340,7 +340,7 @@ class ReplicaRestorer:
         self._driver.send(
             ev.StateRestored(snapshot.step, snapshot.chain, saved=False, announcement=announcement)
         )
-        return RestoredState(snapshot.step, snapshot.chain, snapshot.script)
+        return RestoredState(snapshot.step, snapshot.chain, snapshot.stream_position)
 
     def _resume_step(self, manifest: Manifest) -> int:
         """Return the step of this run's schedule at which training resumes from a checkpoint."""

@@ -337,11 +337,13 @@ class Committer:
             if pending.commits_locally:
                 self._commit_locally(pending, report)
             names = [
-                stored.file for stored in report.files if stored.file not in pending.uploaded_files
+                stored.file
+                for stored in report.files
+                if stored.file not in pending.progress.uploaded_files
             ]
             is_cancelled = partial(self.wait_for, lambda: pending.has_ended)
             for name in uploads.send(self.writer.root / pending.directory, names, is_cancelled):
-                pending.uploaded_files.add(name)
+                pending.progress.uploaded_files.add(name)
                 self._count_progress_once(pending, key=f"uploaded {name}")
         self._advance(pending, Stage.STORED)
 
@@ -360,24 +362,30 @@ class Committer:
             self._count_progress_once(pending, key=f"wrote {piece}")
 
         directory = self.writer.root / pending.directory
-        pending.files = {
+        pending.progress.files = {
             number: stored
-            for number, stored in pending.files.items()
+            for number, stored in pending.progress.files.items()
             if exists(directory / stored.file)
         }
         shares = list(pending.shares)
         files = {number: data for share in shares for number, data in share.files.items()}
-        pending.assigned_files = list(files)
-        missing = {number: data for number, data in files.items() if number not in pending.files}
+        pending.progress.assigned_files = list(files)
+        missing = {
+            number: data for number, data in files.items() if number not in pending.progress.files
+        }
 
         if shares:  # A cancellation removes them.
-            written = self.writer.write(pending.directory, missing, pending.synced_pieces, on_piece)
+            written = self.writer.write(
+                pending.directory, missing, pending.progress.synced_pieces, on_piece
+            )
             with closing(written):
                 for stored in written:
-                    pending.files[stored.number] = stored
+                    pending.progress.files[stored.number] = stored
                     self._count_progress_once(pending, key=f"synced {stored.file}")
         finite = all(share.is_finite() for share in shares)
-        return Report(self.name, tuple(pending.files.values()), finite, pending.fingerprint)
+        return Report(
+            self.name, tuple(pending.progress.files.values()), finite, pending.fingerprint
+        )
 
     def _commit_locally(self, pending: PendingCheckpoint, report: Report) -> None:
         """Make the files usable before their upload, once all writers on this machine are done."""

@@ -48,7 +48,7 @@ def remove_share(path: StoragePath, writer: str, pending: PendingCheckpoint) -> 
     with suppress(OSError):
         if isinstance(path, Path) and not has_manifest(path):
             remove_reports(path, writer)
-            for number in pending.assigned_files:
+            for number in pending.progress.assigned_files:
                 file = path / chunk_file(number, writer)
                 temporary_path(file).unlink(missing_ok=True)
                 file.unlink(missing_ok=True)

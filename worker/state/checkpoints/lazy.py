@@ -41,7 +41,7 @@ class LazyCheckpoint:
         self._saved: SavedState | FlatState
         if read_manifest(path).has_parts:
             source = CheckpointSource(path)
-            self._saved = SavedState(source, rank=0, world_size=None)
+            self._saved = SavedState(source, rank=0, current_world_size=None)
             is_replicated = len({part.replicated_digest for part in source.parts}) == 1
         else:
             reader = CheckpointReader(path)

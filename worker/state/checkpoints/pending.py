@@ -47,15 +47,58 @@ class Stage(enum.IntEnum):
     ENDED = enum.auto()
 
 
+@dataclasses.dataclass(slots=True, kw_only=True)
+class ManifestFields:
+    """What the creator of a checkpoint contributes to its :class:`Manifest`, which documents it.
+
+    Attributes:
+        evaluation: The manifest's field ``measured``.
+        verified_steps: Computes the manifest's field of that name from the parent checkpoint.
+    """
+
+    workers: int = 0
+    evaluation: Mapping[str, float] | None = None
+    after_failure: bool = False
+    ends_training: bool = False
+    requires: Sequence[str] = ()
+    steps_before_spikes: Sequence[int] = ()
+    normal_loss_step: int | None = None
+    has_parts: bool = False
+    terms: Terms | None = None
+    chain: int = 0
+    verified_steps: Callable[[Manifest | None], int] | None = None
+
+
+@dataclasses.dataclass(slots=True)
+class StorageProgress:
+    """What the ``Committer`` has stored so far, so that a retry can continue there.
+
+    Attributes:
+        assigned_files: The numbers of this process's files, which a discard removes.
+        files: This process's files on a disk.
+        synced_pieces: The progress within each file. See `Writer.write`.
+        directories: The most progress that was seen in each directory.
+        uploaded_files: The names of the files that the object store has received.
+        operations: A key for each storage operation that has succeeded. Only a new key postpones
+            the outage timeout, so that retries which repeat the same work eventually time out.
+    """
+
+    assigned_files: Sequence[int] = ()
+    files: dict[int, StoredFile] = dataclasses.field(default_factory=dict)
+    synced_pieces: dict[int, list[bytes]] = dataclasses.field(default_factory=dict)
+    directories: dict[str, DirectoryProgress] = dataclasses.field(default_factory=dict)
+    uploaded_files: set[str] = dataclasses.field(default_factory=set)
+    operations: set[str] = dataclasses.field(default_factory=set)
+
+
 @dataclasses.dataclass(slots=True, eq=False, kw_only=True)
 class PendingCheckpoint:
     """A checkpoint that is being written.
 
-    Its creator sets the fields before ``stage``. Those from ``workers`` to ``verified_steps`` go
-    into the :class:`Manifest`, which documents them. The ``Committer`` records its progress in the
-    remaining fields, so that a retry can continue there. Instances compare by identity.
+    The arguments of the constructor describe the request. The remaining attributes belong to the
+    ``Committer``, and other code only reads them. Instances compare by identity.
 
-    Attributes:
+    Args:
         writers: The names of the processes that store files. The first one commits.
         shares: The data to write. It is emptied as soon as its memory may be reused.
         fingerprint: A value that must be equal in the reports of all writers.
@@ -64,14 +107,8 @@ class PendingCheckpoint:
         is_final: No later checkpoint would replace it, so errors are retried.
         awaits_commit: This process watches for the manifest even if it does not commit.
         commits_locally: Whether the local copy becomes usable before its upload to an object store.
-        workers: The number of workers whose state is saved.
-        verified_steps: Computes the manifest's field of that name from the parent checkpoint.
-        assigned_files: The numbers of this process's files, which a discard removes.
-        files: This process's files on a disk.
-        synced_pieces: The progress within each file. See `Writer.write`.
-        directory_progress: The most progress that was seen in each directory.
-        uploaded_files: The names of the files that the object store has received.
-        operations: The operations that have counted as progress.
+
+    Attributes:
         busy_since: The start of the current storage operation, or None while its thread waits.
         expects_reports: Whether a missing report may still arrive.
         error: The latest failure.
@@ -89,31 +126,15 @@ class PendingCheckpoint:
     is_final: bool = False
     awaits_commit: bool = False
     commits_locally: bool = False
+    manifest: ManifestFields = dataclasses.field(default_factory=ManifestFields)
 
-    workers: int = 0
-    evaluation: Mapping[str, float] | None = None
-    after_failure: bool = False
-    ends_training: bool = False
-    requires: Sequence[str] = ()
-    steps_before_spikes: Sequence[int] = ()
-    normal_loss_step: int | None = None
-    has_parts: bool = False
-    terms: Terms | None = None
-    chain: int = 0
-    verified_steps: Callable[[Manifest | None], int] | None = None
-
-    stage: Stage = Stage.WRITING
-    start_time: float = 0.0
-    assigned_files: Sequence[int] = ()
-    files: dict[int, StoredFile] = dataclasses.field(default_factory=dict)
-    synced_pieces: dict[int, list[bytes]] = dataclasses.field(default_factory=dict)
-    directory_progress: dict[str, DirectoryProgress] = dataclasses.field(default_factory=dict)
-    uploaded_files: set[str] = dataclasses.field(default_factory=set)
-    operations: set[str] = dataclasses.field(default_factory=set)
-    busy_since: float | None = None
-    expects_reports: bool = True
-    error: str | None = None
-    is_committed: bool = False
+    stage: Stage = dataclasses.field(default=Stage.WRITING, init=False)
+    progress: StorageProgress = dataclasses.field(default_factory=StorageProgress, init=False)
+    start_time: float = dataclasses.field(default=0.0, init=False)
+    busy_since: float | None = dataclasses.field(default=None, init=False)
+    expects_reports: bool = dataclasses.field(default=True, init=False)
+    error: str | None = dataclasses.field(default=None, init=False)
+    is_committed: bool = dataclasses.field(default=False, init=False)
 
     @property
     def directory(self) -> str:
@@ -150,25 +171,25 @@ class PendingCheckpoint:
     def complete_operation(self, key: str, now: float) -> bool:
         """Record the end of a storage operation, and return whether its ``key`` is new."""
         self.busy_since = now
-        is_new = key not in self.operations
-        self.operations.add(key)
+        is_new = key not in self.progress.operations
+        self.progress.operations.add(key)
         return is_new
 
     def observe_directory(self, name: str, current: DirectoryProgress) -> DirectoryProgress:
         """Record the progress in a directory, and return the highest that was ever seen there."""
-        highest = max(current, self.directory_progress.get(name, current))
-        self.directory_progress[name] = highest
+        highest = max(current, self.progress.directories.get(name, current))
+        self.progress.directories[name] = highest
         return highest
 
-    def is_before(self, stage: Stage) -> bool:
+    def is_working_toward(self, stage: Stage) -> bool:
         """Return whether this process has neither reached a stage nor failed."""
         return self.stage < stage and self.error is None
 
     def value_of(self, metric: str) -> float | None:
         """Return the value of a metric for the saved state, if it was evaluated."""
-        if self.evaluation is None:
+        if self.manifest.evaluation is None:
             return None
-        return self.evaluation.get(metric)
+        return self.manifest.evaluation.get(metric)
 
     def draft(
         self, reports: Sequence[Report], parent: Manifest | None, *, job: str, run: str, goal: str
@@ -186,7 +207,9 @@ class PendingCheckpoint:
                     hint="do not store per-worker data in the State",
                 )
 
-        verified_steps = 0 if self.verified_steps is None else self.verified_steps(parent)
+        verified_steps = 0
+        if self.manifest.verified_steps is not None:
+            verified_steps = self.manifest.verified_steps(parent)
         parent_id = ""  # This is how a manifest stores that it has no parent.
         regular_ancestor = None
         best_ancestor = None
@@ -205,18 +228,18 @@ class PendingCheckpoint:
             step=self.step,
             generation=self.generation,
             parent=parent_id,
-            workers=self.workers,
+            workers=self.manifest.workers,
             finite=all(report.finite for report in reports),
-            terms=self.terms,
-            chain=self.chain,
+            terms=self.manifest.terms,
+            chain=self.manifest.chain,
             verified_steps=verified_steps,
-            measured=self.evaluation,
-            steps_before_spikes=self.steps_before_spikes,
-            normal_loss_step=self.normal_loss_step,
-            has_parts=self.has_parts,
-            after_failure=self.after_failure,
-            requires=self.requires,
-            ends_training=self.ends_training,
+            measured=self.manifest.evaluation,
+            steps_before_spikes=self.manifest.steps_before_spikes,
+            normal_loss_step=self.manifest.normal_loss_step,
+            has_parts=self.manifest.has_parts,
+            after_failure=self.manifest.after_failure,
+            requires=self.manifest.requires,
+            ends_training=self.manifest.ends_training,
             regular_ancestor=regular_ancestor,
             best_ancestor=best_ancestor,
             earlier_runs=earlier_runs,

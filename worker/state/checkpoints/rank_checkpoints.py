@@ -12,7 +12,6 @@ import socket
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from typing import NamedTuple
 
 from reknit._utils import msgpack_codec
 from reknit.checkpoint.manifest import INDEX_NUMBER
@@ -32,21 +31,14 @@ from reknit.worker.state.verification.checkpoint_record import CheckpointRecord
 from .committer import Committer
 from .finder import CheckpointFinder
 from .job_result import ResultOutcome, ResultTracker
-from .pending import PendingCheckpoint, Share, Stage
+from .pending import ManifestFields, PendingCheckpoint, Share, Stage
+from .stall_watch import StallWatch, WriteStatus
 from .writer import MAX_THREADS
 
 # Seconds between the collectives in which waiting ranks compare their progress.
 _POLL_INTERVAL = 0.25
 # Seconds by which a commit may delay the exit of a script that has failed.
 _FAILED_EXIT_TIMEOUT = 1.0
-
-
-class _WriteProgress(NamedTuple):
-    """The progress of all ranks with the pending checkpoints."""
-
-    is_writing: bool
-    age: float  # Seconds since the latest checkpoint was started or concluded.
-    idle: float  # Seconds since the storage last completed an operation for any rank.
 
 
 class Checkpoints:
@@ -104,10 +96,7 @@ class Checkpoints:
         # The checkpoints at the ends of trainings. Later checkpoints require them, so they are
         # never cancelled.
         self._final_checkpoints: dict[PendingCheckpoint, SnapshotId] = {}
-        # When the latest checkpoint was started or concluded.
-        self._queue_advanced_at = time.monotonic()
-        # Whether a wait has timed out, so that training does not wait for that operation again.
-        self._has_stalled = False
+        self._stalls = StallWatch(group, self._committer)
         # Whether `warn_if_slow` has printed its warning.
         self._has_exceeded_grace = False
         # The warnings since the latest commit.
@@ -185,24 +174,23 @@ class Checkpoints:
             generation=generation,
             writers=writers,
             shares=self._divide(parts, written),
-            has_parts=True,
             is_verified=saver is None,
             is_final=saver is None and header.is_result,
-            workers=len(parts),
-            evaluation=evaluation,
-            after_failure=after_failure,
-            ends_training=header.is_result,
-            requires=[directory for directory in header.final_checkpoints if directory],
+            manifest=ManifestFields(
+                has_parts=True,
+                workers=len(parts),
+                evaluation=evaluation,
+                after_failure=after_failure,
+                ends_training=header.is_result,
+                requires=[directory for directory in header.final_checkpoints if directory],
+            ),
         )
         if (losses := loss_history_of(parts)) is not None:
-            pending.steps_before_spikes = [spike.good_step for spike in losses.spikes]
+            pending.manifest.steps_before_spikes = [spike.good_step for spike in losses.spikes]
             if losses.last_normal is not None and not header.is_result:
-                pending.normal_loss_step = losses.last_normal.step
+                pending.manifest.normal_loss_step = losses.last_normal.step
 
-        self._queue_advanced_at = time.monotonic()
-        is_still_stalled = self._has_stalled and self.is_writing()
-        if not is_still_stalled:
-            self._committer.progress_at = self._queue_advanced_at
+        self._stalls.checkpoint_starts(is_writing=self.is_writing())
         self._queue[pending] = header.snapshot
         self._last_started = pending
         self._committer.start(pending)
@@ -270,7 +258,7 @@ class Checkpoints:
         def is_written() -> bool:
             for pending in self._queue:
                 last_stage = Stage.REPORTED if pending.is_verified else Stage.STORED
-                if pending.is_before(last_stage):
+                if pending.is_working_toward(last_stage):
                     return False
             return True
 
@@ -286,10 +274,10 @@ class Checkpoints:
 
     def is_writing(self) -> bool:
         """Return whether this rank writes the oldest pending checkpoint or commits an older one."""
-        if self._last_concluded is not None and self._last_concluded.is_before(Stage.ENDED):
+        if self._last_concluded is not None and self._last_concluded.is_working_toward(Stage.ENDED):
             return True
         oldest = self._oldest_pending
-        return oldest is not None and oldest.is_before(Stage.REPORTED)
+        return oldest is not None and oldest.is_working_toward(Stage.REPORTED)
 
     def warn_if_slow(self) -> None:
         """Warn once if a checkpoint has outlasted the grace period.
@@ -318,9 +306,7 @@ class Checkpoints:
         pending = next(iter(self._queue))
         del self._queue[pending]
         self._last_concluded = pending
-        self._queue_advanced_at = time.monotonic()
-        self._committer.progress_at = self._queue_advanced_at
-        self._has_stalled = False
+        self._stalls.checkpoint_concluded()
 
         # Only rank 0 knows whether the previous commit has failed. The ranks then delete its files,
         # which the checkpoint service would remove only after a later checkpoint is committed.
@@ -332,6 +318,7 @@ class Checkpoints:
         if previous is not None and discards_previous:
             self._committer.discard(previous)
         if not has_failed:
+            # A result starts as final, but `_release_result` may have given it up since then.
             pending.is_final = pending in self._final_checkpoints
             self._committer.expect_no_more_reports(pending)
             return
@@ -348,39 +335,22 @@ class Checkpoints:
         This is collective.
         """
         while self._last_started is not None:
-            progress = self._reduce_progress(policy)
-            if progress.is_writing:
+            status = self._stalls.poll(policy, is_writing=self.is_writing())
+            if status is not WriteStatus.IDLE:
                 self.warn_if_slow()
-                keeps_waiting = schedule.keeps_waiting(
-                    policy, age=progress.age, idle=progress.idle, has_stalled=self._has_stalled
-                )
-                if not keeps_waiting:
-                    self._abandon_wait(policy)
+                if status is WriteStatus.TIMED_OUT:
+                    directory = self._context.checkpoint_dir
+                    self._warn(
+                        f"checkpoints are delayed, because {directory} is slow or unresponsive"
+                    )
                     return False
             elif self._queue:
                 self.conclude_oldest()
             else:
                 break
             self._committer.wait_for(lambda: not self.is_writing(), _POLL_INTERVAL)
-        self._has_stalled = False
+        self._stalls.wait_succeeded()
         return True
-
-    def _reduce_progress(self, policy: Wait) -> _WriteProgress:
-        now = time.monotonic()
-        idle = now - self._committer.progress_at
-        if policy is Wait.THROUGH_OUTAGE:
-            idle -= self._committer.upload_allowance()
-
-        # The negation lets the same all-reduce compute the minimum of the idle times.
-        local = [self.is_writing(), now - self._queue_advanced_at, -idle]
-        is_writing, age, negated_idle = self._group.maximum(local)
-        return _WriteProgress(bool(is_writing), age, -negated_idle)
-
-    def _abandon_wait(self, policy: Wait) -> None:
-        if policy is not Wait.BRIEFLY:
-            self._has_stalled = True
-        directory = self._context.checkpoint_dir
-        self._warn(f"checkpoints are delayed, because {directory} is slow or unresponsive")
 
     def finish(self) -> bool:
         """Wait for all checkpoints, and return whether the latest one was committed."""
@@ -451,7 +421,7 @@ class Checkpoints:
             awaited = (self._last_concluded, self._result.checkpoint)
             return all(pending.has_ended for pending in awaited if pending is not None)
 
-        committer.progress_at = time.monotonic()
+        committer.reset_stall_timer()
         if exit_code == 0 and self._result.checkpoint is not None and not has_ended():
             timeout = committer.seconds_until_outage()
             self._group.report(

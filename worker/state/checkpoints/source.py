@@ -29,7 +29,7 @@ class CheckpointSource:
         CheckpointError: If the manifest is damaged, or if the checkpoint was written in ring mode.
     """
 
-    copies = 1
+    max_copies = 1
 
     def __init__(self, path: StoragePath) -> None:
         self._path = path

@@ -160,11 +160,11 @@ def flat_files(
     files = {}
     for number in numbers:
         if number == INDEX_NUMBER:
-            index = Index(layout=snapshot.layout, script=snapshot.script)
+            index = Index(layout=snapshot.layout, script=snapshot.stream_position)
             files[number] = memoryview(index.encode())
         else:
             first, end = chunk_span(snapshot.layout.total, chunk_bytes, number)
-            files[number] = snapshot.memory[first - snapshot.first : end - snapshot.first]
+            files[number] = snapshot.memory[first - snapshot.offset : end - snapshot.offset]
     return files
 
 

@@ -75,9 +75,11 @@ class RankServers:
         self.pool = ServerPool(context)
         self._group = group
         self._agent = agent
-        self._workload = ReductionWorkload(gradient_bytes, 1, in_ring=False)
+        self._workload = ReductionWorkload(gradient_bytes, block_size=1, in_ring=False)
         self._exchange = ServerExchange(context, self.pool, self._report)
-        self._exchange.use(group, LinkMonitor(None, None, lambda: False))
+        # The ranks have no ring links to watch, and a membership change restarts them.
+        monitor = LinkMonitor(previous=None, following=None, interrupted=lambda: False)
+        self._exchange.use(group, monitor)
 
     @property
     def is_outdated(self) -> bool:
@@ -106,7 +108,7 @@ class RankServers:
         """
         # If a rank hangs, the remaining ranks wait in this collective, where the hang detection and
         # torch's timeout apply.
-        self._group.barrier_or_raise()
+        self._group.barrier()
         failed = frozenset[str]()
         while any(pending.transfer is not None for pending in sums):
             failed |= _wait_for_transfers(sums)
@@ -128,7 +130,7 @@ class RankServers:
             self._upload(pending)
 
     def _upload(self, pending: ServerSum) -> None:
-        blocks = Blocks(1, self._group.size)
+        blocks = Blocks(size=1, used=self._group.size)
         pending.transfer = self._exchange.start(pending.missing, blocks, _bytes_of(pending.total))
         values = _bytes_of(pending.values)
         for chunk in pending.missing:

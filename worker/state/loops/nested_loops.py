@@ -416,22 +416,12 @@ class Loops:
             if not skips_step:
                 yield item
 
-            if loop not in self._open_loops:
-                raise UsageError(
-                    "two state.loop() iterators are interleaved, but they must be nested or "
-                    "consecutive",
-                    hint="wrap only one of them, or combine them in one dataset",
-                )
+            self._check_still_open(loop)
             self._stack.drop_abandoned(depth)
-            # The saved iteration has ended without reaching the saved loop, which is an error.
-            if self._resume is not None:
-                break
+            self._check_resume_has_ended()
 
             if loop.inner_loop_ends:
-                resumable = not loop.is_last_iteration and self._stack.can_reenter_enclosing_loops()
-                self.coordinator.outer_iteration_completed(
-                    self._capture_position, resumable=resumable
-                )
+                self._complete_outer_iteration(loop)
                 steps_in_a_row = 0
             else:
                 self.skipped_steps.step_ends(iterations)
@@ -440,6 +430,18 @@ class Loops:
             # The duration of a skipped step must not determine the next coordination point.
             is_irregular = skips_step
 
+        self._check_resume_has_ended()
+
+    def _check_still_open(self, loop: OpenLoop) -> None:
+        if loop not in self._open_loops:
+            raise UsageError(
+                "two state.loop() iterators are interleaved, but they must be nested or "
+                "consecutive",
+                hint="wrap only one of them, or combine them in one dataset",
+            )
+
+    def _check_resume_has_ended(self) -> None:
+        """Raise ``StateError`` if the script has passed the saved position without entering it."""
         if self._resume is not None:
             raise StateError(
                 f"cannot resume at step {self._resume.saved.step}: the script did not return to "
@@ -449,6 +451,10 @@ class Loops:
                     "pass any variable that controls a loop to reknit.State"
                 ),
             )
+
+    def _complete_outer_iteration(self, loop: OpenLoop) -> None:
+        resumable = not loop.is_last_iteration and self._stack.can_reenter_enclosing_loops()
+        self.coordinator.outer_iteration_completed(self._capture_position, resumable=resumable)
 
     def _coordinate_loop_start(self, loop: OpenLoop) -> Iterations:
         """Return a loop's record, after the ranks have saved or stopped for a resize if it is due.

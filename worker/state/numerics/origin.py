@@ -115,9 +115,9 @@ class OriginTracer:
         samples = self._bad_samples or self._samples
         return OriginEvidence(
             step,
-            local_gradients=has_bad_local_gradients,
-            batch=self._has_bad_batch,
-            loss=self._has_bad_loss,
+            non_finite_gradients=has_bad_local_gradients,
+            non_finite_batch=self._has_bad_batch,
+            non_finite_loss=self._has_bad_loss,
             samples=tuple(samples[:_MAX_SAMPLES]),
         )
 

@@ -26,11 +26,14 @@ _log = log.get("checkpoint")
 
 
 class SnapshotMemory:
-    """An anonymous, pre-faulted mapping for one snapshot, which forked children do not inherit.
+    """An anonymous, pre-faulted mapping for one snapshot.
 
     It does not use /dev/shm, because exceeding that file system's limit (64 MB in many containers)
     kills the process without a message. If too little memory is free, it logs a warning and uses an
     unlinked file in the directory ``spill``.
+
+    A fork never duplicates the pages: a child gets zeros in place of anonymous memory, and shares
+    the pages of a file.
     """
 
     def __init__(self, spill: Path | None = None, *, free: Callable[[], int] | None = None) -> None:
@@ -88,7 +91,6 @@ class SnapshotMemory:
             # Writing to a sparse file on a full disk would raise SIGBUS.
             os.posix_fallocate(file.fileno(), 0, size)
             mapped = mmap.mmap(file.fileno(), size)
-        mapped.madvise(mmap.MADV_DONTFORK)
         self.spilled = True
         _log.warning(
             "too little free memory; the snapshot is stored in a file",
@@ -110,10 +112,10 @@ class Snapshot:
         chain: Rolling hash of the results of those steps.
         generation: The generation in which the snapshot was taken.
         layout: The offset of each tensor in the serialized state.
-        memory: The serialized state, starting at the offset `first`.
-        script: The serialized position in a stream.
+        memory: The serialized state, starting at the offset `offset`.
+        stream_position: The serialized position in a stream.
         seconds: Seconds that the snapshot cost the training, including the CPU time of the copy.
-        first: The offset of `memory` in the serialized state.
+        offset: The offset of `memory` in the serialized state.
         digests: The digests of the weights and of the optimizer state, or 0 if unknown.
     """
 
@@ -122,9 +124,9 @@ class Snapshot:
     generation: int
     layout: Layout
     memory: memoryview
-    script: bytes = b""
+    stream_position: bytes = b""
     seconds: float = 0.0
-    first: int = 0
+    offset: int = 0
     digests: tuple[int, int] = (0, 0)
 
 

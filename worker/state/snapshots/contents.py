@@ -88,44 +88,54 @@ def agree_on_holders(
     return holders
 
 
+@dataclasses.dataclass(eq=False)
 class PartContents:
-    """The share of a snapshot that this rank stores.
+    """The share of a snapshot that this rank stores. :meth:`agree` creates it.
 
-    The constructor computes the checksums, and is collective.
-
-    Args:
-        captured: The rank's serialized state.
-        position: The serialized position of the rank's loops.
-        header: The header of the part, without the fields that locate its contents.
-        group: The ranks.
-        previous_holders: The attribute ``holders`` of the previous snapshot, which saves most of
-            the communication.
+    Attributes:
+        part: The complete header.
+        holders: The ranks that share each bucket, by its ID.
     """
 
-    def __init__(
-        self,
+    part: Part
+    holders: dict[int, sharing.Holders]
+    _tensors: list[torch.Tensor]
+    _description: Description
+    _encoded: bytes  # The metadata that follows the tensors.
+
+    @classmethod
+    def agree(
+        cls,
         captured: CapturedState,
         position: bytes,
         header: Part,
         group: Group,
         previous_holders: Mapping[int, sharing.Holders] | None = None,
-    ) -> None:
-        self._tensors = captured.tensors
+    ) -> PartContents:
+        """Compute the checksums, and divide a snapshot among the ranks. This is collective.
+
+        Args:
+            captured: The rank's serialized state.
+            position: The serialized position of the rank's loops.
+            header: The header of the part, without the fields that locate its contents.
+            group: The ranks.
+            previous_holders: The attribute ``holders`` of the previous snapshot, which saves most
+                of the communication.
+        """
         description = captured.description
         stored = _with_checksums(captured)
 
         buckets = sharing.make_buckets(stored)
         _, number = header.snapshot
-        self.holders = agree_on_holders(buckets, previous_holders or {}, group, number=number)
-        stored, slices = sharing.place(stored, buckets, self.holders, group.rank)
-        self._description = msgspec.structs.replace(
-            description, tensors=tuple(stored), position=position
-        )
+        holders = agree_on_holders(buckets, previous_holders or {}, group, number=number)
+        stored, slices = sharing.place(stored, buckets, holders, group.rank)
+        description = msgspec.structs.replace(description, tensors=tuple(stored), position=position)
 
         trained = (*description.parameters, *captured.optimizer_tensors)
         replicated = [stored[index] for index in trained if not stored[index].sharded_like]
         header = msgspec.structs.replace(header, replicated_digest=_digest(replicated))
-        self.part, self._encoded = append_metadata(header, slices, self._description)
+        part, encoded = append_metadata(header, slices, description)
+        return cls(part, holders, captured.tensors, description, encoded)
 
     @property
     def pinning_device(self) -> torch.device | None:

@@ -35,7 +35,9 @@ def connect(context: RunContext, node: str, address: str) -> socket.socket:
         ReknitError: If the connection is refused, or authentication fails.
     """
     peer = Member(worker=node, incarnation=0, node=node, pid=0, address=address)
-    hello = Hello(context.job, PURPOSE, 0, context.node, 0, node)
+    hello = Hello(
+        job=context.job, purpose=PURPOSE, generation=0, worker=context.node, incarnation=0, to=node
+    )
     return peer_connection.connect(
         peer, hello, context.secret, cancelled=lambda: False, tls=MutualTls.of(context)
     )

@@ -87,7 +87,7 @@ def run_rank(rank: int, store: str) -> None:
     check_messages(group)
     check_only_changed_buckets_are_exchanged(group)
     check_only_identical_buckets_are_shared(group)
-    group.barrier()
+    group.exit_barrier()
 
 
 def test_ranks_exchange_messages_and_agree_on_shared_buckets(tmp_path: Path) -> None:

@@ -30,7 +30,7 @@ PIECE_BYTES = 256
 class Buffers:
     """A snapshot with two copies of each part, which records the rank and the size of each read."""
 
-    copies = 2
+    max_copies = 2
 
     def __init__(self, parts: list[tuple[Part, bytes]]) -> None:
         self.parts = [part for part, _ in parts]
@@ -46,7 +46,7 @@ class Buffers:
 
 
 def snapshot_of(**values: Any) -> Buffers:
-    contents = PartContents(
+    contents = PartContents.agree(
         capture(Items(values), values), b"", Part(step=1, rank=0, world_size=1), Group()
     )
     written, _ = contents.write(np.zeros(contents.part.size, np.uint8))

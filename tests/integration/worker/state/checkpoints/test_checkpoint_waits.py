@@ -118,7 +118,7 @@ def checkpoints(tmp_path: Path, clock: SlowCommits, upload_limit: float) -> Iter
 def start(checkpoints: Checkpoints, step: int, *, is_result: bool = False) -> None:
     values = {"model": torch.nn.Linear(2, 2)}
     header = Part(step=step, rank=0, world_size=1, snapshot=(1, step), is_result=is_result)
-    contents = PartContents(capture(Items(values), values), b"", header, Group())
+    contents = PartContents.agree(capture(Items(values), values), b"", header, Group())
     written, _ = contents.write(np.zeros(contents.part.size, np.uint8))
     checkpoints.start([written])
 

@@ -38,11 +38,11 @@ from reknit.worker.state.verification.restore_check import check_restored
 class InMemory:
     """The snapshot of a single rank, in a buffer."""
 
-    copies = 1
+    max_copies = 1
 
     def __init__(self, values: dict[str, Any]) -> None:
         header = Part(step=1, rank=0, world_size=1)
-        contents = PartContents(capture(Items(values), values), b"", header, Group())
+        contents = PartContents.agree(capture(Items(values), values), b"", header, Group())
         self.data = np.zeros(contents.part.size, np.uint8)
         self.parts = [contents.write(self.data)[0].part]
 

@@ -152,7 +152,7 @@ def test_partial_snapshot_holds_only_its_byte_range() -> None:
     part = snapshotter.begin(
         1, chain=1, generation=2, part=lambda total: range(4096, total)
     ).result(30)
-    assert (part.first, bytes(part.memory)) == (4096, bytes(take(snapshotter, 1).memory[4096:]))
+    assert (part.offset, bytes(part.memory)) == (4096, bytes(take(snapshotter, 1).memory[4096:]))
 
 
 def test_copy_for_joining_worker_uses_and_releases_reserved_memory() -> None:

@@ -76,10 +76,16 @@ def test_replica_is_named_only_against_a_majority(
 
 
 def test_origin_is_the_earliest_rank_that_stands_out() -> None:
-    spread = OriginEvidence(5, local_gradients=True, loss=True)
+    spread = OriginEvidence(5, non_finite_gradients=True, non_finite_loss=True)
     assert rules.find_origin([None, None], 8) == (8, None)
     assert rules.find_origin([spread, spread], 8) == (5, None)
-    assert rules.find_origin([spread, OriginEvidence(4, loss=True)], 8) == (4, 1)
+    assert rules.find_origin([spread, OriginEvidence(4, non_finite_loss=True)], 8) == (4, 1)
     assert rules.find_origin(
-        [spread, OriginEvidence(5, local_gradients=True, loss=True, batch=True)], 8
+        [
+            spread,
+            OriginEvidence(
+                5, non_finite_gradients=True, non_finite_loss=True, non_finite_batch=True
+            ),
+        ],
+        8,
     ) == (5, 1)
