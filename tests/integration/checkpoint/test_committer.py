@@ -17,7 +17,7 @@ from reknit.checkpoint.restore import read_checkpoint
 from reknit.checkpoint.run_record import RunRecords
 from reknit.events import CheckpointCommitted, CheckpointFailed
 from reknit.worker.state.checkpoints import committer as module
-from reknit.worker.state.checkpoints.pending import Stage
+from reknit.worker.state.checkpoints.pending import ManifestFields, Stage
 from reknit.worker.state.checkpoints.writer import Uploads
 from support.checkpoints import JOB, RUN, Saver, save, snapshot
 from support.ring.rings import wait_until
@@ -101,7 +101,10 @@ def test_error_affects_only_one_checkpoint(tmp_path: Path) -> None:
     (tmp_path / JOB).touch()
     assert "a cannot write to" in a.reach(a.save(5)).error
     (tmp_path / JOB).unlink()
-    assert "ZeroDivisionError" in a.reach(a.save(6, verified_steps=lambda _parent: 1 / 0)).error
+    assert (
+        "ZeroDivisionError"
+        in a.reach(a.save(6, manifest=ManifestFields(verified_steps=lambda _parent: 1 // 0))).error
+    )
     a.reach(a.save(7))
     assert [type(event) for event in a.events] == [
         CheckpointFailed,
@@ -143,7 +146,7 @@ def test_outage_keeps_only_the_oldest_and_the_best_state(
     a = Saver("a", tmp_path, keep_best="min:loss")
     for step, loss in enumerate((5.0, 4.0, 1.0, 2.0, 3.0), 1):
         a.cancel_superseded(a.unfinished)
-        latest = a.save(step, evaluation={"loss": loss})
+        latest = a.save(step, manifest=ManifestFields(evaluation={"loss": loss}))
     unblock.set()
     a.reach(latest)
     assert saved_steps(tmp_path) == [5, 3, 1]

@@ -426,7 +426,7 @@ class Fit:
             )
         self._phase = _Phase.ENDED
         self._metrics.report_new()
-        self._loops.finish(step_completed=self._has_uncounted_batch)
+        self._loops.finish(has_uncounted_step=self._has_uncounted_batch)
         original()
 
     def _open_loader(self, loader: Any) -> Iterator[Any]:

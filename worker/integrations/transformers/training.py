@@ -294,7 +294,7 @@ class Training:
             # is therefore saved only if another training follows.
             self._loops.stop_early()
         else:
-            self._loops.finish(step_completed=self._counted_step != state.global_step)
+            self._loops.finish(has_uncounted_step=self._counted_step != state.global_step)
         return self._start_time
 
     def _record_time(self) -> None:

@@ -20,7 +20,7 @@ from reknit.checkpoint.listing import list_manifests
 from reknit.checkpoint.manifest import MANIFEST, Manifest, write_manifest
 from reknit.config.child_process_env import Endpoint, WorkerContext
 from reknit.worker.process import agent_channel
-from reknit.worker.state.checkpoints import committer, rank_checkpoints
+from reknit.worker.state.checkpoints import committer, rank_checkpoints, stall_watch
 from reknit.worker.state.checkpoints.job_result import ResultOutcome
 from reknit.worker.state.checkpoints.rank_checkpoints import Checkpoints
 from reknit.worker.state.declared.capture import capture
@@ -85,6 +85,7 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> SlowCommits:
         monkeypatch.setenv(name, value)
     clock = SlowCommits()
     monkeypatch.setattr(rank_checkpoints, "time", clock)
+    monkeypatch.setattr(stall_watch, "time", clock)
     monkeypatch.setattr(committer, "time", clock)
     monkeypatch.setattr(committer, "commit", clock.commit)
     monkeypatch.setattr(rank_checkpoints, "_POLL_INTERVAL", 0.01)
