@@ -7,12 +7,13 @@ and its *claim* is a file that keeps the savers of other nodes from writing the 
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 from collections.abc import Collection, Iterable, Sequence
 from typing import NamedTuple
 
 from reknit._utils.errors import CheckpointError
-from reknit.checkpoint.commit import make_durable
+from reknit.checkpoint.commit import sync_and_clean
 from reknit.checkpoint.delete import delete, has_manifest, remove_directory, remove_leftover_files
 from reknit.checkpoint.lineage import ancestry
 from reknit.checkpoint.listing import Listed, list_manifests
@@ -150,18 +151,15 @@ def _apply_retention(
     # The latest checkpoints must survive a power failure before their predecessors are deleted.
     for item in listed[:keep]:
         if item.manifest is not None and not item.problem:
-            make_durable(item.path, item.manifest)
+            sync_and_clean(item.path, item.manifest)
 
     deleted = {}
     for path, manifest, reason in expired:
         if exists(path / PIN):  # The checkpoint was pinned after it was listed.
             continue
-        try:
+        # `delete` raises this only if the manifest is gone, because another instance was faster.
+        with contextlib.suppress(CheckpointError):
             delete(path)
-        except CheckpointError:
-            # Another service instance may have deleted it first. If not, a later cleanup retries.
-            if exists(path / MANIFEST):
-                continue
         deleted[manifest.checkpoint] = reason
     return deleted
 

@@ -5,8 +5,8 @@ which workers have failed, whether the run has ended, the next membership, and w
 probe. Inputs that arrive together are thus decided together. A relevant event requests an immediate
 tick.
 
-An input has three times. `now` is the local monotonic clock, which drives timeouts. `at` is the
-broker's clock, on which all instances agree. `wall` is the publisher's clock, used only for traces.
+Timeouts use an input's `now`, the local monotonic clock. Decisions on which all instances must
+agree use its `broker_time`. Its `publisher_time` is used only for traces.
 """
 
 from __future__ import annotations
@@ -49,8 +49,8 @@ def decide(state: MembershipState, input_: ReducerInput) -> Decision[MembershipS
 
     state = _flush_pending_heartbeats(state)
     if isinstance(event, Tick):
-        if input_.at:  # The value is 0 if the broker's time is unknown.
-            state = update_local(state, clock_offset=input_.at - input_.now)
+        if input_.broker_time:  # The value is 0 if the broker's time is unknown.
+            state = update_local(state, clock_offset=input_.broker_time - input_.now)
         return _on_tick(state, input_.now)
     if isinstance(event, Disconnected):
         return _on_disconnect(state, event, input_.now)
@@ -119,18 +119,20 @@ def _on_event(
     Each handler returns the object that it received if the event has no effect, so an identity test
     detects a change.
     """
-    log_state = apply_event(state.log_state, event, input_.seq, input_.at)
+    log_state = apply_event(state.log_state, event, input_.seq, input_.broker_time)
     log_state = restart_events.apply(log_state, event, input_.seq)
-    broker_time = max(input_.at, log_state.clock)  # The broker's clock may have been set back.
+    broker_time = max(
+        input_.broker_time, log_state.clock
+    )  # The broker's clock may have been set back.
     log_state = growth.apply(state.log_state, log_state, event, broker_time)
-    requests = runs.apply(state.runs, log_state, event, input_.seq, input_.at)
+    requests = runs.apply(state.runs, log_state, event, input_.seq, input_.broker_time)
     if requests is not state.runs:
         state = dataclasses.replace(state, runs=requests)
     elif log_state is state.log_state:
         return Decision(state)
 
     local = note_event(log_state, state.local, event, input_.now)
-    local = tracing.record_trace_cause(log_state, local, event, input_.trace, input_.wall)
+    local = tracing.record_trace_cause(log_state, local, event, input_.trace, input_.publisher_time)
     if log_state.run != state.log_state.run:
         local = LocalObservations(last_heartbeat=local.last_heartbeat)
     return Decision(dataclasses.replace(state, log_state=log_state, local=local), wake=BATCH_DELAY)

@@ -39,7 +39,7 @@ def decide(view: View, item: ReducerInput) -> Decision[View]:
 
     The alert rules are evaluated after each event, and on ticks at most every
     `EVALUATION_INTERVAL`. In restart mode, ticks may be `QUIET_TICK` apart. `item.now` is on the
-    local monotonic clock, `item.at` on the broker's, and `item.wall` on the publisher's.
+    local monotonic clock.
     """
     if item.live and view.subscribed_at is None:
         view = dataclasses.replace(view, subscribed_at=item.now)
@@ -64,11 +64,11 @@ def _on_event(before: View, event: Event, item: ReducerInput) -> Decision[View]:
 
 def _on_tick(view: View, item: ReducerInput) -> Decision[View]:
     """Correct the offset of the broker's clock, and evaluate the rules if they are due."""
-    clock_offset = item.at - item.now
-    if item.at and abs(clock_offset - view.clock_offset) > CLOCK_TOLERANCE:
+    clock_offset = item.broker_time - item.now
+    if item.broker_time and abs(clock_offset - view.clock_offset) > CLOCK_TOLERANCE:
         view = dataclasses.replace(view, clock_offset=clock_offset)
     if item.now - view.rules_evaluated_at < _evaluation_interval(view):
-        return Decision(view, wake=_silence_ends(view, item.at))
+        return Decision(view, wake=_silence_ends(view, item.broker_time))
     return _decide_outputs(view, view, item)
 
 
@@ -92,7 +92,7 @@ def _decide_outputs(before: View, view: View, item: ReducerInput) -> Decision[Vi
     events = (publication.event for publication in publications)
     alerts = (event for event in events if isinstance(event, Alert))
     reason = "; ".join(f"{alert.alert} {alert.state}" for alert in alerts)
-    return Decision(view, publications, reason, actions, _silence_ends(view, item.at))
+    return Decision(view, publications, reason, actions, _silence_ends(view, item.broker_time))
 
 
 def is_quiet(view: View) -> bool:
@@ -139,13 +139,13 @@ def _notifications(
     A notification is due when an alert is raised or cleared, and when the silence of an active
     alert expires.
     """
-    muted, notifications = notification.expire_silences(view.muted, view.status, item.at)
+    muted, notifications = notification.expire_silences(view.muted, view.status, item.broker_time)
     if isinstance(alert := item.event, Alert):
-        since = item.wall
+        since = item.publisher_time
         if alert.state == "cleared":
             since = before.status.raised_at.get((alert.alert, alert.subject), since)
-        latest = Notification(alert, item.id, item.job, since, item.wall)
-        muted, latest = notification.apply_silences(muted, view.status, latest, item.at)
+        latest = Notification(alert, item.id, item.job, since, item.publisher_time)
+        muted, latest = notification.apply_silences(muted, view.status, latest, item.broker_time)
         notifications = (*notifications, latest)
     if muted is not view.muted:
         view = dataclasses.replace(view, muted=muted)
@@ -154,7 +154,7 @@ def _notifications(
 
 def _evaluate_rules(view: View, now: float) -> tuple[View, tuple[Publication, ...]]:
     """Evaluate all alert rules, and return the new state and the events to publish."""
-    view = dataclasses.replace(view, signals=view.signals.compare(slowness(view, now), now))
+    view = dataclasses.replace(view, signals=view.signals.with_slowness(slowness(view, now), now))
     if autoscaler.is_steady(view, now):
         view = dataclasses.replace(view, scaling=autoscaler.measure(view, now))
 

@@ -4,25 +4,15 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Mapping
-from typing import Any, NamedTuple, TypeVar
+from typing import Any
 
 from reknit.bus.service_runner.reducer_types import ReducerInput
 from reknit.events import (
     Alert,
     AnyHeartbeat,
-    CheckpointRestored,
-    EvaluationDiffers,
     Event,
-    JobFinished,
     ServerHeartbeat,
-    StepNotFinite,
-    StepsCommitted,
-    WorkerCaughtUp,
-    WorkerDiverged,
-    WorkerExited,
-    WorkerFailed,
     WorkerHeartbeat,
-    WorldChanged,
 )
 from reknit.job.report import reducer as report_reducer
 from reknit.job.report.summary import summarize
@@ -37,120 +27,7 @@ from .history import JobHistory
 from .notifications.notification import Muted
 from .scaling_policy import ScalingState
 from .trends import HealthSignals
-
-# ------------------------------------------------------------------------------ Unresolved failures
-
-
-_PARTICIPATING = ("active", "spare")
-_Failure = TypeVar("_Failure", WorkerFailed, WorkerExited, WorkerDiverged)
-
-
-class NonFiniteSteps(NamedTuple):
-    """Consecutive steps in which a slot had non-finite values."""
-
-    first: StepNotFinite
-    latest: StepNotFinite
-
-
-@dataclasses.dataclass(frozen=True, slots=True)
-class Incidents:
-    """The unresolved failures of each worker, and the history of diverged results on each node.
-
-    Attributes:
-        failed: The script's exception, by worker.
-        exited: The unexpected exit, by worker.
-        diverged: The divergence of each worker that has not resynced yet.
-        nodes_diverged: The divergences in this run that count against each node.
-        not_finite: The current series of non-finite steps.
-        evaluation_mismatch: The latest evaluation for which two workers computed different results.
-    """
-
-    failed: Mapping[str, WorkerFailed] = dataclasses.field(default_factory=dict)
-    exited: Mapping[str, WorkerExited] = dataclasses.field(default_factory=dict)
-    diverged: Mapping[str, WorkerDiverged] = dataclasses.field(default_factory=dict)
-    nodes_diverged: Mapping[str, tuple[WorkerDiverged, ...]] = dataclasses.field(
-        default_factory=dict
-    )
-    not_finite: NonFiniteSteps | None = None
-    evaluation_mismatch: EvaluationDiffers | None = None
-
-    def apply(self, event: Event, status: Status) -> Incidents:  # noqa: PLR0911 - One case per event type.
-        """Return the unresolved failures after one event, given the job status after it."""
-        match event:
-            case WorkerFailed():
-                return dataclasses.replace(self, failed={**self.failed, event.worker: event})
-            case WorkerExited() if not event.expected:
-                return dataclasses.replace(self, exited={**self.exited, event.worker: event})
-            case WorkerDiverged():
-                events = self.nodes_diverged.get(event.node, ())
-                # A divergence that the script may have caused does not count against the node.
-                if event.by != "script" and event.what != "gradient":
-                    events = (*events, event)
-                return dataclasses.replace(
-                    self,
-                    diverged={**self.diverged, event.worker: event},
-                    nodes_diverged={**self.nodes_diverged, event.node: events},
-                )
-            case StepNotFinite() if event.run == status.run:
-                first = self.not_finite.first if self.not_finite is not None else event
-                return dataclasses.replace(self, not_finite=NonFiniteSteps(first, event))
-            case EvaluationDiffers() if event.run == status.run:
-                return dataclasses.replace(self, evaluation_mismatch=event)
-            case StepsCommitted() | CheckpointRestored() if self.not_finite is not None:
-                return self._finite_again(event, status)
-            case JobFinished(outcome="completed" | "stopped"):
-                return Incidents()
-            case WorkerCaughtUp() if event.worker in self.diverged:
-                diverged = dict(self.diverged)
-                del diverged[event.worker]
-                return dataclasses.replace(self, diverged=diverged)
-            case _ if status.mode == "ring" or isinstance(event, WorldChanged):
-                return self._without_recovered(status)
-            # A restart has thousands of other events, and only its membership change replaces the
-            # ranks.
-            case _:
-                return self
-
-    def _finite_again(
-        self, event: StepsCommitted | CheckpointRestored, status: Status
-    ) -> Incidents:
-        """Forget the non-finite steps after a later commit or a restore, if the loss is finite."""
-        assert self.not_finite is not None
-        older = isinstance(event, StepsCommitted) and event.last <= self.not_finite.latest.step
-        if older or event.run != status.run or status.losses.non_finite_since is not None:
-            return self
-        return dataclasses.replace(self, not_finite=None)
-
-    def _without_recovered(self, status: Status) -> Incidents:
-        if not self.failed and not self.exited and not self.diverged:
-            return self
-        failed = _without_replaced(self.failed, status)
-        exited = _without_replaced(self.exited, status)
-        # A replacement process has fresh memory and received its state from other workers, so it
-        # has not diverged.
-        diverged = _without_replaced(self.diverged, status)
-        if (failed, exited, diverged) == (self.failed, self.exited, self.diverged):
-            return self
-        return dataclasses.replace(self, failed=failed, exited=exited, diverged=diverged)
-
-
-def _without_replaced(failures: Mapping[str, _Failure], status: Status) -> dict[str, _Failure]:
-    return {
-        name: event
-        for name, event in failures.items()
-        if not _was_replaced(status, name, event.incarnation)
-    }
-
-
-def _was_replaced(status: Status, name: str, incarnation: int) -> bool:
-    worker = status.workers.get(name)
-    if worker is None:
-        return False
-    return worker.incarnation > incarnation and worker.state in _PARTICIPATING
-
-
-# ------------------------------------------------------------------------------- The state of a job
-
+from .unresolved_failures import UnresolvedFailures
 
 # Seconds for which a heartbeat is considered current.
 MAX_HEARTBEAT_AGE = 3.0
@@ -170,7 +47,7 @@ class View:
         timeline: The use of the job's time, for the report.
         is_abridged: Whether `history`, `timeline` and `totals` still lack the old periodic events.
         traced_incidents: The number of the timeline's incidents that need no further trace.
-        incidents: Failures that are not resolved yet.
+        failures: Failures that are not resolved yet.
         signals: Trends from which failures are predicted.
         scaling: The state of the autoscaler.
         has_provider: Whether a node provider is configured.
@@ -185,7 +62,8 @@ class View:
         last_heartbeat: Monotonic time of the latest heartbeat from any worker or agent.
         rules_evaluated_at: Monotonic time at which the rules were last evaluated.
         has_new_events: Whether events have arrived since the rules were last evaluated.
-        clock_offset: The broker's clock minus the local monotonic clock, in seconds.
+        clock_offset: The broker's clock minus the local monotonic clock, in seconds. It is 0 until
+            the first tick; see `knows_broker_time`.
         model_evaluated_at: Monotonic time at which a worker last started an evaluation batch.
     """
 
@@ -194,7 +72,7 @@ class View:
     timeline: Timeline = dataclasses.field(default_factory=Timeline)
     is_abridged: bool = False
     traced_incidents: int = 0
-    incidents: Incidents = dataclasses.field(default_factory=Incidents)
+    failures: UnresolvedFailures = dataclasses.field(default_factory=UnresolvedFailures)
     signals: HealthSignals = dataclasses.field(default_factory=HealthSignals)
     scaling: ScalingState = dataclasses.field(default_factory=ScalingState)
     has_provider: bool = False
@@ -231,6 +109,11 @@ class View:
         if self.status.mode != "restart":
             return False
         return self.status.reported.step is None and self.scaling.throughput.first_step is None
+
+    @property
+    def knows_broker_time(self) -> bool:
+        """Whether a tick has supplied the offset that `broker_time` needs."""
+        return self.clock_offset != 0.0
 
     def broker_time(self, now: float) -> float:
         """Convert a local monotonic time to Unix time on the broker's clock."""
@@ -277,22 +160,25 @@ class View:
 def with_event(view: View, event: Event, item: ReducerInput) -> View:
     """Return the monitor's state after applying one event from the event log."""
     before = view.status
-    status = apply_event(before, event, item.now, item.wall, item.seq)
+    status = apply_event(before, event, item.now, item.publisher_time, item.seq)
+    # If an event lacks the broker's timestamp, the dashboard shows that of its publisher. Rules
+    # compare times with `View.broker_time`, so they need an estimate on that clock instead.
+    display_time = item.broker_time or item.publisher_time
+    at = item.broker_time or view.broker_time(item.now)
     history = view.history.apply(
-        event, before, status, time=item.at or item.wall, trace=item.trace, source=item.source
+        event, before, status, time=display_time, trace=item.trace, source=item.source
     )
-    incidents = view.incidents if status.run == before.run else Incidents()
-    at = item.at or view.broker_time(item.now)
+    failures = view.failures if status.run == before.run else UnresolvedFailures()
     timeline = report_reducer.apply_event(view.timeline, event, status, at)
     traced = view.traced_incidents if timeline.first_run == view.timeline.first_run else 0
     return dataclasses.replace(
         view,
         status=status,
         history=history,
-        incidents=incidents.apply(event, status),
+        failures=failures.apply(event, status),
         signals=view.signals.apply(event, before, status, at),
         scaling=view.scaling.apply(event, before, status, at, item.seq),
-        totals=view.totals.apply(event, before, status, item.wall),
+        totals=view.totals.apply(event, before, status, item.publisher_time),
         timeline=timeline,
         traced_incidents=traced,
     )
@@ -360,7 +246,7 @@ def flush_heartbeats(view: View) -> View:
                 evaluated = max(evaluated, now)
         signals = signals.apply_heartbeat(heartbeat, now)
     history = view.history
-    if status.reported is not view.status.reported and view.clock_offset:
+    if status.reported is not view.status.reported and view.knows_broker_time:
         _, received_at = view.pending_heartbeats[-1]
         time = view.broker_time(received_at)
         history = history.with_progress(view.status.reported, status.reported, time)

@@ -34,6 +34,16 @@ class Point(NamedTuple):
 
 # A time series, stored as levels of decreasing resolution, with the most recent points in the first
 # level. The points within a level are in chronological order.
+def latest_high(curve: Series) -> float:
+    """Return the maximum of the latest point, or 0 for an empty series."""
+    return curve[0][-1].high if curve else 0.0
+
+
+def peak(curve: Series) -> float:
+    """Return the highest value of a series, or 0 if it is empty."""
+    return max((point.high for point in chain.from_iterable(curve)), default=0.0)
+
+
 Series: TypeAlias = tuple[tuple[Point, ...], ...]
 
 

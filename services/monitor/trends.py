@@ -24,6 +24,11 @@ from reknit.job.status.status import Status
 SAMPLE_INTERVAL = 2.0  # Minimum number of seconds between two samples.
 MAX_SAMPLES = 90
 MIN_TREND_SECONDS = 8.0  # Seconds that the samples must span before a slope is estimated.
+_MIN_TREND_SAMPLES = 4
+# The recent slope is estimated from the last third of the samples, but from at least this many.
+_MIN_RECENT_SAMPLES = 3
+# Growth has leveled off if the recent slope is at most this fraction of the overall slope.
+_LEVELED_OFF_RATIO = 0.5
 
 
 class Sample(NamedTuple):
@@ -63,14 +68,15 @@ class Trend:
     def slope(self) -> float:
         """Return the trend's growth per second by linear regression.
 
-        The result is 0 if there are too few measurements or the growth has leveled off.
+        The result is 0 if there are too few measurements or the growth has leveled off. For
+        example, a cache that fills as 1, 2, 3, 4, 4, 4 has grown overall, but not recently.
         """
-        if self.span < MIN_TREND_SECONDS or len(self.samples) < 4:
+        if self.span < MIN_TREND_SECONDS or len(self.samples) < _MIN_TREND_SAMPLES:
             return 0.0
         overall = _slope(self.samples)
-        recent_count = max(len(self.samples) // 3, 3)
-        recent = _slope(self.samples[-recent_count:])
-        return overall if recent > overall / 2 else 0.0
+        last_third = max(len(self.samples) // 3, _MIN_RECENT_SAMPLES)
+        recent = _slope(self.samples[-last_third:])
+        return overall if recent > _LEVELED_OFF_RATIO * overall else 0.0
 
 
 def is_exhaustion_imminent(seconds_left: float, span: float, max_horizon: float) -> bool:
@@ -184,8 +190,8 @@ class HealthSignals:
                 return dataclasses.replace(self, replaced=self.replaced | {node})
         return self._without_restarted(before, after)
 
-    def compare(self, ratios: Mapping[str, float], now: float) -> HealthSignals:
-        """Record the ratio of each worker's compute time to that of the other workers."""
+    def with_slowness(self, ratios: Mapping[str, float], now: float) -> HealthSignals:
+        """Record each slow worker's relative compute time, and forget all other workers."""
         slow = {
             worker: self.slowness.get(worker, Trend()).add(now, ratio)
             for worker, ratio in ratios.items()
@@ -197,7 +203,7 @@ class HealthSignals:
 
     def _without_restarted(self, before: Status, after: Status) -> HealthSignals:
         if after.mode != "ring":
-            return self  # The membership change resets all trends.
+            return self  # In restart mode, each membership change resets `memory`.
         memory = {
             worker: trend
             for worker, trend in self.memory.items()

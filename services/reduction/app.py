@@ -67,8 +67,7 @@ class _Service:
     """Connects a `ReductionServer` to the event log of its job.
 
     `run` replays the log, and then offers the server to the current run and to each later run. A
-    signal or `_fail` makes it drain and close the server. All methods run on the event loop, except
-    for `_trace` and `_should_trace`, which run on the threads of the server's rounds.
+    signal or `_fail` makes it drain and close the server. All methods run on the event loop.
     """
 
     def __init__(self, context: ServerContext, bus: Bus) -> None:
@@ -77,16 +76,17 @@ class _Service:
         tls = None
         if context.endpoint.key:
             tls = MutualTls(context.endpoint.key, context.job, context.encrypt_links)
+        tracer = _RoundTracer(context.name)
         self._server = ReductionServer(
-            context.job, context.name, context.secret, context.host, tls=tls, on_round=self._trace
+            context.job, context.name, context.secret, context.host, tls=tls, on_round=tracer.trace
         )
         self._submitted: JobSubmitted | None = None
-        self._over = False  # The submitted run has finished.
-        self._live = False  # The stored events have been read.
-        self._registered = False  # This server's own offer has been read back from the event log.
+        self._run_finished = False
+        self._replay_done = False
+        # Whether this server's offer has been read back from the event log.
+        self._own_offer_seen = False
         self._stop = asyncio.Event()
         self._error: ReknitError | None = None
-        self._traced_at = -math.inf
 
     async def run(self) -> None:
         for number in (signal.SIGTERM, signal.SIGINT):
@@ -96,7 +96,7 @@ class _Service:
                 await self._bus.follow(
                     self._on_event, job=self._context.job, areas=("job", "reduction")
                 )
-                self._live = True
+                self._replay_done = True
                 self._bus.add_new_log_callback(self._forget_run)
                 self._offer()
                 if self._error is None:
@@ -114,25 +114,25 @@ class _Service:
 
     def _forget_run(self) -> None:
         self._submitted = None
-        self._registered = False
+        self._own_offer_seen = False
 
     def _on_event(self, received: Received) -> None:
         run = self._submitted.run if self._submitted is not None else ""
         match event := received.event:
-            case JobSubmitted() if lifecycle.is_run_start(event, run, over=self._over):
+            case JobSubmitted() if lifecycle.is_run_start(event, run, over=self._run_finished):
                 self._submitted = event
-                self._over = False
+                self._run_finished = False
                 self._offer()
-            case JobFinished() if lifecycle.is_run_end(event, run, over=self._over):
-                self._over = True
-            case ReductionServerJoined(server=self._context.name) if self._live:
+            case JobFinished() if lifecycle.is_run_end(event, run, over=self._run_finished):
+                self._run_finished = True
+            case ReductionServerJoined(server=self._context.name) if self._replay_done:
                 self._on_offer_with_own_name(event)
 
     def _on_offer_with_own_name(self, offer: ReductionServerJoined) -> None:
         """Resolve a conflict of names in favor of the server whose offer is later in the log."""
         if offer.address == self._server.address:
-            self._registered = True
-        elif self._registered:
+            self._own_offer_seen = True
+        elif self._own_offer_seen:
             message = (
                 f"another reduction server, at {offer.address}, has taken the name {offer.server!r}"
             )
@@ -142,9 +142,9 @@ class _Service:
         """Offer this server to the job's current run, if there is one."""
         context = self._context
         submitted = self._submitted
-        if not self._live or self._stop.is_set():
+        if not self._replay_done or self._stop.is_set():
             return
-        if submitted is None or self._over:
+        if submitted is None or self._run_finished:
             return
 
         expected = submitted.secret_check
@@ -193,18 +193,27 @@ class _Service:
         await self._bus.flush(_FLUSH_TIMEOUT)
         _log.info("stopped", **dataclasses.asdict(server.counters))
 
+
+class _RoundTracer:
+    """Traces all failed rounds and a sample of the rest. It runs on the threads of the rounds."""
+
+    def __init__(self, server: str) -> None:
+        self._server = server
+        # A race between two threads only traces one more round, so this needs no lock.
+        self._traced_at = -math.inf
+
     def _should_trace(self, report: RoundReport) -> bool:
         if report.error:
             return True
         return not report.round.probe and time.monotonic() - self._traced_at >= _TRACE_INTERVAL
 
-    def _trace(self, report: RoundReport) -> None:
+    def trace(self, report: RoundReport) -> None:
         if not self._should_trace(report):
             return
 
         self._traced_at = time.monotonic()
         attributes: dict[str, telemetry.Value] = {
-            "server": self._context.name,
+            "server": self._server,
             "terms": len(report.round.terms),
             "chunks": len(report.round.chunks),
             "bytes": sum(size for _, size in report.round.chunks),

@@ -120,18 +120,18 @@ def _rebalance(
     """Reassign micro-batches by measured speed, once several checks in a row predict a gain."""
     computing = {share.worker for share in plan.ranges if share.end > share.first}
     if not computing.issubset(state.slot_seconds):
-        return None, dataclasses.replace(state, tracker=state.tracker.check(0.0, now))
+        return None, dataclasses.replace(state, tracker=state.tracker.with_gain(0.0, now))
 
     expected = speed.expected_seconds(state.speeds, state.ring, state.slot_seconds)
     seconds = {share.worker: expected[share.worker] for share in plan.ranges}
     better = speed.assign_by_speed(plan.slots, seconds)
-    tracker = state.tracker.check(speed.predicted_gain(plan.ranges, better, seconds), now)
+    tracker = state.tracker.with_gain(speed.predicted_gain(plan.ranges, better, seconds), now)
     if tracker.checks_with_gain < tracker.required_checks:
         return None, dataclasses.replace(state, tracker=tracker)
 
     reason = speed.describe(plan.ranges, better, seconds)
     speeds = speed.relative_speeds(state.speeds, state.ring, state.slot_seconds)
-    state = dataclasses.replace(state, tracker=tracker.changed())
+    state = dataclasses.replace(state, tracker=tracker.after_rebalance())
     return _make_plan(state, plan.version + 1, better, reason, chosen, speeds=speeds), state
 
 
@@ -250,14 +250,12 @@ def _select_eligible_workers(
 
     holders = [member for member in world.members if key_of(member) in synced]
     staying = [member for member in holders if not departing(member)]
-    if staying and len({member.node for member in staying}) < min_nodes:
-        staying = holders
-    active = [member for member in staying if member.role == "active"]
+    would_lose_quorum = bool(staying) and len({member.node for member in staying}) < min_nodes
+    available = holders if would_lose_quorum else staying
+    active = [member for member in available if member.role == "active"]
 
-    for group in (active, staying, holders, world.members):
-        workers = tuple(member.worker for member in group)
-        if workers:
-            break
+    best_group = active or available or holders or list(world.members)
+    workers = tuple(member.worker for member in best_group)
 
     chosen = frozenset(workers)
     excluded = [member for member in world.members if member.worker not in chosen]

@@ -22,6 +22,9 @@ from reknit.job.leases.state import Leases
 MAX_INITIAL_FAILURES = 4
 # Maximum number of failed shards that a grant lists by name.
 _MAX_NAMES = 5
+# A grant is limited to a worker's fair share of the free shards, divided by this number. With 4
+# workers, that is 10 of 80 shards, but only 1 of the last 8.
+_GRANTS_PER_SHARE = 2
 
 
 def grant_leases(leases: Leases, job: str, granted_seq: int) -> list[Publication]:
@@ -67,6 +70,7 @@ def _grants(name: str, lease: LeaseState) -> Iterator[Grant]:
     If no shard is free but the queue has not ended, the request remains pending.
     """
     free = lease.grantable_shards
+    returned = lease.returned_shards
     holding = {assignment.holder for assignment in lease.assignments}
     workers = len(holding | lease.requests.keys())
 
@@ -93,12 +97,13 @@ def _grants(name: str, lease: LeaseState) -> Iterator[Grant]:
         elif remaining := sum(map(ranges.size, free)):
             # Grants shrink toward the end, so that no worker holds many shards while others are
             # idle.
-            limit = math.ceil(remaining / (2 * workers))
+            limit = math.ceil(remaining / (_GRANTS_PER_SHARE * workers))
             taken = _first_shards(free, min(lease.requests[holder], limit))
             free = tuple(ranges.subtract(part, taken) for part in free)
+            returned = ranges.subtract(returned, taken)
             yield Grant(lease=name, worker=worker, incarnation=incarnation, shards=taken)
 
-    yield from _grant_returned(name, lease, returned=free[0])
+    yield from _grant_returned(name, lease, returned)
 
 
 def _grant_returned(name: str, lease: LeaseState, returned: Spans) -> Iterator[Grant]:

@@ -141,7 +141,7 @@ class SpeedTracker:
         kept = {key: value for key, value in self.seconds.items() if key in keys}
         return dataclasses.replace(self, seconds=kept, checks_with_gain=0)
 
-    def check(self, gain: float, now: float) -> SpeedTracker:
+    def with_gain(self, gain: float, now: float) -> SpeedTracker:
         """Record the fraction of the step time that rebalancing is now predicted to save."""
         if gain > MIN_GAIN:
             return dataclasses.replace(
@@ -152,7 +152,7 @@ class SpeedTracker:
             self, checks_with_gain=0, required_checks=required, checked_at=now
         )
 
-    def changed(self) -> SpeedTracker:
+    def after_rebalance(self) -> SpeedTracker:
         """Record a rebalancing, and double the wait before the next one."""
         return dataclasses.replace(
             self, checks_with_gain=0, required_checks=min(MAX_CHECKS, 2 * self.required_checks)

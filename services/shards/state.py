@@ -232,13 +232,15 @@ def _on_world_changed(state: ShardsState, world: WorldChanged, trace: str) -> Sh
 
 
 def _synced_workers(
-    state: ShardsState, world: WorldChanged, keys: frozenset[Key]
+    previous: ShardsState, world: WorldChanged, members: frozenset[Key]
 ) -> frozenset[Key]:
-    """Return the workers that have the current training state after a membership change."""
-    inside = keys & state.synced
-    if world.status == "running" and not inside:
-        inside = keys  # All members receive the same state before their first step.
-    return inside | (state.synced - state.members)
+    """Return the workers that have the training state after `world` has selected `members`."""
+    synced_members = members & previous.synced
+    if world.status == "running" and not synced_members:
+        synced_members = members  # All of them receive the same state before their first step.
+    # A worker that has synced outside the ring stays synced, unlike a member that was removed.
+    synced_joiners = previous.synced - previous.members
+    return synced_members | synced_joiners
 
 
 def _with_sample_schedule(state: ShardsState) -> ShardsState:

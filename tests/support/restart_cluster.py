@@ -66,7 +66,7 @@ class Cluster:
         at = self.broker_time + item.now
         if item.seq:
             at = self._stored_at.setdefault(item.seq, at)
-        return decide(state, dataclasses.replace(item, at=at))
+        return decide(state, dataclasses.replace(item, broker_time=at))
 
     @property
     def world(self) -> WorldChanged:

@@ -224,7 +224,7 @@ def _match_groups(tensors: Tensors, groups: Mapping[str, Tensors]) -> dict[str, 
     without_averages = {
         group: matches[group] for group in groups if AVERAGED_MODEL_BUFFER not in groups[group]
     }
-    if any(candidate.whole for candidate in without_averages.values()):
+    if any(candidate.is_complete for candidate in without_averages.values()):
         return without_averages
     return matches
 
@@ -253,7 +253,7 @@ def _find_state_dict(
         UsageError: If several groups match, or if the model's group does not match its parameters.
     """
     same_name = [matches[group] for group in matches if group.rpartition(".")[2] == name]
-    if same_name and not any(candidate.whole for candidate in same_name):
+    if same_name and not any(candidate.is_complete for candidate in same_name):
         raise _mismatch_error(path, name, same_name)
 
     try:
@@ -347,7 +347,7 @@ def _match_copy(
     for model in models:
         matched = match(model, {key: id(tensor) for key, tensor in tensors.items()})
         pairs = [_Pair(tensors[key], model[source]) for key, source in matched.taken.items()]
-        has_same_names = matched.whole and bool(pairs)
+        has_same_names = matched.is_complete and bool(pairs)
         is_copy = has_same_names and all(_same_values(*pair) for pair in pairs)
         if is_true_on_all(is_copy):
             return pairs

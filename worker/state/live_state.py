@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import Any
 
 from reknit._compat import torch_internals
-from reknit.checkpoint.description import LOOPS
+from reknit.checkpoint.description import LOOP_STATE_KEY
 
 from .declared.capture import CapturedState, capture
 from .declared.items import Items
@@ -112,7 +112,7 @@ class LiveState:
     def _capture(self, locate: Locate) -> RankState:
         position, loop_values = locate()
         self._labels.discard_changed(label_candidates(self._items))
-        captured = capture(self._items, {**self._items.values, LOOPS: loop_values})
+        captured = capture(self._items, {**self._items.values, LOOP_STATE_KEY: loop_values})
         return RankState(captured, position)
 
     def _report_stale_gradients(self, captured: CapturedState) -> None:

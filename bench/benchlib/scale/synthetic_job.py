@@ -187,7 +187,9 @@ class SyntheticJob:
             started = time.process_time()
             decision = decide(
                 self.states[name],
-                ReducerInput(_JOB, decode(), self._now, self._seq, wall=at, at=at),
+                ReducerInput(
+                    _JOB, decode(), self._now, self._seq, publisher_time=at, broker_time=at
+                ),
             )
             self.states[name] = decision.state
             self.cpu_seconds[name] += time.process_time() - started

@@ -93,8 +93,8 @@ def on_ring_changed(log_state: LogState, world: WorldChanged) -> LogState:
 def _evict(log_state: LogState, member: Member, world: WorldChanged) -> LogState:
     evidence = [item for item in world.evidence if item.about == member.worker]
     if not evidence:
-        # No detector has reported the worker. The source "join" stands for a fact that follows
-        # from the membership itself.
+        # No detector has reported the worker. "join" is the source for a worker that a newer
+        # process has displaced, and also serves as the default.
         evidence = [make_evidence("join", member.worker, world.decided_by, world.reason)]
     log_state = end_worker(log_state, member, "evicted", evidence[0])
 

@@ -10,7 +10,8 @@ from typing import Any
 
 from reknit.job.status.json_report import report
 from reknit.job.status.status import Status
-from reknit.services.monitor.history import Change, JobHistory, Run
+from reknit.services.monitor.history import JobHistory, Run
+from reknit.services.monitor.membership_changes import Change
 from reknit.services.monitor.state import View
 from reknit.services.monitor.time_series import Point, Series, points_between, rate_of_change
 

@@ -58,14 +58,22 @@ def check_overdue(view: View, now: float) -> Iterable[Finding]:
     if step is None or step <= saved_step:
         return
 
-    elapsed = now - max(saving.at or 0.0, started_at, status.running_since, view.subscribed_at)
+    interval_start = max(
+        saving.at or 0.0,  # The latest checkpoint.
+        started_at,  # Nothing is saved before training starts.
+        status.running_since,  # Nothing is saved during a pause.
+        view.subscribed_at,  # The local times of replayed events are unknown.
+    )
+    elapsed = now - interval_start
     steps = step - saved_step
+    has_step_interval = spec.checkpoint_every_steps > 0
+    is_overdue_by_steps = has_step_interval and steps > OVERDUE_FACTOR * spec.checkpoint_every_steps
     schedule = CheckpointSchedule(spec.checkpoint_every_steps, spec.checkpoint_every_seconds)
     interval = schedule.seconds
     reason = None
     if elapsed > OVERDUE_FACTOR * interval:
         reason = f"no checkpoint for {elapsed:.0f} s; the interval is {interval:.0f} s"
-    elif 0 < spec.checkpoint_every_steps * OVERDUE_FACTOR < steps and elapsed > MIN_OVERDUE_SECONDS:
+    elif is_overdue_by_steps and elapsed > MIN_OVERDUE_SECONDS:
         reason = (
             f"no checkpoint for {steps} steps; the interval is {spec.checkpoint_every_steps} steps"
         )

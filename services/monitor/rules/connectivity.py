@@ -9,7 +9,7 @@ from reknit.job.status.alerts import AlertType
 from reknit.network.gossip.config import TRAIN
 from reknit.network.gossip.observers import aggregate_reports, observers
 from reknit.services.monitor.alerting import Finding
-from reknit.services.monitor.state import View
+from reknit.services.monitor.state import OUTAGE_SECONDS, View
 from reknit.services.monitor.trends import LINK_FAILURE_WINDOW
 
 from . import remediation
@@ -24,7 +24,9 @@ from .rule import Rule
 TIMEOUT = 15.0
 # Seconds without any heartbeat after which the whole job is reported.
 JOB_TIMEOUT = 10.0
-
+# The monitor notices the silence only after `OUTAGE_SECONDS`, so the alert waits for the remainder.
+_JOB_HOLD = JOB_TIMEOUT - OUTAGE_SECONDS
+# Seconds for which heartbeats must arrive again before the alert is cleared.
 HEARTBEAT_RELEASE = 1.0
 # After a broker outage, a reduction server may reconnect later than the workers.
 SERVER_HOLD = 3.0
@@ -33,8 +35,8 @@ SERVER_HOLD = 3.0
 def _missed_heartbeats(view: View, now: float) -> Iterable[Finding]:
     """Find the workers and agents that send no heartbeats, or the job if none of them does."""
     if view.heartbeats_stopped(now) or view.seconds_subscribed(now) < TIMEOUT:
-        return [*_already_raised(view), *_job(view, now)]
-    return [*_workers(view, now), *_check_agent_heartbeats(view, now)]
+        return [*_already_raised(view), *_check_job_heartbeats(view, now)]
+    return [*_check_worker_heartbeats(view, now), *_check_agent_heartbeats(view, now)]
 
 
 def _already_raised(view: View) -> Iterable[Finding]:
@@ -47,7 +49,7 @@ def _already_raised(view: View) -> Iterable[Finding]:
             )
 
 
-def _workers(view: View, now: float) -> Iterable[Finding]:
+def _check_worker_heartbeats(view: View, now: float) -> Iterable[Finding]:
     """Report the ring workers that send no heartbeats."""
     # In restart mode, the agent sends the heartbeats of its ranks, so one alert covers the whole
     # node.
@@ -87,7 +89,7 @@ def _check_agent_heartbeats(view: View, now: float) -> Iterable[Finding]:
             )
 
 
-def _job(view: View, now: float) -> Iterable[Finding]:
+def _check_job_heartbeats(view: View, now: float) -> Iterable[Finding]:
     """Report one alert for the whole job if no heartbeats arrive at all."""
     if not view.status.has_running_world or not view.status.members:
         return
@@ -102,7 +104,7 @@ def _job(view: View, now: float) -> Iterable[Finding]:
             view.job,
             reason,
             hint,
-            hold=JOB_TIMEOUT - 2.0,
+            hold=_JOB_HOLD,
             release=HEARTBEAT_RELEASE,
         )
 
@@ -125,7 +127,9 @@ def _lost_servers(view: View, now: float) -> Iterable[Finding]:
 # however, the failure detector has one source of evidence less when a real failure occurs.
 
 
+# Seconds for which the reachability report in a node's heartbeat counts.
 MAX_HEARTBEAT_AGE = 3.0
+# Seconds for which a node must remain unreachable before the alert is raised.
 UNREACHABLE_HOLD = 5.0
 _HINT = "allow UDP traffic between the nodes; gossip uses an ephemeral port on each node's address"
 
@@ -164,7 +168,9 @@ def _check_unreachable_nodes(view: View, now: float) -> Iterable[Finding]:
 # -------------------------------------------------------------------------------------- Link errors
 
 
+# The number of broken connections of a node within `LINK_FAILURE_WINDOW` that raises the alert.
 MIN_LINK_FAILURES = 3
+# Seconds for which the count must stay lower before the alert is cleared.
 LINK_RELEASE = 60.0
 
 
@@ -211,7 +217,7 @@ RULES = (
         (AlertType.NODE_UNREACHABLE,),
         _check_unreachable_nodes,
         clears_at_end=True,
-        heartbeat_seconds=0.0,
+        heartbeat_seconds=0.0,  # The rule needs current heartbeats, but no earlier ones.
     ),
     Rule((AlertType.LINK_ERRORS,), _link_errors, clears_at_end=True),
 )

@@ -47,10 +47,10 @@ def _failed_rank(view: View, now: float) -> Iterable[Finding]:
 
 
 def _failed_workers(view: View) -> Iterable[Finding]:
-    for name, event in view.incidents.failed.items():
+    for name, event in view.failures.failed.items():
         where = f" in step {event.step}" if event.step >= 0 else ""
         slot = f", slot {event.slot}" if event.slot >= 0 else ""
-        exit_ = view.incidents.exited.get(name)
+        exit_ = view.failures.exited.get(name)
         hint = "see `reknit events --area worker`"
         if exit_ and exit_.log:
             hint = f"the full traceback is in {exit_.log}"
@@ -64,7 +64,7 @@ def _failed_workers(view: View) -> Iterable[Finding]:
 
 def out_of_memory(view: View, _now: float) -> Iterable[Finding]:
     """Report workers that the OOM killer terminated and that have not been replaced yet."""
-    for name, event in view.incidents.exited.items():
+    for name, event in view.failures.exited.items():
         if event.out_of_memory:
             reason = (
                 f"{name} on {event.node} ran out of memory and was killed after step "

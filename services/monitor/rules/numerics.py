@@ -19,6 +19,8 @@ from .rule import Rule
 
 
 REPEAT_THRESHOLD = 2  # A node's memory is suspected after this many divergences in one run.
+# The key in `Status.inexact` for a cause that concerns no particular worker.
+_WHOLE_JOB = ""
 _EVICTION_REASONS = {
     "data": "has different data or labels than the other workers",
     "gradient": (
@@ -59,7 +61,7 @@ _DIFFERENCES = {
 
 def _check_divergence(view: View, _now: float) -> Iterable[Finding]:
     """Report workers whose state or results have diverged, until they have resynced."""
-    for event in view.incidents.diverged.values():
+    for event in view.failures.diverged.values():
         if event.what in _EVICTION_REASONS:
             reason = (
                 f"{event.worker} on {event.node} {_EVICTION_REASONS[event.what]} (step "
@@ -88,7 +90,7 @@ def _check_divergence(view: View, _now: float) -> Iterable[Finding]:
 
 def _repeated_divergence(view: View, _now: float) -> Iterable[Finding]:
     """Report nodes whose workers have diverged more than once in this run."""
-    for node, events in view.incidents.nodes_diverged.items():
+    for node, events in view.failures.nodes_diverged.items():
         if len(events) >= REPEAT_THRESHOLD:
             steps = ", ".join(str(event.step) for event in events)
             reason = f"workers on {node} diverged {len(events)} times in this run (steps {steps})"
@@ -96,11 +98,16 @@ def _repeated_divergence(view: View, _now: float) -> Iterable[Finding]:
                 f"run `reknit drain {node}`, and then test the node's memory (memtest86+, "
                 "edac-util, rasdaemon)"
             )
-            if any(view.status.inexact):  # A worker was admitted despite a difference.
+            if _has_mixed_workers(view):
                 hint = f"{_MIXED_WORKERS_HINT}. Otherwise {hint}"
             else:
                 reason += "; faulty memory is likely"
             yield Finding(AlertType.REPEATED_DIVERGENCE, node, reason, hint)
+
+
+def _has_mixed_workers(view: View) -> bool:
+    """Return whether a worker was admitted although its numerical settings or data differ."""
+    return any(worker != _WHOLE_JOB for worker in view.status.inexact)
 
 
 def _nondeterministic(view: View, _now: float) -> Iterable[Finding]:
@@ -109,8 +116,10 @@ def _nondeterministic(view: View, _now: float) -> Iterable[Finding]:
         reason = (
             f"the run is not bitwise reproducible: {describe_nondeterminism(worker, difference)}"
         )
-        hint = _MIXED_WORKERS_HINT if worker else ""
-        yield Finding(AlertType.RUN_NONDETERMINISTIC, worker or view.job, reason, hint)
+        if worker == _WHOLE_JOB:
+            yield Finding(AlertType.RUN_NONDETERMINISTIC, view.job, reason)
+        else:
+            yield Finding(AlertType.RUN_NONDETERMINISTIC, worker, reason, _MIXED_WORKERS_HINT)
 
 
 def _resume_differs(view: View, _now: float) -> Iterable[Finding]:
@@ -137,7 +146,7 @@ def _loss_spikes(view: View, _now: float) -> Iterable[Finding]:
 
 def _evaluation_mismatch(view: View, _now: float) -> Iterable[Finding]:
     """Report that two workers computed different results for the same evaluation batch."""
-    event = view.incidents.evaluation_mismatch
+    event = view.failures.evaluation_mismatch
     if event is not None:
         batches = (
             f"{len(event.micro_batches)} micro-batches of an evaluation after step {event.step}"
@@ -181,7 +190,7 @@ def _non_finite_loss(view: View, _now: float) -> Iterable[Finding]:
         if status.losses.latest is not None and math.isnan(status.losses.latest):
             reason += " (nan)"
         reason += f" since step {status.losses.non_finite_since}"
-        events = view.incidents.not_finite
+        events = view.failures.not_finite
         if events is not None and events.first.step <= status.losses.non_finite_since:
             reason += _origin(events.first)
 
@@ -211,7 +220,7 @@ def _non_finite_logged_loss(view: View) -> Iterable[Finding]:
 
 def _non_finite_gradient(view: View, _now: float) -> Iterable[Finding]:
     """Report a NaN or infinite gradient while the loss is finite."""
-    events = view.incidents.not_finite
+    events = view.failures.not_finite
     if events is not None and view.status.losses.non_finite_since is None:
         latest = events.latest
         reason = f"the gradient of step {latest.step} is not finite{_origin(latest)}"

@@ -14,13 +14,15 @@ from reknit.job.status.alerts import AlertType
 from reknit.services.monitor.alerting import Finding
 from reknit.services.monitor.state import View
 
-from .rule import Rule
+from .rule import CLEAR_ALERTS, KEEP_ALERTS, Rule
 
 STUCK_AFTER = 120.0
 # The monitor must have received heartbeats for this long.
 MIN_OBSERVATION_SECONDS = 10.0
 # The alert is raised this many seconds before the membership service evicts the worker.
 EARLY_WARNING = 1.0
+# With a short limit, the warning is early by at most this fraction of it.
+_MAX_EARLY_FRACTION = 0.125
 # Multiplies the limit for the first step, for user code between two steps, and for an evaluation
 # batch.
 USER_CODE_FACTOR = 5.0
@@ -44,11 +46,11 @@ def check_frozen_workers(view: View, _now: float) -> Iterable[Finding]:
 def no_progress(view: View, now: float) -> Iterable[Finding] | None:
     """Report workers that block the all-reduce for too long, or a job that commits no steps."""
     if not view.status.is_running:
-        return ()
+        return CLEAR_ALERTS
     if view.status.mode != "ring":
-        return ()  # Restart mode has no steps to watch. See `hung_rank`.
+        return CLEAR_ALERTS  # Restart mode has no steps to watch. See `hung_rank`.
     if view.heartbeats_stopped(now) or view.seconds_subscribed(now) < MIN_OBSERVATION_SECONDS:
-        return None
+        return KEEP_ALERTS  # Without heartbeats, the monitor cannot judge the job's progress.
 
     limit = _limit(view)
     heartbeats = view.recent_heartbeats(now)
@@ -69,7 +71,7 @@ def _blocking_workers(heartbeats: list[WorkerHeartbeat], limit: float) -> Iterab
     if not waiting:
         return
 
-    threshold = limit - min(EARLY_WARNING, limit / 8)
+    threshold = limit - min(EARLY_WARNING, _MAX_EARLY_FRACTION * limit)
     phases = {"compute", "user"}
     # A long evaluation batch is normal. It counts only once another worker has waited for the whole
     # limit.

@@ -26,7 +26,7 @@ RAISE_AT = 0.15
 # An active alert uses this lower fraction, so that it does not flap.
 CLEAR_AT = 0.08
 # Seconds for which a problem must be absent before its alert is cleared.
-RELEASE = 2 * WAIT_WINDOW_SECONDS
+RELEASE_SECONDS = 2 * WAIT_WINDOW_SECONDS
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -34,12 +34,15 @@ class Delay:
     """The time that the other ranks lose by waiting for one rank."""
 
     lost: float  # The fraction of their time that they lose, on average over all windows.
-    least: float  # The same fraction in the window in which it is smallest.
+    min_lost: float  # The same fraction in the window in which it is smallest.
     waiting: float  # The fraction of their time that they spend in collectives, for any reason.
 
     def exceeds(self, limit: float) -> bool:
-        """Return whether the loss reaches a fraction of the time, and affects all windows."""
-        return self.lost >= limit and self.least >= limit / 2
+        """Return whether the average loss reaches `limit`, and no window is far below it.
+
+        Requiring half of the limit in every window excludes a single long pause.
+        """
+        return self.lost >= limit and self.min_lost >= limit / 2
 
 
 def find_delays(waits: Mapping[int, Waits]) -> dict[int, Delay]:
@@ -57,24 +60,43 @@ def find_delays(waits: Mapping[int, Waits]) -> dict[int, Delay]:
     if len(windows) < 2:
         return {}
 
-    # Each column holds one time window of all ranks. In each window, a rank delays its peers by the
-    # amount by which their median waiting time exceeds its own.
-    columns = list(zip(*windows.values(), strict=False))
-    ordered = [sorted(window.waiting for window in column) for column in columns]
+    window_count = min(map(len, windows.values()))
+    by_window = [
+        _delays_in_window(
+            waiting={rank: own[index].waiting for rank, own in windows.items()},
+            paused={rank: own[index].paused for rank, own in windows.items()},
+        )
+        for index in range(window_count)
+    ]
+    return {rank: _combine([delays[rank] for delays in by_window]) for rank in windows}
+
+
+def _delays_in_window(
+    waiting: Mapping[int, float], paused: Mapping[int, float]
+) -> dict[int, Delay]:
+    """Return each rank's delay, given the fractions of one window that it has waited and paused.
+
+    A rank delays its peers by the amount by which their median wait exceeds its own. If three ranks
+    wait for 40%, 40% and 10% of the window, the last one costs its peers 30%.
+    """
+    sorted_waits = sorted(waiting.values())
     delays = {}
-    for rank, own in windows.items():
-        others = [
-            median_without(values, window.waiting)
-            for values, window in zip(ordered, own, strict=False)
-        ]
-        lost = [waiting - window.waiting for waiting, window in zip(others, own, strict=False)]
+    for rank, own_wait in waiting.items():
+        peer_wait = median_without(sorted_waits, own_wait)
+        lost = peer_wait - own_wait
         if rank == 0:  # Scripts evaluate and save on rank 0, so its additional pauses are intended.
-            for index, column in enumerate(columns):
-                paused = own[index].paused
-                usual = median_without(sorted(window.paused for window in column), paused)
-                lost[index] -= max(paused - usual, 0.0)
-        delays[rank] = Delay(statistics.fmean(lost), min(lost), statistics.fmean(others))
+            peer_pause = median_without(sorted(paused.values()), paused[rank])
+            lost -= max(paused[rank] - peer_pause, 0.0)
+        delays[rank] = Delay(lost=lost, min_lost=lost, waiting=peer_wait)
     return delays
+
+
+def _combine(delays: list[Delay]) -> Delay:
+    return Delay(
+        lost=statistics.fmean(delay.lost for delay in delays),
+        min_lost=min(delay.lost for delay in delays),
+        waiting=statistics.fmean(delay.waiting for delay in delays),
+    )
 
 
 def _slow_ranks(view: View, now: float) -> Iterable[Finding]:
@@ -119,7 +141,12 @@ def _slow_ranks(view: View, now: float) -> Iterable[Finding]:
             f"`reknit drain {node}`"
         )
         yield Finding(
-            AlertType.SLOW_RANK, node, reason, hint, release=RELEASE, details=waits[rank].stack
+            AlertType.SLOW_RANK,
+            node,
+            reason,
+            hint,
+            release=RELEASE_SECONDS,
+            details=waits[rank].stack,
         )
 
 

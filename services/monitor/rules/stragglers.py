@@ -32,6 +32,8 @@ RELEASE = 5.0
 NOISE_SECONDS = 0.002
 # Fraction of the compute time that workers must be idle for a load imbalance alert.
 IDLE_FRACTION = 0.25
+# An active alert uses this lower fraction, so that it does not flap.
+CLEAR_IDLE_FRACTION = IDLE_FRACTION / 2
 # Minimum idle seconds per step for that alert.
 MIN_IDLE_SECONDS = 0.02
 # Suggest draining the slowest worker if that cuts the step's compute time to this fraction.
@@ -133,14 +135,17 @@ def _load_imbalance(view: View, now: float) -> Iterable[Finding]:
 
     durations = list(seconds.values())
     step_seconds = optimal_step_seconds(slots, durations)
-    ideal = slots / sum(1 / duration for duration in durations)
-    idle_limit = IDLE_FRACTION
-    if view.is_raised(AlertType.LOAD_IMBALANCE, view.job):
-        idle_limit /= 2
+    # The ideal step time assumes that slots can be divided freely. Two workers that need 10 ms per
+    # slot compute three slots in 20 ms, but ideally in 15 ms.
+    slots_per_second = sum(1 / duration for duration in durations)
+    ideal = slots / slots_per_second
+    is_raised = view.is_raised(AlertType.LOAD_IMBALANCE, view.job)
+    idle_limit = CLEAR_IDLE_FRACTION if is_raised else IDLE_FRACTION
     if step_seconds - ideal < max(MIN_IDLE_SECONDS, idle_limit * step_seconds):
         return
 
     samples = terms.micro_batch
+    # Smaller micro-batches are worth suggesting only if they remove over half of the idle time.
     factor = _split_factor(slots, samples, durations, target_seconds=(step_seconds + ideal) / 2)
     slowest = max(seconds, key=lambda worker: (seconds[worker], worker))
     drained_seconds = optimal_step_seconds(
@@ -203,10 +208,10 @@ def _check_worsening_stragglers(view: View, _now: float) -> Iterable[Finding]:
     """Report slow workers whose compute time continues to increase."""
     for worker, trend in view.signals.slowness.items():
         worker_status = view.status.workers.get(worker)
-        values = [value for _, value in trend.samples]
-        third = len(values) // 3
         if worker_status is None or trend.span < MIN_WORSENING_SECONDS or trend.slope() <= 0:
             continue
+        values = [value for _, value in trend.samples]
+        third = len(values) // 3  # At least 1, because a positive slope requires four samples.
         first = sum(values[:third]) / third
         last = sum(values[-third:]) / third
         if last < MIN_SLOWDOWN or last < MIN_WORSENING * first:

@@ -63,7 +63,8 @@ def check_flight_recorder(backends: str) -> None:
 def collective_counters() -> list[dict[str, Any]]:
     """Return the flight recorder's counters, which change when a collective starts or completes.
 
-    This call takes only microseconds.
+    This call takes only microseconds. Each process group has the sequence numbers of its last
+    enqueued, started and completed collective. A counter that torch has not recorded is -1.
     """
     dumps = _dumps(entries=False)
     return [
@@ -74,7 +75,11 @@ def collective_counters() -> list[dict[str, Any]]:
 
 
 def collective_progress(counters: Sequence[dict[str, Any]]) -> list[tuple[int, int]]:
-    """Return a value that changes with the counters, except for work queued behind NCCL."""
+    """Return a value that changes whenever a rank's collectives make progress.
+
+    NCCL is asynchronous, so a script can keep enqueuing collectives behind one that hangs. If 4 has
+    completed and 5 hangs, enqueuing 6 and 7 is not progress, and the result remains (5, 4).
+    """
     progress = []
     for group in counters:
         enqueued = int(group["last_enqueued_collective"])

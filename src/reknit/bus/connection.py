@@ -42,6 +42,9 @@ from .key_login import KeyLogin, Refusal, refusal
 
 # Approximate seconds between two connection attempts.
 RECONNECT_WAIT = 0.1
+# The wait grows by `RECONNECT_WAIT` over this many failed attempts, up to `_MAX_WAIT_FACTOR` times.
+_ATTEMPTS_PER_WAIT_STEP = 20
+_MAX_WAIT_FACTOR = 5.0
 # A bounded subscription drops messages beyond these two limits.
 PENDING_MESSAGES = 64 * 1024
 PENDING_BYTES = 64 * 1024 * 1024
@@ -113,6 +116,7 @@ class Connection:
         self._login_refusal: asyncio.Future[Refusal] = asyncio.get_running_loop().create_future()
         self._tasks = Tasks()
         self._reconnect_watchdog: asyncio.Task[None] | None = None
+        self._recreation: asyncio.Task[None] | None = None
 
     # Connecting and closing
 
@@ -172,7 +176,7 @@ class Connection:
             for subscriber in list(self._subscribers):
                 await subscriber.activate(client)
             await self._confirm_connected(deadline)
-        except RequestError as error:
+        except (RequestError, nats.errors.Error) as error:
             raise self._unreachable(str(error)) from error
         self._usable.set()  # Set last, because waiters rely on all subscriptions being active.
 
@@ -375,6 +379,7 @@ class Connection:
     async def round_trip(self, timeout: float) -> None:
         """Wait until the broker has processed all messages sent so far."""
         try:
+            # The client sends a message to its own inbox, so there is no request subject.
             with self._inbox.pending_request("") as (reply, future):
                 await self.publish(reply)
                 async with asyncio.timeout(timeout):
@@ -447,7 +452,7 @@ class Connection:
 
     async def _on_closed(self) -> None:
         if not self._closing:
-            self._tasks.start(self._recreate_client("the client library closed the connection"))
+            self._start_recreation("the client library closed the connection")
 
     async def _watch_reconnect(self) -> None:
         """Replace the nats-py client if it stops trying to restore a broken connection."""
@@ -456,8 +461,14 @@ class Connection:
             if self._usable.is_set():
                 return
             if time.monotonic() - self._last_attempt_at > _RECONNECT_STALL_TIMEOUT:
-                await self._recreate_client("the client library stopped reconnecting")
+                self._start_recreation("the client library stopped reconnecting")
                 return
+
+    def _start_recreation(self, reason: str) -> None:
+        # Two tasks would keep closing each other's client.
+        if self._recreation is not None:
+            self._recreation.cancel()
+        self._recreation = self._tasks.start(self._recreate_client(reason))
 
     async def _recreate_client(self, reason: str) -> None:
         """Try new nats-py clients with backoff, until one connects or `close` is called."""
@@ -592,6 +603,7 @@ def connection_id(server: str, number: int) -> int:
     """Combine a server ID and its connection number into an ID that is unique in the cluster."""
     if number == 0:  # The client has not connected yet.
         return 0
+    # 32 bits for the server and 31 for the number fit into a signed 64-bit integer.
     return (zlib.crc32(server.encode()) << 31) | (number & 0x7FFFFFFF)
 
 
@@ -602,5 +614,5 @@ def choose_server(servers: list[Server], _info: dict[str, Any]) -> tuple[Server 
     do not all reconnect simultaneously.
     """
     server = min(servers, key=lambda candidate: candidate.reconnects)
-    wait = RECONNECT_WAIT * min(1.0 + server.reconnects / 20, 5.0)
+    wait = RECONNECT_WAIT * min(1.0 + server.reconnects / _ATTEMPTS_PER_WAIT_STEP, _MAX_WAIT_FACTOR)
     return server, random.uniform(0.2, 1.0) * wait

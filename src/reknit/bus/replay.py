@@ -19,6 +19,8 @@ from .jetstream import API, StoredMessage, call, parse_ack_number, parse_ack_pos
 
 _REPLY_TIMEOUT = 5.0
 _STALL_TIMEOUT = 5.0
+# Seconds after which the broker deletes an unused consumer, in case this client fails to do so.
+_CONSUMER_EXPIRY = 30.0
 # Attempts to place a consumer on the stream's leader. With three replicas, all of them miss the
 # leader once in 200,000 reads, and the caller then retries.
 _PLACEMENT_ATTEMPTS = 30
@@ -52,7 +54,7 @@ async def replay(
         "mem_storage": True,
         "num_replicas": 1,
         "headers_only": headers_only,
-        "inactive_threshold": int(30e9),
+        "inactive_threshold": int(_CONSUMER_EXPIRY * 1e9),
     }
     if only == "last":
         config["deliver_policy"] = "last"
@@ -284,64 +286,83 @@ async def _pull(
     connection: Connection, consumer: str, count: int, sink: Callable[[StoredMessage], None]
 ) -> None:
     """Fetch `count` messages from a JetStream pull consumer, and pass each of them to `sink`."""
-    inbox = connection.new_inbox()
-    woken = asyncio.Event()
-    received = 0
-    status = ""
-    lost = False
-    pull_number = 0
-
-    def on_message(message: Msg) -> None:
-        nonlocal received, status
-        woken.set()
-        headers = message.headers or {}
-        if "Status" in headers:
-            # 404 means no more messages, and 409 that the next one exceeds this pull's byte limit.
-            # The status of an earlier pull ("409 Batch Completed") can arrive late and must be
-            # ignored.
-            if message.subject == f"{inbox}.{pull_number}":
-                status = f"{headers['Status']} {headers.get('Description', '')}"
-            return
-        received += 1
-        sink(_to_stored(message))
-
-    def on_lost() -> None:
-        nonlocal lost
-        lost = True
-        woken.set()
-
-    connection.on_lost.append(on_lost)
-    subscriber = await connection.subscribe(f"{inbox}.*", on_message, bounded=False)
-    try:
+    reader = _PullReader(connection, consumer, sink)
+    async with contextlib.AsyncExitStack() as cleanup:
+        connection.on_lost.append(reader.on_lost)
+        cleanup.callback(connection.on_lost.remove, reader.on_lost)
+        subscriber = await connection.subscribe(
+            f"{reader.inbox}.*", reader.on_message, bounded=False
+        )
+        cleanup.push_async_callback(subscriber.stop)
         while count > 0:
-            received = 0
-            status = ""
-            pull_number += 1
-            batch = min(_BATCH_MESSAGES, count)
-            pull = json.dumps({"batch": batch, "max_bytes": _BATCH_BYTES, "no_wait": True}).encode()
-            await connection.publish(
-                f"{API}.CONSUMER.MSG.NEXT.{consumer}", pull, reply=f"{inbox}.{pull_number}"
-            )
-
-            while received < batch and not status:
-                woken.clear()
-                if lost:
-                    raise RequestError(
-                        "the connection was lost while reading the event log", "disconnected"
-                    )
-                try:
-                    async with asyncio.timeout(_STALL_TIMEOUT):
-                        await woken.wait()
-                except TimeoutError:
-                    raise _stall_error() from None
-
+            received = await reader.pull(min(_BATCH_MESSAGES, count))
             if received == 0:
-                if status.startswith("404"):
-                    return  # Fewer messages than expected, because some were deleted manually.
-                raise RequestError(
-                    f"reading the event log failed with status {status}", "disconnected"
-                )
+                return  # Fewer messages than expected, because some were deleted manually.
             count -= received
-    finally:
-        connection.on_lost.remove(on_lost)
-        await subscriber.stop()
+
+
+class _PullReader:
+    """Requests one batch at a time from a pull consumer, each with a separate reply subject."""
+
+    def __init__(
+        self, connection: Connection, consumer: str, sink: Callable[[StoredMessage], None]
+    ) -> None:
+        self.inbox = connection.new_inbox()
+        self._connection = connection
+        self._consumer = consumer
+        self._sink = sink
+        self._woken = asyncio.Event()
+        self._is_lost = False
+        self._pull_number = 0
+        # The messages of the current pull, and the status with which the broker has ended it early.
+        self._received = 0
+        self._status: str | None = None
+
+    @property
+    def _reply_subject(self) -> str:
+        return f"{self.inbox}.{self._pull_number}"
+
+    async def pull(self, size: int) -> int:
+        """Pass up to `size` messages to the sink, and return their number (0 at the end)."""
+        self._pull_number += 1
+        self._received = 0
+        self._status = None
+        request = json.dumps({"batch": size, "max_bytes": _BATCH_BYTES, "no_wait": True}).encode()
+        await self._connection.publish(
+            f"{API}.CONSUMER.MSG.NEXT.{self._consumer}", request, reply=self._reply_subject
+        )
+        return await self._wait_for_batch(size)
+
+    async def _wait_for_batch(self, size: int) -> int:
+        while self._received < size and self._status is None:
+            self._woken.clear()
+            if self._is_lost:
+                raise RequestError(
+                    "the connection was lost while reading the event log", "disconnected"
+                )
+            try:
+                async with asyncio.timeout(_STALL_TIMEOUT):
+                    await self._woken.wait()
+            except TimeoutError:
+                raise _stall_error() from None
+
+        # 404 means no more messages, and 409 that the next one exceeds this pull's byte limit.
+        is_at_end = self._status is not None and self._status.startswith("404")
+        if self._received == 0 and not is_at_end:
+            raise RequestError(
+                f"reading the event log failed with status {self._status}", "disconnected"
+            )
+        return self._received
+
+    def on_message(self, message: Msg) -> None:
+        self._woken.set()
+        headers = message.headers or {}
+        if "Status" not in headers:
+            self._received += 1
+            self._sink(_to_stored(message))
+        elif message.subject == self._reply_subject:  # An earlier pull's status can arrive late.
+            self._status = f"{headers['Status']} {headers.get('Description', '')}"
+
+    def on_lost(self) -> None:
+        self._is_lost = True
+        self._woken.set()

@@ -28,14 +28,20 @@ class Superseded(CheckpointError):
 def commit(
     root: StoragePath,
     draft: Manifest,
-    event_log: str = "",
+    event_log: str | None,
     on_checked: Callable[[str], None] = lambda _file: None,
 ) -> Manifest:
     """Commit a checkpoint whose files are durable by writing its manifest, and return the manifest.
 
-    If the checkpoint is already committed, its existing manifest is returned. `event_log` is the
-    caller's `Bus.event_log_id`, if it is known. `on_checked` receives the name of each file that
-    has been checked.
+    If the checkpoint is already committed, its existing manifest is returned.
+
+    Args:
+        root: The checkpoint directory of all jobs.
+        draft: The manifest, without its number and time.
+        event_log: The caller's `Bus.event_log_id`, with which it proves that its run still owns the
+            job's checkpoints. Without an ID, the commit is not fenced: it succeeds even if another
+            run has taken over.
+        on_checked: Receives the name of each file that has been checked.
 
     Raises:
         CheckpointError: If a file is missing or has the wrong size, or another event log has taken
@@ -67,10 +73,9 @@ def _commit_manifest(
     if (path / MANIFEST).exists():
         with contextlib.suppress(CheckpointError):  # A damaged manifest is rewritten.
             existing = read_manifest(path)
-            if existing.ownership_term == draft.ownership_term or not was_committed_late(
-                path, existing
-            ):
-                return make_durable(path, existing)
+            is_same_term = existing.ownership_term == draft.ownership_term
+            if is_same_term or not was_committed_late(path, existing):
+                return sync_and_clean(path, existing)
             (path / MANIFEST).unlink(missing_ok=True)
 
     _check_files(path, draft, on_checked)
@@ -84,7 +89,7 @@ def _commit_manifest(
         number = claim(path.parent, path.name, manifest.number)
         (path / MANIFEST).create(encode_manifest(msgspec.structs.replace(manifest, number=number)))
         # Another process may have committed it first.
-        return make_durable(path, read_manifest(path))
+        return sync_and_clean(path, read_manifest(path))
 
     assert isinstance(path, Path)
     try:
@@ -92,7 +97,7 @@ def _commit_manifest(
     except FileNotFoundError:
         # Another process committed it and removed our temporary file.
         manifest = read_manifest(path)
-    return make_durable(path, manifest)
+    return sync_and_clean(path, manifest)
 
 
 def _superseded_directories(job: Path, draft: Manifest) -> set[str]:
@@ -126,9 +131,10 @@ def _check_order(draft: Manifest, committed: list[Manifest]) -> None:
     Without this check, a run would resume from the older checkpoint, because checkpoints are
     ordered by commit time.
     """
-    if draft.after_failure and draft.has_parts:
-        # If the code after a loop has failed in restart mode, the next run must repeat the last
-        # iteration.
+    # In restart mode, a loop may save its final step 100, and the code after it may then fail. The
+    # job deliberately saves an earlier snapshot, so that the next run repeats the end of the loop.
+    is_deliberate_rewind = draft.after_failure and draft.has_parts
+    if is_deliberate_rewind:
         return
     for other in committed:
         if other.run == draft.run and other.progress > draft.progress:
@@ -167,7 +173,7 @@ def _check_files(path: StoragePath, draft: Manifest, on_checked: Callable[[str],
         on_checked(stored.file)
 
 
-def make_durable(path: StoragePath, manifest: Manifest) -> Manifest:
+def sync_and_clean(path: StoragePath, manifest: Manifest) -> Manifest:
     """Fsync the directories that contain a manifest, and remove leftover files from the checkpoint.
 
     The process that created the manifest or a parent directory may have been killed before it

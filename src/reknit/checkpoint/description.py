@@ -8,10 +8,12 @@ import msgspec
 
 from .skeleton import SavedOptimizer
 
-LOOPS = "state.loop"
+LOOP_STATE_KEY = "state.loop"
 """The reserved name under which the values that belong to the loop position are saved in a
 snapshot.
 """
+NOT_DECLARED = -1
+"""The `StoredTensor.declared_index` of a tensor that was not in a declared container."""
 
 
 class StoredTensor(msgspec.Struct, frozen=True, array_like=True):
@@ -26,18 +28,20 @@ class StoredTensor(msgspec.Struct, frozen=True, array_like=True):
     shape: tuple[int, ...]
     # The device type.
     device: str
-    # Bytes.
+    # The size of the data in bytes.
     size: int
-    # Covers the bytes only.
+    # The checksum of the data. It does not cover this metadata.
     checksum: int = 0
-    # The segment that holds the bytes; see `worker/state/snapshots/parts.py`.
+    # The number of the segment (a sequence of tensors) that holds the data. See `part_layout`.
     segment: int = 0
-    # Within that segment.
+    # The position of the data within its segment, in bytes.
     offset: int = 0
+    # For a DTensor: the shape of the whole tensor, and the position of this shard in it.
     global_shape: tuple[int, ...] = ()
     global_offset: tuple[int, ...] = ()
-    # The index among the tensors that were in a declared container from the start, or -1.
-    declared_index: int = -1
+    # If the tensor was already in a container when the script declared that as state, this is its
+    # index among such tensors. A restore uses it to find the script's tensor.
+    declared_index: int = NOT_DECLARED
     # For a DTensor: a module tensor with the same mesh and placements.
     sharded_like: str = ""
     # Whether the checksum has the algorithm for accelerators; see `checksums.py`.
@@ -65,18 +69,21 @@ class Description(msgspec.Struct, frozen=True, kw_only=True):
     position: bytes = b""
     # The indices of the tensors that are parameters.
     parameters: tuple[int, ...] = ()
-    # By `StoredTensor.sharded_like`.
+    # The ranks that hold the shards of each DTensor, keyed by `StoredTensor.sharded_like`.
     grids: dict[str, ShardGrid] = {}
-    # The further paths of tied DTensors. A rank with an empty shard stores each path.
+    # Maps each further path of a tied DTensor to its index in `tensors`, as in
+    # `{"model.head.weight": 0}`. A rank with an empty shard stores each path.
     aliases: dict[str, int] = {}
-    # The modules that are wrapped in DDP.
-    parallel: tuple[str, ...] = ()
+    # The names of the modules that are wrapped in DDP.
+    ddp_modules: tuple[str, ...] = msgspec.field(default=(), name="parallel")
     # The Hugging Face configuration files of each module.
     configurations: dict[str, dict[str, str]] = {}
     optimizers: dict[str, SavedOptimizer] = {}
-    # See `verification/conditions.py`.
+    # Maps each factor outside the state that affects results to its value or digest, as in
+    # `{"command line": "<digest>"}`. The keys are values of `verification.verdict.Condition`.
     conditions: dict[str, str] = {}
-    # The tensors that are intentionally not finite; see `numerics/finite_check.py`.
+    # Maps the name of each intentionally non-finite tensor to the worst value that it may contain:
+    # 1 for Inf, as in an attention mask, or 2 for NaN. See `numerics.rules.Level`.
     tolerated: dict[str, int] = {}
     # Whether all other tensors of modules and optimizers are finite, on all ranks.
     is_finite: bool = True

@@ -35,7 +35,7 @@ from reknit.config.home import Home
 
 from .chunks import verify_file
 from .listing import Listed, highest_number, list_manifests, readable_manifests, recency_key
-from .manifest import MANIFEST, Manifest, StoredFile, read_manifest, write_manifest
+from .manifest import MANIFEST, MIN_CHUNK_BYTES, Manifest, StoredFile, read_manifest, write_manifest
 from .naming import parse_directory, run_of
 from .object_store import RETRY_TIMEOUT, ObjectPath, storage_path
 from .storage import StoragePath, is_address
@@ -46,8 +46,8 @@ HIGHEST_NUMBER_FILE = "newest"
 CACHE_PERMISSIONS = 0o700
 # Maximum number of concurrent uploads or downloads.
 CONCURRENT_TRANSFERS = 4
-# The size of a request. A chunk of the minimum size needs only one.
-_DOWNLOAD_BYTES = 17 * 1024 * 1024
+# The size of a request. A chunk of the minimum size needs only one, with 1 MiB for its header.
+_DOWNLOAD_BYTES = MIN_CHUNK_BYTES + 1024 * 1024
 
 
 def local_directory(checkpoint_dir: Path | str) -> Path:
@@ -70,6 +70,9 @@ def list_checkpoints(
     checkpoint_dir: Path | str, job: str, *, timeout: float = RETRY_TIMEOUT
 ) -> list[Listed]:
     """List a job's committed checkpoints, latest first, including those not yet uploaded.
+
+    For an object store, this also records the highest checkpoint number in the cache.
+    `commit_locally` needs it to order a new checkpoint without contacting the store.
 
     Raises:
         CheckpointError: If the directory cannot be read.
@@ -190,18 +193,18 @@ def mark_uploaded(address: str, manifest: Manifest) -> None:
         (local / NOT_UPLOADED).unlink(missing_ok=True)
 
 
-def _record_highest_number(job: Path, number: int) -> None:
+def _record_highest_number(job_directory: Path, number: int) -> None:
     """Save the store's highest checkpoint number, for use while the store is unreachable."""
-    if number > _recorded_number(job):
+    if number > _recorded_number(job_directory):
         with contextlib.suppress(OSError):
-            make_directory(job, CACHE_PERMISSIONS)
-            with DurableFile(job / HIGHEST_NUMBER_FILE) as file:
+            make_directory(job_directory, CACHE_PERMISSIONS)
+            with DurableFile(job_directory / HIGHEST_NUMBER_FILE) as file:
                 file.write(str(number).encode())
 
 
-def _recorded_number(job: Path) -> int:
+def _recorded_number(job_directory: Path) -> int:
     try:
-        return int((job / HIGHEST_NUMBER_FILE).read_text())
+        return int((job_directory / HIGHEST_NUMBER_FILE).read_text())
     except (OSError, ValueError):
         return 0
 
@@ -215,7 +218,7 @@ def _is_complete(local: Path, manifest: Manifest) -> bool:
         return False
 
 
-def prune_cache(job: Path, keep: int) -> None:
+def prune_cache(job_directory: Path, keep: int) -> None:
     """Remove all but the latest `keep` checkpoints of a job from the local cache.
 
     A checkpoint that was never uploaded is kept until its own run has `keep` newer ones.
@@ -224,7 +227,7 @@ def prune_cache(job: Path, keep: int) -> None:
     # Another worker on this node is cleaning up concurrently.
     with contextlib.suppress(FileNotFoundError):
         cached = []
-        for path in job.iterdir():
+        for path in job_directory.iterdir():
             name = parse_directory(path.name)
             if name is not None:
                 cached.append((path.stat().st_mtime, path, run_of(name.checkpoint)))

@@ -31,6 +31,7 @@ from .storage import StoragePath
 FORMAT = 3  # Increase this whenever the code can no longer read existing checkpoints.
 MANIFEST = "manifest.json"
 PIN = "pinned"
+MIN_CHUNK_BYTES = 16 * 1024 * 1024  # The smallest size into which a writer divides its data.
 INDEX_NUMBER = -1  # File number of a checkpoint's index. Chunks are numbered from 0.
 _FILE_PATTERN = re.compile(
     r"(?:chunk-\d{5,}|index)-[A-Za-z0-9][A-Za-z0-9_-]*\.(?:safetensors|msgpack)"

@@ -17,7 +17,7 @@ import random
 import time
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from reknit._utils import log
 from reknit._utils.errors import StoreUnreachable, UsageError
@@ -31,7 +31,6 @@ _WARN_AFTER = 5.0
 # Seconds before the first retry. Each further pause is twice as long.
 _FIRST_PAUSE = 0.2
 _MAX_PAUSE = 10.0
-_UNKNOWN_SIZE = -1
 _EXTRAS = {"s3": "s3", "s3a": "s3", "gs": "gcs", "gcs": "gcs"}
 _S3_CONFIG = {"connect_timeout": 10, "read_timeout": 60, "retries": {"max_attempts": 1}}
 _log = log.get("checkpoint")
@@ -52,6 +51,12 @@ class _TransientError(Exception):
     """An object store error that may not recur on a retry."""
 
 
+class ObjectStat(NamedTuple):
+    """The part of `os.stat_result` that is known for an object."""
+
+    st_size: int
+
+
 class ObjectPath:
     """A path in an object store, with the methods of `pathlib.Path` that checkpoints need."""
 
@@ -60,7 +65,7 @@ class ObjectPath:
         self._filesystem = filesystem  # The fsspec file system.
         self._path = path  # The URL without its scheme, as fsspec expects it.
         self._timeout = timeout
-        self.st_size = _UNKNOWN_SIZE  # In bytes. A listing or `stat` provides it.
+        self._size: int | None = None  # Cached from a listing or from `stat`.
         self.name = path.rpartition("/")[2]
 
     @classmethod
@@ -116,11 +121,11 @@ class ObjectPath:
         path = self._path.rpartition("/")[0]
         return ObjectPath(address, self._filesystem, path, self._timeout)
 
-    def stat(self) -> ObjectPath:
-        """Return this path with `st_size` set, fetching the size if it is not known yet."""
-        if self.st_size == _UNKNOWN_SIZE:
-            self.st_size = int(self._call("info", self._path).get("size") or 0)
-        return self
+    def stat(self) -> ObjectStat:
+        """Return the object's size. It is cached until this instance changes the object."""
+        if self._size is None:
+            self._size = int(self._call("info", self._path).get("size") or 0)
+        return ObjectStat(self._size)
 
     def exists(self) -> bool:
         """Return whether an object exists at this path or under this prefix."""
@@ -140,7 +145,7 @@ class ObjectPath:
             if path != self._path:
                 child = self / path.rpartition("/")[2]
                 if entry["type"] == "file":
-                    child.st_size = int(entry.get("size") or 0)
+                    child._size = int(entry.get("size") or 0)  # noqa: SLF001 - same class
                 yield child
 
     def read_bytes(self) -> bytes:
@@ -157,6 +162,7 @@ class ObjectPath:
 
     def write_bytes(self, data: bytes, /) -> int:
         """Upload `data` to this path atomically. The object is durable when this method returns."""
+        self._size = None
         self._call("pipe_file", self._path, data)
         return len(data)
 
@@ -169,13 +175,14 @@ class ObjectPath:
         object stores that lack conditional writes, the method only checks for the object before
         writing.
         """
+        self._size = None
         if not self.exists():
             try:
-                self._call("pipe_file", self._path, data, mode="create")
+                self._call("pipe_file", self._path, data, mode="create", is_conditional=True)
                 return True
             except FileExistsError:
                 pass
-            except (TypeError, NotImplementedError):  # The library or store has no conditional put.
+            except NotImplementedError:  # The library or store has no conditional put.
                 self.write_bytes(data)
                 return True
         # Equal if our own earlier attempt succeeded but its reply was lost.
@@ -183,20 +190,24 @@ class ObjectPath:
 
     def unlink(self, missing_ok: bool = False) -> None:
         """Delete the object at this path from the object store."""
+        self._size = None
         try:
             self._call("rm_file", self._path)
         except FileNotFoundError:
             if not missing_ok:
                 raise
 
-    def _call(self, method: str, *args: Any, **kwargs: Any) -> Any:
-        """Call an fsspec method, and retry transient errors with backoff until the timeout."""
+    def _call(self, method: str, *args: Any, is_conditional: bool = False, **kwargs: Any) -> Any:
+        """Call an fsspec method, and retry transient errors with backoff until the timeout.
+
+        Only a conditional write can raise `FileExistsError` or `NotImplementedError`.
+        """
         started = time.monotonic()
         pause = _FIRST_PAUSE
         warned = False
         while True:
             try:
-                return self._call_once(method, *args, **kwargs)
+                return self._call_once(method, *args, is_conditional=is_conditional, **kwargs)
             except _TransientError as error:
                 elapsed = time.monotonic() - started
                 if elapsed >= self._timeout:
@@ -217,17 +228,16 @@ class ObjectPath:
             time.sleep(min(pause * random.uniform(0.5, 1.5), self._timeout))
             pause = min(2 * pause, _MAX_PAUSE)
 
-    def _call_once(self, method: str, *args: Any, **kwargs: Any) -> Any:
+    def _call_once(self, method: str, *args: Any, is_conditional: bool, **kwargs: Any) -> Any:
         """Call an fsspec method once, and convert the store's exceptions to common types."""
         try:
             return getattr(self._filesystem, method)(*args, **kwargs)
-        except FileExistsError:
-            raise
         except Exception as error:
             text = " ".join(str(error).split()) or type(error).__name__
-            if isinstance(error, TypeError | NotImplementedError):
-                if "mode" in kwargs:  # `create` falls back to an unconditional write.
-                    raise
+            is_unsupported = isinstance(error, TypeError | NotImplementedError)
+            if is_unsupported or getattr(error, "errno", None) == errno.ENOSYS:
+                if is_conditional:
+                    raise NotImplementedError(text) from error
                 raise StoreUnreachable(
                     f"the object store at {self._address} does not support a required operation: "
                     f"{text}",
@@ -239,9 +249,8 @@ class ObjectPath:
                 raise StoreUnreachable(
                     f"failed to access {self._address}: {text}", hint=hint
                 ) from error
-            if getattr(error, "errno", None) == errno.ENOSYS:
-                raise NotImplementedError(text) from error
-            if "precondition" in text.lower():
+            is_conflict = isinstance(error, FileExistsError) or "precondition" in text.lower()
+            if is_conditional and is_conflict:
                 raise FileExistsError(errno.EEXIST, text, self._address) from error
             raise _TransientError(text) from error
 

@@ -10,14 +10,18 @@ functions are pure.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
+from typing import NamedTuple
 
 import msgspec
 
 from reknit._utils import msgpack_codec
 
-from .description import LOOPS, Description, StoredTensor
+from .description import LOOP_STATE_KEY, Description, StoredTensor
 from .skeleton import FORMAT, SavedTensor, Skeleton
 from .tensor_layout import Entry, Layout
+
+# The global offset and the shape of a shard.
+_Region = tuple[tuple[int, ...], tuple[int, ...]]
 
 
 class Slice(msgspec.Struct, frozen=True, array_like=True):
@@ -43,8 +47,26 @@ class StoredPart(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     replicated_digest: int = 0  # Covers the parameters and optimizer states that are not DTensors.
 
 
+class _PlacedSlice(NamedTuple):
+    """A slice with its offset in the concatenated parts. It sorts by segment, then by start."""
+
+    segment: int
+    start: int
+    size: int
+    stored_at: int
+
+
 class Segments:
     """Maps the concatenated segments, in which each tensor is contiguous, to the stored parts.
+
+    Suppose that two ranks each store 50 bytes of the shared segment 0, followed by a private
+    segment of 10 bytes::
+
+        parts:     | 0, first half | 1 | 0, second half | 2 |
+        segments:  | 0, first half | 0, second half | 1 | 2 |
+
+    Then `starts` is {0: 0, 1: 100, 2: 110}, `bounds` is [0, 50, 100, 110, 120], and `stored_at` is
+    [0, 60, 50, 110].
 
     Attributes:
         starts: The offset of each segment.
@@ -57,7 +79,7 @@ class Segments:
         part_start = 0
         for part in parts:
             slices += [
-                (piece.segment, piece.start, piece.size, part_start + piece.offset)
+                _PlacedSlice(piece.segment, piece.start, piece.size, part_start + piece.offset)
                 for piece in part.slices
             ]
             part_start += part.size
@@ -65,17 +87,34 @@ class Segments:
         self.starts: dict[int, int] = {}
         self.bounds = [0]
         self.stored_at: list[int] = []
-        for segment, _, size, stored_at in sorted(slices):
-            self.starts.setdefault(segment, self.bounds[-1])
-            self.bounds.append(self.bounds[-1] + size)
-            self.stored_at.append(stored_at)
+        for placed in sorted(slices):
+            self.starts.setdefault(placed.segment, self.bounds[-1])
+            self.bounds.append(self.bounds[-1] + placed.size)
+            self.stored_at.append(placed.stored_at)
 
 
 def build_layout(first: Description, others: Iterable[Description], segments: Segments) -> Layout:
     """Return the layout of rank 0's state, including the shards of the other ranks."""
+    shards, has_all_parameters = _collect_shards(first, others, segments)
+    entries = sorted(
+        (entry for tensor_shards in shards for entry in tensor_shards.values()),
+        key=lambda entry: (entry.offset, entry.size),
+    )
+    tensors = _saved_tensors(first, shards, entries)
+    skeleton = encode_skeleton(first, tensors, has_all_parameters=has_all_parameters)
+    return Layout(entries=tuple(entries), skeleton=skeleton, total=segments.bounds[-1])
+
+
+def _collect_shards(
+    first: Description, others: Iterable[Description], segments: Segments
+) -> tuple[list[dict[_Region, Entry]], bool]:
+    """Return the shards of each of rank 0's tensors, and whether they form the whole model.
+
+    Both results are computed in one pass, so that `others` can be decoded one at a time.
+    """
     # The shards of each tensor are keyed by their region, so that replicas are listed only once.
     shards = [
-        {(stored.global_offset, stored.shape): _entry(stored, stored, segments.starts)}
+        {(stored.global_offset, stored.shape): _entry(stored, stored.path, segments.starts)}
         for stored in first.tensors
     ]
     sharded = {
@@ -89,13 +128,17 @@ def build_layout(first: Description, others: Iterable[Description], segments: Se
         for stored in description.tensors:
             if stored.sharded_like and stored.path in sharded:
                 index = sharded[stored.path]
-                entry = _entry(stored, first.tensors[index], segments.starts)
+                # All shards of a tensor share one path string, which saves memory.
+                entry = _entry(stored, first.tensors[index].path, segments.starts)
                 shards[index].setdefault((stored.global_offset, stored.shape), entry)
+    return shards, len(checksums) == 1
 
-    entries = sorted(
-        (entry for tensor_shards in shards for entry in tensor_shards.values()),
-        key=lambda entry: (entry.offset, entry.size),
-    )
+
+def _saved_tensors(
+    first: Description, shards: Sequence[Mapping[_Region, Entry]], entries: Sequence[Entry]
+) -> list[SavedTensor]:
+    """Describe each tensor by the positions of its shards in `entries`."""
+    # The entries of empty shards can be equal, so they are looked up by identity.
     numbers = {id(entry): number for number, entry in enumerate(entries)}
 
     tensors = []
@@ -110,19 +153,14 @@ def build_layout(first: Description, others: Iterable[Description], segments: Se
                 device_offset=stored.device_offset,
             )
         )
-
-    skeleton = encode_skeleton(first, tensors, has_all_parameters=len(checksums) == 1)
-    return Layout(entries=tuple(entries), skeleton=skeleton, total=segments.bounds[-1])
+    return tensors
 
 
-def _entry(shard: StoredTensor, first: StoredTensor, segment_starts: Mapping[int, int]) -> Entry:
-    """Return the entry of a shard.
-
-    To save memory, it shares its path with the `first` shard of its tensor.
-    """
+def _entry(shard: StoredTensor, path: str, segment_starts: Mapping[int, int]) -> Entry:
+    """Return the location of a shard in the concatenated segments."""
     # No rank stores a slice of a shared segment that has only empty shards.
     start = segment_starts[shard.segment] if shard.size else segment_starts.get(shard.segment, 0)
-    return Entry(first.path, shard.dtype, shard.shape, start + shard.offset, shard.size)
+    return Entry(path, shard.dtype, shard.shape, start + shard.offset, shard.size)
 
 
 def encode_skeleton(
@@ -132,9 +170,9 @@ def encode_skeleton(
     skeleton = Skeleton(
         format=FORMAT,
         tensors=tuple(tensors),
-        items={name: coded for name, coded in description.items.items() if name != LOOPS},
+        items={name: coded for name, coded in description.items.items() if name != LOOP_STATE_KEY},
         optimizers=description.optimizers,
-        parallel=description.parallel,
+        parallel=description.ddp_modules,
         configurations=description.configurations,
         has_all_parameters=has_all_parameters,
     )

@@ -9,6 +9,9 @@ failing job wrote from its last snapshot. The final checkpoint of an earlier tra
 is kept for as long as a remaining checkpoint requires it. The policy also keeps one checkpoint from
 before each recorded loss spike, and the first checkpoint of each interval of `--keep-every`.
 
+A *regular* checkpoint is one that counts toward n. A *late* one was committed after its run's
+*term*, the period in which that run owned the job's checkpoints. A resume ignores it.
+
 Only checkpoints of the current run, and those that it was resumed from, are deleted. A new run
 under an old job name therefore never deletes what an unrelated run saved.
 
@@ -107,15 +110,15 @@ def value_of(goal: str, evaluation: str, means: Mapping[str, float]) -> float | 
     return None
 
 
-def best(goal: str, manifests: Iterable[Manifest]) -> str:
-    """Return the ID of the checkpoint with the best `--keep-best` metric, or "" if none has it.
+def best(goal: str, manifests: Iterable[Manifest]) -> str | None:
+    """Return the ID of the checkpoint with the best `--keep-best` metric, if any has that metric.
 
     In case of a tie, the earliest checkpoint is selected.
     """
     metric = metric_of(goal)
     evaluated = [manifest for manifest in manifests if metric in manifest.measured]
     if not evaluated:
-        return ""
+        return None
 
     def ranking(manifest: Manifest) -> tuple[float, int, str]:
         return metric_cost(goal, manifest.measured[metric]), manifest.number, manifest.checkpoint
@@ -172,23 +175,11 @@ def find_deletable(
     runs = ancestry(usable, run)
     related = [manifest for manifest in usable if manifest.run in runs]
 
-    # Find the checkpoints that this run manages. All others are left alone.
-    managed_ids = _lineage_checkpoints(related, run)
-    # A protected checkpoint of an earlier run must expire eventually, although no chain of parents
-    # leads to it.
-    linked = [manifest for manifest in related if manifest.checkpoint in managed_ids]
-    managed_ids |= _before_spikes(linked, related, keep)
-    managed_ids |= {ancestor.checkpoint for ancestor in _best_ancestors(goal, linked)}
+    managed_ids = _managed(related, run, keep=keep, goal=goal)
     managed = [manifest for manifest in usable if manifest.checkpoint in managed_ids]
-
-    # Each retention rule protects some of them, and the remaining ones expire.
-    latest = managed[:1]
-    regular = [manifest for manifest in managed if manifest.is_regular]
+    kept = _protected(managed, related, keep=keep, goal=goal, keep_every=keep_every)
     pinned = usable_manifests(item for item in listed if item.pinned)
-    kept = {manifest.checkpoint for manifest in latest + regular[:keep] + pinned}
-    kept.add(best(goal, [manifest for manifest in managed if manifest.finite]))
-    kept |= _before_spikes(latest, related, keep)
-    kept |= _first_of_intervals(related, keep_every)
+    kept |= {manifest.checkpoint for manifest in pinned}
     for manifest in usable:
         is_other_branch = manifest.run not in runs
         if is_other_branch and manifest.best_ancestor is not None:
@@ -196,6 +187,29 @@ def find_deletable(
 
     expired = {manifest.checkpoint for manifest in managed} - kept
     return (*_obsolete_late(listed, managed, run), *_unless_required(listed, expired, keep))
+
+
+def _managed(related: Sequence[Manifest], run: str, *, keep: int, goal: str) -> set[str]:
+    """Return the IDs that `run` may delete, given its checkpoints and its ancestor runs'."""
+    ids = _lineage_checkpoints(related, run)
+    # Suppose that an earlier run kept step 10 as its best, and deleted steps 20 to 80. No parent
+    # link leads to step 10 anymore, but it must still expire once this run has a better one.
+    linked = [manifest for manifest in related if manifest.checkpoint in ids]
+    ids |= _before_spikes(linked, related, keep)
+    ids |= {ancestor.checkpoint for ancestor in _best_ancestors(goal, linked)}
+    return ids
+
+
+def _protected(
+    managed: list[Manifest], related: Sequence[Manifest], *, keep: int, goal: str, keep_every: float
+) -> set[str]:
+    """Return the IDs that `--keep`, `--keep-best`, `--keep-every` and loss spikes protect."""
+    latest = managed[:1]
+    regular = [manifest for manifest in managed if manifest.is_regular]
+    kept = {manifest.checkpoint for manifest in latest + regular[:keep]}
+    if best_id := best(goal, [manifest for manifest in managed if manifest.finite]):
+        kept.add(best_id)
+    return kept | _before_spikes(latest, related, keep) | _first_of_intervals(related, keep_every)
 
 
 def _unless_required(listed: Sequence[Listed], expired: set[str], keep: int) -> Iterable[Deletion]:
@@ -232,7 +246,9 @@ def _before_spikes(
 ) -> set[str]:
     """Return the checkpoints that `protectors` reserve for a rollback after a loss spike."""
     steps = {step for manifest in protectors for step in manifest.steps_before_spikes}
-    if keep > 1:  # With `--keep 1`, this precaution would permanently double the disk usage.
+    # A spike that has not been detected yet would need a checkpoint from before the last normal
+    # loss. With `--keep 1`, reserving that checkpoint would permanently double the disk usage.
+    if keep > 1:
         steps |= {
             manifest.normal_loss_step
             for manifest in protectors

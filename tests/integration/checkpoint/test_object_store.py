@@ -268,12 +268,12 @@ def test_commit_is_idempotent_and_retention_follows_commit_order(server: ObjectS
     root = storage_path(ADDRESS)
     assert cleanup.clean_up_checkpoints(root, JOB, RUN, keep=2, catalog=Catalog()) == {}
     drafts = [draft(step) for step in (10, 20, 30)]
-    committed = [commit(root, one) for one in drafts]
+    committed = [commit(root, one, event_log=None) for one in drafts]
     assert [manifest.number for manifest in committed] == [1, 2, 3]
-    assert commit(root, drafts[1]) == committed[1]
+    assert commit(root, drafts[1], event_log=None) == committed[1]
     server.list_late()
     list_manifests(root, JOB)
-    assert commit(root, draft(40)).number == 4
+    assert commit(root, draft(40), event_log=None).number == 4
     ids = [f"{RUN}-{step}" for step in (10, 20, 30, 40)]
     swept = cleanup.clean_up_checkpoints(root, JOB, RUN, keep=2, catalog=Catalog(tuple(ids)))
     assert list(swept) == ids[:2], (
@@ -293,12 +293,12 @@ def test_commit_fails_when_chunk_is_missing_from_store(server: ObjectServer) -> 
     with pytest.raises(
         CheckpointError, match=r"chunk-00001.*, written by w0, is not visible in s3://my-bucket"
     ):
-        commit(storage_path(ADDRESS), one)
+        commit(storage_path(ADDRESS), one, event_log=None)
 
 
 @pytest.mark.slow
 def test_local_only_checkpoint_is_used_until_later_generation_commits(server: ObjectServer) -> None:
-    first = commit(storage_path(ADDRESS), draft(10))
+    first = commit(storage_path(ADDRESS), draft(10), event_log=None)
     for file in local_directory(ADDRESS).rglob("chunk-*"):
         file.unlink()  # Simulate chunks that were written by other nodes.
     mark_uploaded(ADDRESS, first)
@@ -313,7 +313,7 @@ def test_local_only_checkpoint_is_used_until_later_generation_commits(server: Ob
     ]
     assert read_latest(ADDRESS, JOB, verify)[0].step == 20  # type: ignore[union-attr]
     elsewhere = msgspec.structs.replace(draft(15), generation=2)
-    latest = commit(storage_path(ADDRESS), elsewhere)
+    latest = commit(storage_path(ADDRESS), elsewhere, event_log=None)
     assert read_latest(ADDRESS, JOB, verify)[0].step == 15  # type: ignore[union-attr]
     mark_uploaded(ADDRESS, latest)
     assert describe_location(list_checkpoints(ADDRESS, JOB)[0]) == "uploaded and cached"

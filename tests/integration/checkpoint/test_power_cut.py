@@ -39,7 +39,7 @@ def save(root: Path, recorder: Recorder, step: int) -> None:
             draft = draft or write_files(
                 root, step, f"{RUN}-{step}", ["w0", "w1"], chunk_bytes=CHUNK
             )
-            commit(root, draft)
+            commit(root, draft, event_log=None)
             recorder.promise(step)
             clean_up(root, step)
             return

@@ -128,7 +128,7 @@ with open(filler, "ab", buffering=0) as file:
     except OSError:
         pass
 try:
-    commit(root, draft)
+    commit(root, draft, event_log=None)
 except OSError as error:
     assert "No space left" in str(error)
 else:
@@ -136,7 +136,7 @@ else:
 assert latest_verified(root, JOB)[0].step == 2
 assert not list(root.rglob("*.tmp"))
 filler.unlink()
-commit(root, draft)
+commit(root, draft, event_log=None)
 assert latest_verified(root, JOB)[0].step == 4
 print("DONE")
 """

@@ -231,7 +231,13 @@ class FakeCluster(FakeProcesses):
         decision = decide(
             service.view,
             ReducerInput(
-                JOB, message, self.now, seq=seq, trace=trace, at=at, wall=at if seq else 0.0
+                JOB,
+                message,
+                self.now,
+                seq=seq,
+                trace=trace,
+                broker_time=at,
+                publisher_time=at if seq else 0.0,
             ),
         )
         service.view = decision.state
@@ -283,6 +289,8 @@ class FakeCluster(FakeProcesses):
         for seq, event, _ in self.log:
             view = decide(
                 view,
-                ReducerInput(JOB, event, self.now, seq=seq, live=False, at=self.stored[seq - 1]),
+                ReducerInput(
+                    JOB, event, self.now, seq=seq, live=False, broker_time=self.stored[seq - 1]
+                ),
             ).state
         return view

@@ -45,7 +45,7 @@ class MonitoredJob(ReducerHarness[View]):
 
     def _deliver(self, reducer_input: ReducerInput) -> None:
         super()._deliver(
-            dataclasses.replace(reducer_input, at=self.now)
+            dataclasses.replace(reducer_input, broker_time=self.now)
         )  # The broker's clock matches the monitor's clock.
 
     def advance(

@@ -48,7 +48,7 @@ class ElasticJob:
 
     def _decide(self, state: MembershipState, item: ReducerInput) -> Decision[MembershipState]:
         at = self._stored_at.setdefault(item.seq, item.now) if item.seq else item.now
-        return decide(state, dataclasses.replace(item, at=at))
+        return decide(state, dataclasses.replace(item, broker_time=at))
 
     @property
     def sizes(self) -> list[int]:

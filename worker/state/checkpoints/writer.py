@@ -23,7 +23,7 @@ import xxhash
 from reknit._utils.atomic_file import PAGE, DurableFile, make_directory
 from reknit.checkpoint.chunks import SYNC_BYTES, file_size, write_chunk
 from reknit.checkpoint.local_cache import CACHE_PERMISSIONS, local_directory, prune_cache
-from reknit.checkpoint.manifest import INDEX_NUMBER, StoredFile, chunk_file
+from reknit.checkpoint.manifest import INDEX_NUMBER, MIN_CHUNK_BYTES, StoredFile, chunk_file
 from reknit.checkpoint.object_store import ObjectPath
 from reknit.checkpoint.storage import is_address
 from reknit.checkpoint.tensor_layout import Index, chunk_span
@@ -36,7 +36,6 @@ R = TypeVar("R")
 MAX_THREADS = 4
 # Objects are limited in size, because an upload is held in memory and is retried as a whole.
 MAX_OBJECT_BYTES = 64 * 1024 * 1024
-_MIN_CHUNK_BYTES = 16 * 1024 * 1024
 # With two files, a writer hashes one while the other waits for the disk.
 _FILES_PER_WRITER = 2
 # With this many objects, the uploads in progress hold a quarter of a writer's data in memory.
@@ -74,7 +73,7 @@ class Writer:
         self.uploads: Uploads | None = None
         if is_address(address):
             self.uploads = Uploads(address, job, upload_limit, threads)
-        self.min_chunk_bytes = _MIN_CHUNK_BYTES
+        self.min_chunk_bytes = MIN_CHUNK_BYTES
         self._worker = worker
         self._local_copies_to_keep = keep
         self._threads = threads

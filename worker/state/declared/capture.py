@@ -185,7 +185,7 @@ class _ItemEncoder:
             grids=self._grids,
             aliases=self._aliases,
             optimizers=optimizers.describe(stand_ins),
-            parallel=parallel,
+            ddp_modules=parallel,
             configurations={name: config_files(module) for name, module in modules.items()},
         )
         return CapturedState(description, self._tensors, self._optimizer_indices, self._indices)

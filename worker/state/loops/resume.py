@@ -12,7 +12,7 @@ from reknit._compat import torch_internals
 from reknit._compat.torch_features import RNG_TRACKER
 from reknit._utils import msgpack_codec
 from reknit._utils.errors import StateError
-from reknit.checkpoint.description import LOOPS
+from reknit.checkpoint.description import LOOP_STATE_KEY
 from reknit.worker.state import prepared_schedulers
 from reknit.worker.state.coordinator import Coordinator
 from reknit.worker.state.declared import random_state
@@ -74,7 +74,7 @@ class LoopResume:
         items.check_saved(description.items)
         self._position: LoopPosition = msgpack_codec.decode(description.position, LoopPosition)
         self.frames: list[Frame] = self._position.frames
-        self.values: LoopValues = Restorer(items, saved).decode_item(LOOPS)
+        self.values: LoopValues = Restorer(items, saved).decode_item(LOOP_STATE_KEY)
 
     def is_innermost(self, depth: int) -> bool:
         """Return whether the state was saved in the loop at this depth."""
@@ -185,7 +185,7 @@ class LoopResume:
             )
 
     def _item_names(self) -> set[str]:
-        return self.saved.description.items.keys() - {LOOPS}
+        return self.saved.description.items.keys() - {LOOP_STATE_KEY}
 
     def _names_of(self, iterable: object) -> set[str]:
         return {name for name, item in self._items.values.items() if item is iterable}

@@ -49,11 +49,11 @@ class ReducerInput:
     source: str = ""
     # The publisher's timestamp in seconds since the epoch, for display only; 0 for inputs that are
     # not in the event log.
-    wall: float = 0.0
+    publisher_time: float = 0.0
     # Seconds since the epoch on the broker's clock. For an event, this is the time at which it was
     # stored, which is the same for all readers. For other inputs, it is an estimate of the broker's
     # current time.
-    at: float = 0.0
+    broker_time: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)

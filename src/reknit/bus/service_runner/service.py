@@ -269,8 +269,8 @@ def to_reducer_input(received: Received, now: float, *, live: bool) -> ReducerIn
         trace=received.trace,
         id=received.id,
         source=received.source,
-        wall=received.time,
-        at=received.stored,
+        publisher_time=received.time,
+        broker_time=received.stored,
     )
 
 
@@ -476,7 +476,7 @@ class Runner(Generic[S]):
     def _local_input(self, job: str, event: AnyHeartbeat | Tick | Disconnected) -> ReducerInput:
         """Wrap a heartbeat, tick or disconnect as an input of the decision function."""
         now = time.monotonic()
-        return ReducerInput(job, event, now, at=now + self._bus.clock_offset)
+        return ReducerInput(job, event, now, broker_time=now + self._bus.clock_offset)
 
     def _tick(self) -> None:
         """Send a tick to each job that needs one, and schedule the next tick."""

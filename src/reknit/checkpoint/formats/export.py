@@ -61,8 +61,7 @@ def infer_format(destination: Path, form: str | None, what: str) -> Form:
     treated as a Hugging Face directory.
 
     Raises:
-        UsageError: If the format is unknown or cannot store the objects that `what` selects, or if
-            `destination` already exists.
+        UsageError: If the format is unknown or cannot store the objects that `what` selects.
     """
     selected = form or _SUFFIXES.get(destination.suffix, "hf")
     has_unsupported_suffix = form is None and destination.suffix in _UNSUPPORTED_SUFFIXES
@@ -76,10 +75,14 @@ def infer_format(destination: Path, form: str | None, what: str) -> Form:
             "this format can store only the weights of one model",
             hint="to export everything, use a .pt file or --format dcp",
         )
+    return selected
+
+
+def check_destination(destination: Path) -> None:
+    """Raise `UsageError` if an export would overwrite a file or a non-empty directory."""
     is_empty_directory = destination.is_dir() and not any(destination.iterdir())
     if destination.exists() and not is_empty_directory:
         raise UsageError(f"{destination} already exists", hint="remove it, or choose another name")
-    return selected
 
 
 def read(path: Path, what: str) -> Restored:
@@ -106,25 +109,31 @@ def export(restored: Restored, destination: Path, form: Form, what: str = MODEL)
     Raises:
         UsageError: If the model does not exist or the format cannot store it.
     """
-    state, left_out = state_dicts(restored, modules_only=what != ALL)
-    if what != ALL:
-        what = find_model(state, what)
+    objects, left_out = state_dicts(restored, modules_only=what != ALL)
+    model_name = None if what == ALL else find_model(objects, what)
+    if model_name is None:
+        contents = objects
+    else:
         declared = read_skeleton(restored.layout).declared
-        left_out = [name for name in declared if name != what and not name.startswith("reknit_")]
-        weights = state[what]
-        state = {name: weights[original] for original, name in unwrap_names(weights).items()}
+        left_out = [
+            name for name in declared if name != model_name and not name.startswith("reknit_")
+        ]
+        weights = objects[model_name]
+        contents = {name: weights[original] for original, name in unwrap_names(weights).items()}
 
     with _atomic_output(destination) as temp:
         if form == "dcp":
-            contents = state if what == ALL else {MODEL: state}
-            _write_dcp(temp, contents)
+            _write_dcp(temp, contents if model_name is None else {MODEL: contents})
         elif form == "pt":
-            torch.save(_loadable_entries(state, left_out), temp)
+            loadable, omissions = _loadable_entries(contents)
+            torch.save(loadable, temp)
+            left_out += omissions
         elif form == "hf":
-            config = read_skeleton(restored.layout).configurations.get(what, {})
-            _write_hf_directory(temp, state, config)
+            assert model_name is not None  # `infer_format` requires one model for this format.
+            config = read_skeleton(restored.layout).configurations.get(model_name, {})
+            _write_hf_directory(temp, contents, config)
         else:
-            _write_safetensors(temp, state)
+            _write_safetensors(temp, contents)
 
     manifest = restored.manifest
     return Exported(
@@ -132,7 +141,7 @@ def export(restored: Restored, destination: Path, form: Form, what: str = MODEL)
         step=manifest.step,
         path=destination,
         form=form,
-        what=what,
+        what=ALL if model_name is None else model_name,
         finite=manifest.finite,
         left_out=tuple(left_out),
     )
@@ -232,12 +241,10 @@ def _write_dcp(directory: Path, state: Mapping[str, Any]) -> None:
         save(dict(state), checkpoint_id=directory, no_dist=True)
 
 
-def _loadable_entries(state: Mapping[str, Any], left_out: list[str]) -> dict[str, Any]:
-    """Return the entries of `state` that `torch.load(weights_only=True)` accepts.
-
-    A message for each omitted entry is appended to `left_out`.
-    """
+def _loadable_entries(state: Mapping[str, Any]) -> tuple[dict[str, Any], list[str]]:
+    """Return the entries that `torch.load(weights_only=True)` accepts, and why it rejects any."""
     loadable = {}
+    left_out = []
     for name, value in state.items():
         if problem := _find_unloadable(value, name):
             left_out.append(
@@ -245,7 +252,7 @@ def _loadable_entries(state: Mapping[str, Any], left_out: list[str]) -> dict[str
             )
         else:
             loadable[name] = value
-    return loadable
+    return loadable, left_out
 
 
 _LOADABLE_TYPES = (

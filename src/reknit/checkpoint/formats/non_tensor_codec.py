@@ -31,6 +31,39 @@ from reknit._utils import msgpack_codec
 from reknit._utils.errors import RESTART_MODE_HINT, ReknitError, StateError, WireError
 from reknit.checkpoint.tensor_layout import ITEM_BYTES
 
+
+class _Tag:
+    """The stored type tags, each with the payload that follows it.
+
+    They are plain strings instead of enum members, so that an encoding has only msgpack's types.
+    """
+
+    BIG_INT = "i"  # The decimal digits.
+    SURROGATE_STR = "u"  # The UTF-8 bytes, including lone surrogates.
+    COMPLEX = "x"  # The real and the imaginary part.
+    BYTEARRAY = "b"  # The bytes.
+    TENSOR = "T"  # The index of the stored tensor.
+    NUMPY_ARRAY = "N"  # The dtype, the shape, and the index of the tensor with its bytes.
+    NUMPY_SCALAR = "n"  # The dtype and the bytes.
+    DTYPE = "dtype"  # The name.
+    DEVICE = "device"  # The name.
+    SIZE = "size"  # The dimensions.
+    DATETIME = "datetime"  # The ISO string and `fold`.
+    DATE = "date"  # The ISO string.
+    TIMEDELTA = "timedelta"  # Days, seconds and microseconds.
+    PATH = "path"  # The string.
+    ENUM = "enum"  # The names of the module, the class and the member.
+    LIST = "l"  # The items.
+    TUPLE = "t"  # The items.
+    SET = "s"  # The sorted items.
+    FROZENSET = "f"  # The sorted items.
+    DEQUE = "q"  # `maxlen`, then the items.
+    DICT = "d"  # Alternating keys and values.
+    ORDERED_DICT = "o"  # torch's state dict metadata, then as for `DICT`.
+    COUNTER = "c"  # As for `DICT`.
+    DEFAULTDICT = "dd"  # The name of the factory, then as for `DICT`.
+
+
 # Each level uses five Python frames, and the caller's frames also count toward the recursion limit.
 _MAX_DEPTH = 60
 _DEFAULTDICT_FACTORIES: dict[str, Any] = {
@@ -49,8 +82,8 @@ _MAX_INT = 2**64 - 1
 # The NumPy dtype kinds of Python objects and of structured data.
 _UNSUPPORTED_KINDS = "OV"
 _NATIVE_TYPES = (type(None), bool, float, bytes)
-_SEQUENCE_TAGS: dict[type, str] = {list: "l", tuple: "t"}
-_SET_TAGS: dict[type, str] = {set: "s", frozenset: "f"}
+_SEQUENCE_TAGS: dict[type, str] = {list: _Tag.LIST, tuple: _Tag.TUPLE}
+_SET_TAGS: dict[type, str] = {set: _Tag.SET, frozenset: _Tag.FROZENSET}
 _PLAIN_TENSOR_TYPES = (torch.Tensor, torch.nn.Parameter, torch.nn.Buffer)
 _HINT = (
     "state_dict() may contain only tensors, NumPy arrays, None, bool, int, float, str, bytes, "
@@ -138,15 +171,19 @@ class Encoder:
         if kind in _NATIVE_TYPES:
             return value
         if kind is int:
-            return value if _MIN_INT <= value <= _MAX_INT else ["i", str(value)]
+            return value if _MIN_INT <= value <= _MAX_INT else [_Tag.BIG_INT, str(value)]
         if kind is str:
-            return value if _is_utf8(value) else ["u", value.encode("utf-8", "surrogatepass")]
+            return (
+                value
+                if _is_utf8(value)
+                else [_Tag.SURROGATE_STR, value.encode("utf-8", "surrogatepass")]
+            )
         if isinstance(value, torch.Tensor):
-            return ["T", self._store_tensor(value, path)]
+            return [_Tag.TENSOR, self._store_tensor(value, path)]
         if isinstance(value, np.ndarray):
             return self._array(value, path)
         if isinstance(value, np.generic) and value.dtype.kind not in _UNSUPPORTED_KINDS:
-            return ["n", value.dtype.str, value.tobytes()]
+            return [_Tag.NUMPY_SCALAR, value.dtype.str, value.tobytes()]
         plain = _encode_atom(value)
         return plain if plain is not None else self._encode_container(value, path)
 
@@ -161,7 +198,7 @@ class Encoder:
             value = value.copy(order="C")
         raw = value.reshape(-1).view(np.uint8) if value.nbytes else np.empty(0, np.uint8)
         return [
-            "N",
+            _Tag.NUMPY_ARRAY,
             value.dtype.str,
             list(value.shape),
             self._store_tensor(torch.from_numpy(raw), path),
@@ -182,7 +219,7 @@ class Encoder:
     def _encode_contents(self, value: Any, path: str) -> Any:  # noqa: PLR0911 - one return per type
         kind = type(value)
         if kind is dict:
-            return ["d", *self._pairs(value, path)]
+            return [_Tag.DICT, *self._pairs(value, path)]
         if kind in _SEQUENCE_TAGS:
             return [_SEQUENCE_TAGS[kind], *self._items(value, path)]
         if kind in _SET_TAGS:
@@ -191,15 +228,19 @@ class Encoder:
             return [_SET_TAGS[kind], *sorted(self._items(value, path), key=msgpack_codec.pack)]
         if kind is collections.OrderedDict:
             metadata = torch_internals.state_dict_metadata(value)
-            return ["o", self.encode(metadata, f"{path}._metadata"), *self._pairs(value, path)]
+            return [
+                _Tag.ORDERED_DICT,
+                self.encode(metadata, f"{path}._metadata"),
+                *self._pairs(value, path),
+            ]
         if kind is collections.Counter:
-            return ["c", *self._pairs(value, path)]
+            return [_Tag.COUNTER, *self._pairs(value, path)]
         if kind is collections.deque:
-            return ["q", value.maxlen, *self._items(value, path)]
+            return [_Tag.DEQUE, value.maxlen, *self._items(value, path)]
         if kind is collections.defaultdict:
             for name, factory in _DEFAULTDICT_FACTORIES.items():
                 if value.default_factory is factory:
-                    return ["dd", name, *self._pairs(value, path)]
+                    return [_Tag.DEFAULTDICT, name, *self._pairs(value, path)]
             raise StateError(
                 f"{path} is a defaultdict of {value.default_factory!r}, which cannot be serialized",
                 hint=_HINT,
@@ -238,10 +279,10 @@ def decode(encoded: Any, tensor: Callable[[int], torch.Tensor]) -> Any:
 def leaves(encoded: Any, path: str) -> Iterator[tuple[str, Any]]:
     """Yield the path and encoding of each nested value that is not a dict or a sequence."""
     match encoded:
-        case ["d" | "c", *pairs] | ["o" | "dd", _, *pairs]:
+        case [_Tag.DICT | _Tag.COUNTER, *pairs] | [_Tag.ORDERED_DICT | _Tag.DEFAULTDICT, _, *pairs]:
             for key, value in zip(pairs[::2], pairs[1::2], strict=True):
                 yield from leaves(value, f"{path}.{key}")
-        case ["l" | "t", *items] | ["q", _, *items]:
+        case [_Tag.LIST | _Tag.TUPLE, *items] | [_Tag.DEQUE, _, *items]:
             for index, value in enumerate(items):
                 yield from leaves(value, f"{path}.{index}")
         case _:
@@ -250,7 +291,7 @@ def leaves(encoded: Any, path: str) -> Iterator[tuple[str, Any]]:
 
 def tensor_index(leaf: Any) -> int | None:
     """Return the index of the tensor or array that an encoded value refers to, if any."""
-    is_tensor = isinstance(leaf, list) and leaf[0] in ("T", "N")
+    is_tensor = isinstance(leaf, list) and leaf[0] in (_Tag.TENSOR, _Tag.NUMPY_ARRAY)
     return leaf[-1] if is_tensor else None
 
 
@@ -301,34 +342,34 @@ def _decode_ordered(payload: list[Any], tensor: Callable[[int], torch.Tensor]) -
 
 
 _DECODERS: dict[str, Callable[[list[Any], Callable[[int], torch.Tensor]], Any]] = {
-    "i": lambda payload, _: int(payload[0]),
-    "u": lambda payload, _: payload[0].decode("utf-8", "surrogatepass"),
-    "x": lambda payload, _: complex(payload[0], payload[1]),
-    "b": lambda payload, _: bytearray(memoryview(payload[0])),
-    "T": lambda payload, tensor: tensor(payload[0]),
-    "N": _decode_array,
-    "n": _decode_scalar,
-    "dtype": lambda payload, _: parse_dtype(payload[0]),
-    "device": lambda payload, _: torch.device(payload[0]),
-    "size": lambda payload, _: torch.Size(payload),
-    "datetime": lambda payload, _: datetime.datetime.fromisoformat(payload[0]).replace(
+    _Tag.BIG_INT: lambda payload, _: int(payload[0]),
+    _Tag.SURROGATE_STR: lambda payload, _: payload[0].decode("utf-8", "surrogatepass"),
+    _Tag.COMPLEX: lambda payload, _: complex(payload[0], payload[1]),
+    _Tag.BYTEARRAY: lambda payload, _: bytearray(memoryview(payload[0])),
+    _Tag.TENSOR: lambda payload, tensor: tensor(payload[0]),
+    _Tag.NUMPY_ARRAY: _decode_array,
+    _Tag.NUMPY_SCALAR: _decode_scalar,
+    _Tag.DTYPE: lambda payload, _: parse_dtype(payload[0]),
+    _Tag.DEVICE: lambda payload, _: torch.device(payload[0]),
+    _Tag.SIZE: lambda payload, _: torch.Size(payload),
+    _Tag.DATETIME: lambda payload, _: datetime.datetime.fromisoformat(payload[0]).replace(
         fold=payload[1]
     ),
-    "date": lambda payload, _: datetime.date.fromisoformat(payload[0]),
-    "timedelta": lambda payload, _: datetime.timedelta(*payload),
-    "path": lambda payload, _: pathlib.Path(*payload),
-    "enum": lambda payload, _: _decode_member(*payload),
-    "l": lambda payload, tensor: [decode(item, tensor) for item in payload],
-    "t": lambda payload, tensor: tuple(decode(item, tensor) for item in payload),
-    "s": lambda payload, tensor: {decode(item, tensor) for item in payload},
-    "f": lambda payload, tensor: frozenset(decode(item, tensor) for item in payload),
-    "q": lambda payload, tensor: collections.deque(
+    _Tag.DATE: lambda payload, _: datetime.date.fromisoformat(payload[0]),
+    _Tag.TIMEDELTA: lambda payload, _: datetime.timedelta(*payload),
+    _Tag.PATH: lambda payload, _: pathlib.Path(*payload),
+    _Tag.ENUM: lambda payload, _: _decode_member(*payload),
+    _Tag.LIST: lambda payload, tensor: [decode(item, tensor) for item in payload],
+    _Tag.TUPLE: lambda payload, tensor: tuple(decode(item, tensor) for item in payload),
+    _Tag.SET: lambda payload, tensor: {decode(item, tensor) for item in payload},
+    _Tag.FROZENSET: lambda payload, tensor: frozenset(decode(item, tensor) for item in payload),
+    _Tag.DEQUE: lambda payload, tensor: collections.deque(
         (decode(item, tensor) for item in payload[1:]), maxlen=payload[0]
     ),
-    "d": lambda payload, tensor: dict(_decode_pairs(payload, tensor)),
-    "o": _decode_ordered,
-    "c": lambda payload, tensor: collections.Counter(dict(_decode_pairs(payload, tensor))),
-    "dd": lambda payload, tensor: collections.defaultdict(
+    _Tag.DICT: lambda payload, tensor: dict(_decode_pairs(payload, tensor)),
+    _Tag.ORDERED_DICT: _decode_ordered,
+    _Tag.COUNTER: lambda payload, tensor: collections.Counter(dict(_decode_pairs(payload, tensor))),
+    _Tag.DEFAULTDICT: lambda payload, tensor: collections.defaultdict(
         _DEFAULTDICT_FACTORIES[payload[0]], _decode_pairs(payload[1:], tensor)
     ),
 }
@@ -338,30 +379,30 @@ def _encode_atom(value: Any) -> list[Any] | None:  # noqa: PLR0911 - one return 
     """Encode a value that has no nested state, or return None if its type is not supported."""
     kind = type(value)
     if kind is complex:
-        return ["x", value.real, value.imag]
+        return [_Tag.COMPLEX, value.real, value.imag]
     if kind is bytearray:
-        return ["b", bytes(value)]
+        return [_Tag.BYTEARRAY, bytes(value)]
     if kind is torch.dtype:
-        return ["dtype", dtype_name(value)]
+        return [_Tag.DTYPE, dtype_name(value)]
     if kind is torch.device:
-        return ["device", str(value)]
+        return [_Tag.DEVICE, str(value)]
     if kind is torch.Size:
-        return ["size", *value]
+        return [_Tag.SIZE, *value]
     if isinstance(value, enum.Enum):
         return _encode_member(value)
     if isinstance(value, pathlib.Path) and _is_utf8(str(value)):
-        return ["path", str(value)]
+        return [_Tag.PATH, str(value)]
     return _encode_time(value)
 
 
 def _encode_time(value: Any) -> list[Any] | None:
     kind = type(value)
     if kind is datetime.datetime and type(value.tzinfo) in (type(None), datetime.timezone):
-        return ["datetime", value.isoformat(), value.fold]
+        return [_Tag.DATETIME, value.isoformat(), value.fold]
     if kind is datetime.date:
-        return ["date", value.isoformat()]
+        return [_Tag.DATE, value.isoformat()]
     if kind is datetime.timedelta:
-        return ["timedelta", value.days, value.seconds, value.microseconds]
+        return [_Tag.TIMEDELTA, value.days, value.seconds, value.microseconds]
     return None
 
 
@@ -372,7 +413,7 @@ def _encode_member(value: enum.Enum) -> list[Any] | None:
         return None  # For example, the class is local to a function.
     if value.name not in kind.__members__:
         return None
-    return ["enum", kind.__module__, kind.__qualname__, value.name]
+    return [_Tag.ENUM, kind.__module__, kind.__qualname__, value.name]
 
 
 def _find_enum_class(module: str, name: str) -> Any:

@@ -28,7 +28,7 @@ class Match:
     unexpected: tuple[str, ...] = ()  # Names in the file that the model lacks.
 
     @property
-    def whole(self) -> bool:
+    def is_complete(self) -> bool:
         """Whether the file matches the model, with no missing or unexpected keys."""
         return not (self.missing or self.unexpected)
 
@@ -93,23 +93,29 @@ def _unchanged(names: Collection[str]) -> dict[str, str]:
 
 
 def _match(
-    file_names: Mapping[str, str], model_names: Mapping[str, str], numbers: Mapping[str, int]
+    file_names: Mapping[str, str], model_names: Mapping[str, str], tensor_ids: Mapping[str, int]
 ) -> Match:
     """Match the tensors whose normalized names are equal.
 
-    `file_names` and `model_names` map original names to normalized ones. `numbers` maps the model's
-    original names to tensor IDs.
+    `file_names` and `model_names` map original names to normalized ones. `tensor_ids` is keyed by
+    the model's original names.
     """
-    originals = {name: original for original, name in file_names.items()}
-    taken = {name: originals[item] for name, item in model_names.items() if item in originals}
-
-    # A tied tensor that the file lacks is read from one of its other names.
-    by_number = {numbers[name]: original for name, original in taken.items()}
-    taken = {
-        name: taken.get(name, by_number[numbers[name]])
-        for name in model_names
-        if numbers[name] in by_number
+    file_name_by_normalized = {
+        normalized: file_name for file_name, normalized in file_names.items()
     }
+    file_name_by_tensor = {
+        tensor_ids[model_name]: file_name_by_normalized[normalized]
+        for model_name, normalized in model_names.items()
+        if normalized in file_name_by_normalized
+    }
+
+    taken = {}
+    for model_name, normalized in model_names.items():
+        if normalized in file_name_by_normalized:
+            taken[model_name] = file_name_by_normalized[normalized]
+        elif tensor_ids[model_name] in file_name_by_tensor:
+            # A tied tensor that the file lacks is read from one of its other names.
+            taken[model_name] = file_name_by_tensor[tensor_ids[model_name]]
 
     used = set(taken.values())
     missing = tuple(name for name in model_names if name not in taken)
@@ -129,7 +135,7 @@ def choose(matches: Mapping[str, Match], name: str, *, alone: bool) -> str | Non
     Raises:
         LookupError: If the choice is ambiguous. The exception's arguments are the matching paths.
     """
-    matching = [path for path, item in matches.items() if item.whole]
+    matching = [path for path, item in matches.items() if item.is_complete]
     preferred_keys = (name, *COMMON_KEYS) if alone else (name,)
     for key in preferred_keys:
         same = [path for path in matching if path.rpartition(".")[2] == key]

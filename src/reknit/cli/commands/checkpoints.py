@@ -406,6 +406,7 @@ def export(
     from reknit.checkpoint.formats import export as formats
 
     output_format = formats.infer_format(to, form, what)
+    formats.check_destination(to)
     state = read_selected(checkpoint, lambda path: formats.read(path, what), locate_job)
     written = formats.export(state, to, output_format, what)
     if as_json:

@@ -470,3 +470,10 @@ async def test_publication_creates_spans_only_when_it_starts_trace(
     finally:
         service.terminate()
         service.communicate(timeout=30)
+
+
+async def test_replay_that_ends_during_shutdown_does_not_resume(endpoint: Endpoint) -> None:
+    async with running(endpoint, lambda state, _: Decision(state)) as runner:
+        subscription = await runner._bus.follow(lambda _: None)
+    await runner._resume_after_replay(subscription)
+    assert not runner.ready

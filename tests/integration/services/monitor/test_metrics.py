@@ -234,3 +234,7 @@ def test_promtool_accepts_metrics() -> None:
         [program, "check", "metrics"], input=exposition, capture_output=True, text=True, check=False
     )
     assert (found.returncode, found.stdout + found.stderr) == (0, "")
+
+
+def test_histogram_adds_up_the_counts_beyond_its_last_bucket() -> None:
+    assert Histogram().merge({998: 2, 999: 3}, 1.0).counts[-1] == 5

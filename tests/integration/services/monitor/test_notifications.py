@@ -89,7 +89,7 @@ def test_silence_expires_after_run_has_ended() -> None:
     job.publish(requests.silence("all", seconds=3600, now=job.now))
     job.publish(JobFinished(run="r1", outcome="failed", reason="boom"))
     job.tick(30)  # The service runner keeps sending ticks for this long after the run ends.
-    wake = decide(job.state, ReducerInput("j", Tick(), job.now, at=job.now)).wake
+    wake = decide(job.state, ReducerInput("j", Tick(), job.now, broker_time=job.now)).wake
     assert wake == pytest.approx(3570)
     assert not [n for n in job.done if isinstance(n, Notification) and not n.silenced]
     job.tick(wake, every=wake)

@@ -124,7 +124,7 @@ class SimulatedService:
                 seq=entry.seq,
                 live=False,
                 id=entry.id,
-                at=entry.at,
+                broker_time=entry.at,
             )
         )
 
@@ -137,16 +137,20 @@ class SimulatedService:
                 seq=entry.seq,
                 trace=f"{entry.seq}",
                 id=entry.id,
-                at=entry.at,
+                broker_time=entry.at,
             )
         )
 
     def _on_heartbeat(self, heartbeat: WorkerHeartbeat | NodeHeartbeat) -> None:
-        self._deliver_input(ReducerInput(JOB, heartbeat, self._clock.now, at=self._broker.wall))
+        self._deliver_input(
+            ReducerInput(JOB, heartbeat, self._clock.now, broker_time=self._broker.wall)
+        )
 
     def _on_disconnect(self, client_id: int, name: str) -> None:
         self._deliver_input(
-            ReducerInput(JOB, Disconnected(client_id, name), self._clock.now, at=self._broker.wall)
+            ReducerInput(
+                JOB, Disconnected(client_id, name), self._clock.now, broker_time=self._broker.wall
+            )
         )
 
     def _tick(self, incarnation: int) -> None:
@@ -154,14 +158,16 @@ class SimulatedService:
             return
         self._clock.after(TICK, self._tick, incarnation)
         if self.running:
-            self._deliver_input(ReducerInput(JOB, Tick(), self._clock.now, at=self._broker.wall))
+            self._deliver_input(
+                ReducerInput(JOB, Tick(), self._clock.now, broker_time=self._broker.wall)
+            )
 
     def _on_alarm(self, incarnation: int, when: float) -> None:
         if incarnation == self._incarnation and self._alarm == when:
             self._alarm = None
             if self.running:
                 self._deliver_input(
-                    ReducerInput(JOB, Tick(), self._clock.now, at=self._broker.wall)
+                    ReducerInput(JOB, Tick(), self._clock.now, broker_time=self._broker.wall)
                 )
 
     def _apply(self, message: ReducerInput) -> Decision[MembershipState]:

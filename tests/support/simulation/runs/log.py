@@ -40,7 +40,9 @@ class Log:
         """Replace the membership service with one that knows only the log."""
         self._service = MembershipState("job", f"{self._service.proposer}+")
         for seq, (event, at) in enumerate(zip(self.events, self._stored_at, strict=True), start=1):
-            replayed = ReducerInput("job", event, now * SERVICE_CLOCK_RATE, seq, at=at, live=False)
+            replayed = ReducerInput(
+                "job", event, now * SERVICE_CLOCK_RATE, seq, broker_time=at, live=False
+            )
             self._service = decide(self._service, replayed).state
         self.needs_tick = True
 
@@ -54,7 +56,7 @@ class Log:
         self, what: Event | NodeHeartbeat | Tick, now: float, seq: int = 0
     ) -> tuple[Publication, ...]:
         now *= SERVICE_CLOCK_RATE
-        decision = decide(self._service, ReducerInput("job", what, now, seq, at=now))
+        decision = decide(self._service, ReducerInput("job", what, now, seq, broker_time=now))
         self._service = decision.state
         self.needs_tick = not isinstance(what, Tick) and (
             self.needs_tick or decision.wake is not None

@@ -20,7 +20,7 @@ from torch.optim.swa_utils import AveragedModel
 
 import reknit
 from reknit._utils.errors import CheckpointError, UsageError
-from reknit.checkpoint.formats.export import Exported, export, infer_format, read
+from reknit.checkpoint.formats.export import Exported, check_destination, export, infer_format, read
 from reknit.worker.ring.replica.tracked import Tracked
 from support.checkpoints import save
 
@@ -57,7 +57,9 @@ def trained(steps: int = 3) -> tuple[Net, torch.optim.Optimizer]:
 
 
 def write(path: Path, to: Path, form: str | None = None, what: str = "model") -> Exported:
-    return export(read(path, what), to, infer_format(to, form, what), what)
+    selected = infer_format(to, form, what)
+    check_destination(to)
+    return export(read(path, what), to, selected, what)
 
 
 def same(a: Any, b: Any) -> bool:

@@ -28,7 +28,7 @@ TIED = {"embed.weight": 1, "head.weight": 1}
 )
 def test_names_match_across_wrapper_prefixes(ours: dict[str, int], theirs: list[str]) -> None:
     found = match(theirs, ours)
-    assert found.whole
+    assert found.is_complete
     assert dict(found.taken) == dict(zip(ours, theirs, strict=True))
 
 
@@ -41,7 +41,7 @@ def test_tied_weight_needs_only_one_name() -> None:
 
 def test_averaged_model_counter_is_ignored() -> None:
     found = match(["n_averaged", "module.0.weight"], {"0.weight": 1})
-    assert (found.whole, dict(found.taken)) == (True, {"0.weight": "module.0.weight"})
+    assert (found.is_complete, dict(found.taken)) == (True, {"0.weight": "module.0.weight"})
 
 
 def test_missing_and_unexpected_names_are_reported() -> None:

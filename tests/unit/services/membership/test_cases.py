@@ -47,7 +47,13 @@ def test_log_state_is_independent_of_publisher_clocks() -> None:
         view = decide(
             view,
             ReducerInput(
-                JOB, event, cluster.now, seq=seq, live=False, wall=wall, at=cluster.stored[seq - 1]
+                JOB,
+                event,
+                cluster.now,
+                seq=seq,
+                live=False,
+                publisher_time=wall,
+                broker_time=cluster.stored[seq - 1],
             ),
         ).state
     assert view.log_state == cluster.services[0].view.log_state

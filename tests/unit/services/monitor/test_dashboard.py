@@ -81,7 +81,9 @@ def make_view(workers: int = 2) -> View:
         ),
     ]
     for at, event in enumerate(events):
-        view = with_event(view, event, ReducerInput("j", event, float(at), wall=100.0 + at))
+        view = with_event(
+            view, event, ReducerInput("j", event, float(at), publisher_time=100.0 + at)
+        )
     return view
 
 
@@ -235,7 +237,7 @@ async def test_charts_and_changes_are_served_as_columns(http: httpx.AsyncClient)
 
 def test_snapshot_awaits_no_worker_when_paused_job_has_no_processes() -> None:
     paused = world(2, status="paused", removed=("n-0", "n-1"), awaiting="a worker")
-    view = with_event(make_view(), paused, ReducerInput("j", paused, 9.0, wall=109.0))
+    view = with_event(make_view(), paused, ReducerInput("j", paused, 9.0, publisher_time=109.0))
     assert snapshot(view, 9.0)["reason"] == "waiting for a worker"
     stored = snapshot(view, None)
     assert (stored["state"], stored["reason"]) == ("unknown", "")

@@ -27,7 +27,8 @@ from reknit.events import (
 from reknit.job.sampling.micro_batch_assignment import split
 from reknit.job.status.reducer import apply_event
 from reknit.job.status.status import Status
-from reknit.services.monitor.history import MAX_CHANGES, JobHistory
+from reknit.services.monitor.history import JobHistory
+from reknit.services.monitor.membership_changes import MAX_CHANGES
 from reknit.services.monitor.time_series import (
     POINTS_PER_LEVEL,
     Series,

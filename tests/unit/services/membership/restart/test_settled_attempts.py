@@ -35,7 +35,9 @@ class Job(Cluster):
 
     def _decide(self, state: MembershipState, item: ReducerInput) -> Decision[MembershipState]:
         if isinstance(item.event, Event):
-            self.log.append(dataclasses.replace(item, at=self.broker_time + item.now, live=False))
+            self.log.append(
+                dataclasses.replace(item, broker_time=self.broker_time + item.now, live=False)
+            )
         return super()._decide(state, item)
 
     def train(self, seconds: float) -> None:
