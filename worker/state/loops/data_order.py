@@ -18,12 +18,10 @@ from typing import TYPE_CHECKING, Any, TypedDict
 
 from reknit._compat import torch_internals
 from reknit._compat.torch_features import LOADER_ITERATOR
-from reknit._utils.errors import StateError
 from reknit.worker.state.declared import framework_checks, random_state
 from reknit.worker.state.verification.step_digests import of_value
-from reknit.worker.state.verification.verdict import Condition
 
-from . import accelerate_loaders, pipeline_state, skipping
+from . import accelerate_loaders, dataset_changes, pipeline_state, skipping
 from .loop_site import DatasetLengths, Site, SiteState
 from .order_digest import OrderDigest, Outcome, SavedOrder
 from .pipeline import Pipeline, without_type
@@ -184,31 +182,14 @@ class DataOrder:
             StateError: If a length has changed on any rank, unless the job has
                 ``--allow-dataset-change``.
         """
-        coordinator = self._context.coordinator
-        group = coordinator.group
         change = None
         if not may_depend_on_world_size:
-            change = _changed_length(saved["lengths"], self._dataset_lengths)
-        change = group.first(change, tuple[int, int])
-        if change is None:
-            return
-
-        before, now = change
-        problem = f"the dataset has {now} samples, but it had {before} when step {step} was saved"
-        consequence = "the rest of this epoch may repeat some samples and omit others"
-        if not coordinator.allows_dataset_change:
-            raise StateError(
-                f"{problem}, so {consequence}; no state was lost",
-                hint=(
-                    "to accept that and continue from this step, add --allow-dataset-change to "
-                    "`reknit run` (with --resume latest if the job has no --job); to keep the "
-                    "order, restore the previous length, for example by replacing a damaged "
-                    "sample instead of deleting it"
-                ),
+            at_start, at_snapshot = saved["lengths"]
+            change = dataset_changes.find(
+                self._dataset_lengths, at_start=at_start, at_snapshot=at_snapshot
             )
-        group.report(f"warning: {problem}, so {consequence}")
-        coordinator.note_change(Condition.DATASET)
-        self.has_other_dataset = True
+        if dataset_changes.accept_on_all_ranks(change, step, self._context.coordinator):
+            self.has_other_dataset = True
 
     @contextmanager
     def comparing(self, saved: SavedLoop, consumed: int) -> Iterator[None]:
@@ -378,15 +359,3 @@ def _has_running_workers(loader: Any) -> bool:
     if not loader.persistent_workers or LOADER_ITERATOR.problem():
         return False
     return torch_internals.persistent_iterator(loader) is not None
-
-
-def _changed_length(saved: list[DatasetLengths], current: DatasetLengths) -> tuple[int, int] | None:
-    """Return the saved and the current length of the first dataset whose length has changed."""
-    for path, now in current.items():
-        recorded = [lengths.get(path) for lengths in saved]
-        if now is None or now in recorded:
-            continue
-        for before in recorded:
-            if before is not None:
-                return before, now
-    return None

@@ -9,7 +9,7 @@ A *site* is the first, second or a later inner loop in each iteration of an encl
             ...
 
 A site outlives its loops, so a snapshot at site 1 also includes the RNG of ``first_loader``.
-``pipeline_state.py`` defines variables, readings and histories.
+``pipeline_state.py`` describes variables, readings and histories.
 """
 
 from __future__ import annotations

@@ -15,7 +15,6 @@ import torch
 from reknit._utils.errors import StateError
 from reknit.config.child_process_env import RunContext
 from reknit.events import ResumeChecked
-from reknit.job.run.resume_test_plan import ResumeTestPlan, most_advanced
 from reknit.worker.process import agent_channel
 from reknit.worker.state.declared.items import Items
 from reknit.worker.state.group import Group
@@ -24,6 +23,7 @@ from reknit.worker.state.snapshots.parts import StepDigests
 
 from . import conditions, step_digests
 from . import verdict as verification
+from .resume_test_schedule import ResumeTestSchedule
 from .verdict import Comparison, Condition, Trace
 
 TESTED_STEPS = 24
@@ -115,8 +115,7 @@ class ResumeCheck:
         self._batch_seconds = 0.0
         self._reported_difference: str | None = None
         self._has_differed = False
-        self._plan = ResumeTestPlan()
-        self._is_later_epoch = False
+        self._schedule = ResumeTestSchedule(group, agent, attached)
         # The test whose steps are running.
         self._test: agent_channel.ResumeTest | None = None
         # The test that has caused this attempt.
@@ -186,27 +185,14 @@ class ResumeCheck:
 
     def _continue_tests(self) -> None:
         """Agree on the plan of the tests, and replay the test that has caused this restart."""
-        attached = self._attached
-        plans = self._group.all_gather(attached.resume_tests.plan, ResumeTestPlan | None)
-        plan = most_advanced(plans)
-        if plan is None:
-            plan = ResumeTestPlan.for_run(
-                self._resumed_step,
-                has_default_tests=attached.test_resume,
-                chosen_step=attached.test_resume_at,
-            )
-
-        test = self._running_test()
+        test = self._schedule.resume(self._resumed_step, is_resized=self._is_resized)
         if test is None:
-            # If a real failure has interrupted a test, the plan still contains that test.
-            self._store_plan(plan)
             return
 
         traces = [
             {step: StepDigests(*digests) for step, digests in trace.items()}
             for trace in test.traces
         ]
-        self._plan = plan
         self._test = test
         self._restarted_for = test
         self._traces.original = traces[0]
@@ -217,28 +203,15 @@ class ResumeCheck:
             self._traces.first_replay = traces[1]
         self.last_step = max(self._traces.original)
 
-    def _running_test(self) -> agent_channel.ResumeTest | None:
-        """Return the test that all ranks can continue from the resumed state, if there is one."""
-        test = self._attached.resume_tests.running
-        progress = None if test is None else (test.step, len(test.traces))
-        gathered = self._group.all_gather(progress, tuple[int, int] | None)
-        if test is None or len(set(gathered)) > 1:
-            return None
-        if test.step != self._resumed_step or self._is_resized:
-            return None
-        return test
-
     def step_completed(self, step: int, *, is_later_epoch: bool) -> None:
         """Advance the plan of the resume tests. All ranks must pass the same arguments."""
-        self._is_later_epoch = is_later_epoch
-        if is_later_epoch and self._plan.awaits_later_epoch:
-            self._store_plan(self._plan.in_later_epoch(step))
-        if self._test is not None and self._plan.after_test(self._test.step).is_due(step):
+        self._schedule.step_completed(step, is_later_epoch=is_later_epoch)
+        if self._test is not None and self._schedule.plan.after_test(self._test.step).is_due(step):
             self.last_step = step  # A short script could otherwise end before its next test.
 
     def is_test_due(self, step: int) -> bool:
         """Return whether the ranks should take the snapshot of a resume test."""
-        return self._phase is _Phase.IDLE and self._plan.is_due(step)
+        return self._phase is _Phase.IDLE and self._schedule.plan.is_due(step)
 
     def start_test(self, step: int) -> None:
         """Start to record the steps of a resume test.
@@ -247,7 +220,7 @@ class ResumeCheck:
         """
         self._end_comparison()
         self._phase = _Phase.RECORDING_TEST
-        self._test = agent_channel.ResumeTest(step, self._is_later_epoch)
+        self._test = self._schedule.create_test(step)
         self.last_step = step + TESTED_STEPS
 
     def needs(self, step: int) -> bool:
@@ -314,7 +287,7 @@ class ResumeCheck:
                 return Conclusion.NEEDS_REPLAY
             if self._phase is _Phase.FIRST_REPLAY and verdict.outcome != "verified":
                 return Conclusion.NEEDS_REPLAY
-            self._store_plan(self._plan.after_test(test.step))
+            self._schedule.test_completed(test)
 
         self._end_comparison()
         self._reported_difference = None
@@ -332,7 +305,7 @@ class ResumeCheck:
             f"resume test: restarting the ranks to repeat the steps after step {test.step}"
         )
         self._group.exit_barrier()
-        agent_channel.send(self._agent, agent_channel.ResumeTestProgress(self._plan, test))
+        agent_channel.send(self._agent, agent_channel.ResumeTestProgress(self._schedule.plan, test))
         while True:
             agent_channel.receive(self._agent)
 
@@ -351,11 +324,6 @@ class ResumeCheck:
         self._traces = _Traces()
         self._test = None
         self.last_step = None
-
-    def _store_plan(self, plan: ResumeTestPlan) -> None:
-        self._plan = plan
-        with suppress(OSError):
-            agent_channel.send(self._agent, agent_channel.ResumeTestProgress(plan))
 
     def _publish(self, verdict: verification.ExplainedVerdict, compared_steps: int) -> None:
         """Announce a verdict, and raise ``StateError`` if it must stop the job."""

@@ -1,0 +1,83 @@
+"""Schedules the tests of ``--test-resume`` across the restarts that they cause."""
+
+from __future__ import annotations
+
+import socket
+from contextlib import suppress
+
+from reknit.job.run.resume_test_plan import ResumeTestPlan, most_advanced
+from reknit.worker.process import agent_channel
+from reknit.worker.state.group import Group
+
+
+class ResumeTestSchedule:
+    """One rank's copy of the plan of the resume tests, which its agent keeps between attempts.
+
+    ``ResumeCheck`` records and compares the steps of each test.
+
+    Attributes:
+        plan: The tests that remain. It is empty until :meth:`resume` is called.
+    """
+
+    def __init__(
+        self, group: Group, agent: socket.socket, attached: agent_channel.Attached
+    ) -> None:
+        self._group = group
+        self._agent = agent
+        self._attached = attached
+        self._is_later_epoch = False
+        self.plan = ResumeTestPlan()
+
+    def resume(self, step: int, *, is_resized: bool) -> agent_channel.ResumeTest | None:
+        """Agree on the plan of an attempt that starts after ``step``. This is collective.
+
+        Returns:
+            The test that has caused the restart, if its steps can be replayed.
+        """
+        attached = self._attached
+        plans = self._group.all_gather(attached.resume_tests.plan, ResumeTestPlan | None)
+        plan = most_advanced(plans)
+        if plan is None:
+            plan = ResumeTestPlan.for_run(
+                step,
+                has_default_tests=attached.test_resume,
+                chosen_step=attached.test_resume_at,
+            )
+
+        test = self._running_test(step, is_resized=is_resized)
+        if test is None:
+            # If a real failure has interrupted a test, the plan still contains that test.
+            self._store_plan(plan)
+        else:
+            self.plan = plan
+        return test
+
+    def step_completed(self, step: int, *, is_later_epoch: bool) -> None:
+        """Schedule the test that awaits an epoch after the first one, once a step belongs to it."""
+        self._is_later_epoch = is_later_epoch
+        if is_later_epoch and self.plan.awaits_later_epoch:
+            self._store_plan(self.plan.in_later_epoch(step))
+
+    def create_test(self, step: int) -> agent_channel.ResumeTest:
+        """Return the empty record of a test whose snapshot was taken after ``step``."""
+        return agent_channel.ResumeTest(step, self._is_later_epoch)
+
+    def test_completed(self, test: agent_channel.ResumeTest) -> None:
+        """Remove a test that has a verdict from the plan."""
+        self._store_plan(self.plan.after_test(test.step))
+
+    def _running_test(self, step: int, *, is_resized: bool) -> agent_channel.ResumeTest | None:
+        """Return the test that all ranks can continue from the resumed state, if there is one."""
+        test = self._attached.resume_tests.running
+        progress = None if test is None else (test.step, len(test.traces))
+        gathered = self._group.all_gather(progress, tuple[int, int] | None)
+        if test is None or len(set(gathered)) > 1:
+            return None
+        if test.step != step or is_resized:
+            return None
+        return test
+
+    def _store_plan(self, plan: ResumeTestPlan) -> None:
+        self.plan = plan
+        with suppress(OSError):
+            agent_channel.send(self._agent, agent_channel.ResumeTestProgress(plan))
