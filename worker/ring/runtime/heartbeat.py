@@ -100,20 +100,27 @@ class HeartbeatMeter:
     def _throughput(self, now: float) -> tuple[float, float]:
         """Return the recent samples per second and seconds per step.
 
-        Both are 0, which stands for unknown, unless two steps have ended within the window.
+        The average covers the window that ends with the latest step, and at least one whole step.
+        Both values are 0, which stands for unknown, until two steps have ended. The rate is also 0
+        while the next step is overdue by more than the window. The step time remains, because the
+        services derive their timeouts for a stalled ring from it.
         """
         steps = list(self._steps)  # The training thread appends concurrently.
-        oldest = bisect.bisect_left(steps, (now - _WINDOW, 0))
-        recent = steps[oldest:]
-        if not recent:
+        if len(steps) <= 1:
             return 0.0, 0.0
 
+        end_time, end_samples = steps[-1]
+        oldest = bisect.bisect_left(steps, (end_time - _WINDOW, 0))
+        recent = steps[min(oldest, len(steps) - 2) :]
         start_time, start_samples = recent[0]
-        end_time, end_samples = recent[-1]
         seconds = end_time - start_time
         if seconds == 0:
             return 0.0, 0.0
-        return (end_samples - start_samples) / seconds, seconds / (len(recent) - 1)
+
+        step_seconds = seconds / (len(recent) - 1)
+        is_stalled = now - end_time > step_seconds + _WINDOW
+        rate = 0.0 if is_stalled else (end_samples - start_samples) / seconds
+        return rate, step_seconds
 
     def _mean_slot_seconds(self) -> float:
         durations = list(self._slots)

@@ -2,8 +2,13 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+
+import pytest
+
 from reknit.events import Terms
 from reknit.job.sampling.sample_order import schedule_of
+from reknit.worker.ring.runtime import heartbeat
 from reknit.worker.ring.runtime.heartbeat import HeartbeatMeter
 from support.ring.exchange import exchange
 
@@ -26,3 +31,24 @@ def test_heartbeat_reports_the_store_error() -> None:
     schedule = schedule_of(Terms(slots=4, micro_batch=2, samples=100, epochs=1, seed=0))
     meter = HeartbeatMeter(exchange("w", slots=4), schedule, lambda: "no reply")
     assert meter.heartbeat().store_error == "no reply"
+
+
+@pytest.mark.parametrize(
+    ("step_ends", "now", "rate", "step_seconds"),
+    [
+        pytest.param([0], 1, 0, 0, id="first step"),
+        pytest.param([0, 20, 40], 59, 0.4, 20, id="long steps"),
+        pytest.param([0, 60, 61, 62], 62, 8, 1, id="after a pause"),
+        pytest.param([0, 1, 2], 30, 0, 1, id="stalled"),
+    ],
+)
+def test_throughput(monkeypatch, step_ends, now, rate, step_seconds) -> None:
+    schedule = schedule_of(Terms(slots=4, micro_batch=2, samples=100, epochs=1, seed=0))
+    meter = HeartbeatMeter(exchange("w", slots=4), schedule, lambda: None)
+    times = iter([*step_ends, now])
+    clock = SimpleNamespace(monotonic=lambda: next(times), process_time=lambda: 0.0)
+    monkeypatch.setattr(heartbeat, "time", clock)
+    for _ in step_ends:
+        meter.record_step(8, loss=None)
+    reported = meter.heartbeat()
+    assert (reported.rate, reported.step_seconds) == (rate, step_seconds)
