@@ -42,7 +42,8 @@ _Announce = Callable[[CheckpointCommitted | CheckpointFailed], None]
 def save(request: RingSave, announce: _Announce) -> None:
     """Save the latest snapshot, or wait while another node saves its own.
 
-    The agent limits the duration.
+    A waiting node takes over if the writer gives up without a checkpoint. The agent limits the
+    duration.
     """
     context = request.context
     pair = FilePair(request.memory)
@@ -57,11 +58,12 @@ def save(request: RingSave, announce: _Announce) -> None:
     # lost node has left behind does not apply to later saves.
     claim_name = saver_claim_name(context.run, snapshots[0].generation, request.generation)
     claim = root / context.job / claim_name
-    if not _create_claim(claim, context.node) and not _owns_claim(claim, context.node):
+    while not _create_claim(claim, context.node) and not _owns_claim(claim, context.node):
+        previous = _latest_checkpoint(request, root)
         while claim.exists():  # A scheduler may kill all nodes as soon as one of them exits.
             time.sleep(_CLAIM_POLL_INTERVAL)
-        # This node does not take over if the writer has failed: each claim has only one writer.
-        return
+        if _latest_checkpoint(request, root) != previous:
+            return
 
     try:
         _save_if_newer(request, root, pair, announce)
@@ -93,6 +95,11 @@ def _owns_claim(claim: StoragePath, node: str) -> bool:
         return False
 
 
+def _latest_checkpoint(request: RingSave, root: StoragePath) -> Manifest | None:
+    listed = list_manifests(root, request.context.job)
+    return next((item.manifest for item in candidates(listed, run=request.context.run)), None)
+
+
 def _unsaved_snapshots(request: RingSave, pair: FilePair, latest: Manifest | None) -> list[Part]:
     """Return the snapshots that a restore would try, except that of the step in ``latest``."""
     run = request.context.run
@@ -117,9 +124,7 @@ def _save_if_newer(
     request: RingSave, root: StoragePath, pair: FilePair, announce: _Announce
 ) -> None:
     context = request.context
-    listed = list_manifests(root, context.job)
-    latest = next((item.manifest for item in candidates(listed, run=context.run)), None)
-    snapshots = _unsaved_snapshots(request, pair, latest)
+    snapshots = _unsaved_snapshots(request, pair, _latest_checkpoint(request, root))
     if not snapshots:
         return
 

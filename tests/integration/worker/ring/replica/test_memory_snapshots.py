@@ -5,12 +5,14 @@ from __future__ import annotations
 import fcntl
 import itertools
 from pathlib import Path
+from types import SimpleNamespace
 
 import msgspec
 import pytest
 import torch
 
 from reknit.checkpoint.listing import list_manifests
+from reknit.checkpoint.naming import saver_claim_name
 from reknit.config.child_process_env import AgentContext, Endpoint, WorkerContext
 from reknit.worker.agent.decision.actions import Fork
 from reknit.worker.agent.snapshot_store import SnapshotStore
@@ -158,6 +160,28 @@ def save_from(memory: SnapshotStore, directory: Path) -> list[int]:
         lambda _event: None,
     )
     return [item.manifest.step for item in list_manifests(directory, "job")]
+
+
+@pytest.mark.parametrize("writer_succeeds", [False, True])
+def test_waiting_saver_takes_over_only_from_a_failed_writer(
+    memory: SnapshotStore, tmp_path: Path, monkeypatch, writer_succeeds: bool
+) -> None:
+    worker = Worker(memory, 1)
+    worker.train_until_copied()
+    worker.die()
+    latest = memory.latest()
+    claim = tmp_path / "job" / saver_claim_name("run", latest.generation, 1)
+    claim.parent.mkdir(parents=True, exist_ok=True)
+    claim.write_text("other node")
+
+    def finish_writer(_seconds: float) -> None:
+        claim.unlink()
+        if writer_succeeds:
+            save_from(memory, tmp_path)
+
+    monkeypatch.setattr(saver, "time", SimpleNamespace(sleep=finish_writer))
+    assert save_from(memory, tmp_path) == [latest.step]
+    assert not claim.exists()
 
 
 def test_previous_snapshot_replaces_a_damaged_one(memory: SnapshotStore, tmp_path: Path) -> None:
