@@ -8,7 +8,8 @@ import time
 from collections.abc import Callable
 
 from reknit import telemetry
-from reknit._utils.errors import ControlPlaneUnreachable
+from reknit._utils import log
+from reknit._utils.errors import ControlPlaneUnreachable, ReknitError, Unauthorized
 from reknit.bus.bus_thread import BusThread
 from reknit.config.child_process_env import WorkerContext
 from reknit.events import (
@@ -24,11 +25,14 @@ from reknit.events import (
 from .step_timeline import StepTrace
 
 _PUBLISH_TIMEOUT = 30.0  # Seconds after which the publication of a ledger record is retried.
+_REJECTION_PAUSE = 1.0  # Seconds before a ledger record that the broker rejected is sent again.
 _CLOSE_TIMEOUT = 2.0
 _FIRST_COMMIT_SPAN = "ring.first_commit"
 _REGISTRATION_EVENTS = (WorkerRegistered, WorkerCaughtUp, WorkerLeaving, WorkerFinished)
 
 _PendingRecord = tuple[StepsCommitted, Callable[[], None]]
+
+_log = log.get("ledger")
 
 
 class EventSink:
@@ -120,7 +124,7 @@ class _LedgerPublisher:
         self._worker = context.worker
         # The queue of the ledger thread. None stops the thread.
         self._records: queue.SimpleQueue[_PendingRecord | None] = queue.SimpleQueue()
-        self._closed = False
+        self._closed = threading.Event()
         self._thread = threading.Thread(target=self._publish_loop, name="ledger", daemon=True)
         self._thread.start()
 
@@ -130,24 +134,42 @@ class _LedgerPublisher:
 
     def close(self) -> None:
         """Stop the thread, and drop the remaining records."""
-        self._closed = True
+        self._closed.set()
         self._records.put(None)
         self._thread.join(_CLOSE_TIMEOUT)
 
     def _publish_loop(self) -> None:
-        """Publish the queued records in order. Retry during an outage, until the sink closes."""
         while (item := self._records.get()) is not None:
-            record, on_stored = item
-            steps = f"{record.first}-{record.last}"
-            message_id = f"ledger/{record.run}/{steps}/{record.generation}/{self._worker}"
-            while not self._closed:
-                try:
-                    self._bus.publish(self._job, record, id=message_id, timeout=_PUBLISH_TIMEOUT)
-                except ControlPlaneUnreachable:
+            self._publish(*item)
+
+    def _publish(self, record: StepsCommitted, on_stored: Callable[[], None]) -> None:
+        """Retry until the record is stored or the sink closes.
+
+        A rejected record cannot be skipped, because an acknowledgment covers all earlier steps.
+        """
+        steps = f"{record.first}-{record.last}"
+        message_id = f"ledger/{record.run}/{steps}/{record.generation}/{self._worker}"
+        has_warned = False
+        while not self._closed.is_set():
+            try:
+                self._bus.publish(self._job, record, id=message_id, timeout=_PUBLISH_TIMEOUT)
+            except ReknitError as error:
+                if isinstance(error, ControlPlaneUnreachable) and not isinstance(
+                    error, Unauthorized
+                ):
                     # No pause is needed: the timeout has expired, or the event log was replaced.
                     continue
+                if not has_warned:
+                    _log.warning(
+                        "the broker rejected a ledger record; retrying",
+                        steps=steps,
+                        reason=str(error),
+                    )
+                    has_warned = True
+                self._closed.wait(_REJECTION_PAUSE)
+            else:
                 on_stored()
-                break
+                return
 
 
 class BusEventSink(EventSink):
