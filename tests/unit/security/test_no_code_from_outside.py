@@ -116,6 +116,25 @@ def test_valid_distributed_checkpoint_is_read(tmp_path: Path, monkeypatch, reduc
     assert {"w": 1} in read_weights(weight_files(str(tmp_path))).values()
 
 
+@pytest.mark.parametrize(
+    "target",
+    [
+        pytest.param(b"ctorch.distributed.checkpoint.metadata\nMetadata\n", id="class"),
+        pytest.param(b"ctorch.serialization\n_get_layout\n", id="function"),
+        pytest.param(
+            b"ctorch.distributed.checkpoint.metadata\n_MEM_FORMAT_ENCODING\n(I0\ntR",
+            id="enum member",
+        ),
+    ],
+)
+def test_dcp_metadata_cannot_modify_shared_objects(tmp_path: Path, target: bytes) -> None:
+    state = pickle.dumps((None, {"injected": 1}), protocol=0).removesuffix(pickle.STOP)
+    (tmp_path / ".metadata").write_bytes(target + state + pickle.BUILD + pickle.STOP)
+    with pytest.raises(UsageError, match="would modify an object"):
+        read_weights(weight_files(str(tmp_path)))
+    assert not hasattr(pickle.loads(target + pickle.STOP), "injected")
+
+
 def test_enum_decoding_does_not_trigger_module_getattr(monkeypatch) -> None:
     module = type(sys)("lazy")
     module.__getattr__ = pytest.fail
@@ -141,7 +160,10 @@ def test_symlinked_or_world_writable_temporary_directory_is_rejected(tmp_path: P
 def test_only_read_weights_unpickles() -> None:
     root = Path(__file__).parents[3]
     loads = re.compile(
-        r"(pickle|marshal)\.(loads?|Unpickler)|allow_pickle|torch\.load\((?!.*weights_only=True)"
+        r"(pickle|marshal)\.loads?|Unpickler|allow_pickle|torch\.load\((?!.*weights_only=True)"
     )
     files = [file for top in ("src", "services", "worker") for file in (root / top).rglob("*.py")]
-    assert {file.name for file in files if loads.search(file.read_text())} == {"read_weights.py"}
+    assert {file.name for file in files if loads.search(file.read_text())} == {
+        "stdlib_internals.py",
+        "read_weights.py",
+    }

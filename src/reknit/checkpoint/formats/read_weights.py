@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import enum
 import pickle
+import struct
 import warnings
 from collections.abc import Iterator, Mapping
 from pathlib import Path
@@ -13,6 +14,7 @@ import torch
 from safetensors import SafetensorError
 from safetensors.torch import load_file
 
+from reknit._compat.stdlib_internals import DataclassUnpickler
 from reknit._compat.torch_internals import DCP_METADATA_GLOBALS
 from reknit._utils.errors import MALFORMED, UsageError
 from reknit.checkpoint.local_cache import fetch
@@ -37,7 +39,14 @@ def read_weights(source: WeightFiles) -> Groups:
     """
     try:
         groups = dict(find_groups(_read(source)))
-    except (SafetensorError, OSError, EOFError, pickle.UnpicklingError, *MALFORMED) as error:
+    except (
+        SafetensorError,
+        OSError,
+        EOFError,
+        pickle.UnpicklingError,
+        struct.error,
+        *MALFORMED,
+    ) as error:
         summary = str(error).partition("\n")[0]
         raise UsageError(
             f"failed to read weights from {source.path}: {summary}",
@@ -70,7 +79,7 @@ def _read(source: WeightFiles) -> Mapping[Any, Any]:
     return state
 
 
-class _MetadataUnpickler(pickle.Unpickler):
+class _MetadataUnpickler(DataclassUnpickler):
     """An unpickler that creates only the metadata classes of a distributed checkpoint (DCP)."""
 
     def find_class(self, module: str, name: str) -> Any:
