@@ -89,14 +89,6 @@ class State:
         max_trainings: int = DEFAULT_MAX_TRAININGS,
         **items: Any,
     ) -> None:
-        if "ordered_reduction" in items:
-            raise UsageError(
-                "State no longer has the option ordered_reduction",
-                hint=(
-                    "remove it; State keeps DDP's own all-reduce or your communication hook, and "
-                    "resumes exactly"
-                ),
-            )
         for name in items:
             _check_name(name)
         if isinstance(skip_restore_check, str) or not set(skip_restore_check) <= items.keys():

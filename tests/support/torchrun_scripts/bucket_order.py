@@ -5,7 +5,6 @@ import copy
 import dataclasses
 from collections.abc import Callable
 
-import pytest
 import torch
 import torch.distributed as dist
 from torch import nn
@@ -14,7 +13,6 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils.checkpoint import checkpoint
 
 import reknit
-from reknit._utils.errors import UsageError
 from reknit.worker.state.tensors import module_extras
 from reknit.worker.state.ddp.bucket_order import BucketOrders
 from reknit.worker.state.declared.items import Items
@@ -207,8 +205,6 @@ assert "cannot be restored" in warnings.pop()
 model = DistributedDataParallel(Net())
 reknit.State(model=model)
 model.register_comm_hook(None, allreduce_hook)
-with pytest.raises(UsageError, match="no longer has the option ordered_reduction"):
-    reknit.State(model=model, ordered_reduction=False)
 
 print("RESULT passed")
 dist.destroy_process_group()
