@@ -25,14 +25,6 @@ async def until(
         await asyncio.sleep(0.005)
 
 
-def wait_until(condition: Callable[[], object], what: str = "it", timeout: float = TIMEOUT) -> None:
-    """Block until `condition()` is truthy, and fail after `timeout` seconds."""
-    deadline = time.monotonic() + timeout
-    while not condition():
-        assert time.monotonic() < deadline, f"timed out after {timeout:g} s waiting for: {what}"
-        time.sleep(0.005)
-
-
 def numbered(n: int) -> JobScaled:
     """Return an arbitrary event that carries the number `n`."""
     return JobScaled(workers=n)
@@ -78,5 +70,4 @@ __all__ = [
     "numbered",
     "numbers",
     "until",
-    "wait_until",
 ]

@@ -10,12 +10,13 @@ import time
 
 import pytest
 
+from harness.waiting import until
 from reknit._utils.errors import ControlPlaneUnreachable, ReknitError, StaleWorld, Unauthorized
 from reknit.bus.bus import Received
 from reknit.bus.bus_thread import BusThread
 from reknit.config.child_process_env import Endpoint, to_env
 from reknit.events import NodeHeartbeat, WorldChanged
-from support.buses import Broker, numbered, numbers, wait_until
+from support.buses import Broker, numbered, numbers
 
 
 @pytest.fixture
@@ -40,7 +41,7 @@ def test_synchronous_api_works_and_close_stops_thread(endpoint: Endpoint) -> Non
     for n in range(1, 50):
         bus.post("j", numbered(n))
     assert bus.call(lambda b: b.flush(20.0), timeout=20.0)
-    wait_until(lambda: len(received) == 50, "all")
+    until(lambda: len(received) == 50, "all")
     assert numbers(received) == list(range(50))
     assert bus.connected
     assert bus.client_id > 0
@@ -51,7 +52,7 @@ def test_synchronous_api_works_and_close_stops_thread(endpoint: Endpoint) -> Non
     )
     heartbeat = NodeHeartbeat(node="n")
     bus.send_heartbeat("j", heartbeat)
-    wait_until(lambda: heartbeats == [("j", heartbeat)], "the heartbeat")
+    until(lambda: heartbeats == [("j", heartbeat)], "the heartbeat")
     assert threads() == ["bus"]
     assert bus.close(5.0)
     assert threads() == []
@@ -107,7 +108,7 @@ def test_blocking_call_from_callback_raises_instead_of_deadlocking(bus: BusThrea
 
     bus.follow(wait_inside)
     bus.publish("j", numbered(1))
-    wait_until(lambda: errors, "the error")
+    until(lambda: errors, "the error")
     assert "cannot be called from the bus thread" in str(errors[0])
 
 
@@ -120,7 +121,7 @@ def test_periodic_call_survives_exceptions_and_can_be_stopped(bus: BusThread) ->
             raise ValueError("once")
 
     stop = bus.every(0.02, call)
-    wait_until(lambda: len(calls) >= 5, "five calls")
+    until(lambda: len(calls) >= 5, "five calls")
     stop()
     time.sleep(0.1)
     count = len(calls)

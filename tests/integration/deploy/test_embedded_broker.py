@@ -19,10 +19,11 @@ from pathlib import Path
 import psutil
 import pytest
 
+from harness.waiting import until
 from reknit._utils.errors import ControlPlaneUnreachable, ReknitError, UsageError
 from reknit.deploy import embedded_broker
 from reknit.deploy.embedded_broker import parse_write_error
-from support.buses import Broker, binary, joined, numbered, numbers, wait_until
+from support.buses import Broker, binary, joined, numbered, numbers
 
 
 async def test_events_and_endpoint_survive_crash(broker: Broker) -> None:
@@ -193,7 +194,7 @@ def test_broker_exits_with_parent_only_when_requested(tmp_path: Path, dies: str)
         parent.send_signal(signal.SIGKILL)
         parent.wait()
         if dies == "yes":
-            wait_until(
+            until(
                 lambda: not server.is_running() or server.status() == psutil.STATUS_ZOMBIE,
                 "the broker to exit",
             )

@@ -8,12 +8,12 @@ import faulthandler
 import hashlib
 import sys
 import threading
-import time
 from collections.abc import Callable, Sequence
 
 import numpy as np
 import torch
 
+from harness.waiting import WaitFailed, until
 from reknit.events import Event, Member, StepsCommitted, WorldChanged
 from reknit.network.reduction.block_sum import SlotSum
 from reknit.worker.reduction import flat_layout
@@ -55,16 +55,12 @@ SHAPE = Shape(
 
 
 def wait_until(true: Callable[[], bool], seconds: float = 120.0, what: str = "") -> None:
-    """Poll until `true()` holds.
-
-    After `seconds`, dump all thread stacks and raise `AssertionError`.
-    """
-    deadline = time.monotonic() + seconds
-    while not true():
-        if time.monotonic() > deadline:
-            faulthandler.dump_traceback(sys.__stderr__)
-            raise AssertionError(f"timed out after {seconds} s waiting for: {what or true}")
-        time.sleep(0.002)
+    """Call `until` with a short interval, and dump the stacks of all threads if it fails."""
+    try:
+        until(true, what or str(true), seconds, every=0.002)
+    except WaitFailed:
+        faulthandler.dump_traceback(sys.__stderr__)
+        raise
 
 
 def gradient(step: int, slot: int, weights: np.ndarray) -> np.ndarray:

@@ -13,8 +13,8 @@ from typing import Any
 import pytest
 
 from harness.hosts import Hosts
+from harness.waiting import until
 from reknit.network.gossip.observers import aggregate_reports, observers
-from support import agents
 from support.membership.gossip_timing import FAST
 from support.runs.multi_host_job import network
 
@@ -23,10 +23,6 @@ pytestmark = pytest.mark.slow
 NAMES = [f"h{i}" for i in range(8)]
 DETECTION_ROUNDS = math.ceil(FAST.silence_timeout / FAST.ping_interval) + 1
 """A node that has not replied for this many rounds of pings is reported."""
-
-
-def until(condition: Callable[[], object], what: str) -> None:
-    agents.until(condition, what, 120.0, 0.05)
 
 
 class GossipCluster:

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import resource
 import socket
 import threading
 import time
 from collections.abc import Callable
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from pathlib import Path
 
 import pytest
@@ -62,6 +63,24 @@ def test_invalid_hello_is_rejected_with_reason(listener, claim, secret, oldest, 
     with connect(listener) as sock, pytest.raises((Refused, OSError), match=why):
         peer_authentication.initiate(sock, claim, secret)
     assert listener.take("ring", claim.generation, "a") is None
+
+
+def test_listener_accepts_again_after_an_error(monkeypatch):
+    errors = [OSError(errno.EMFILE, "Too many open files")]
+    real_accept = socket.socket.accept
+
+    def accept(sock):
+        if errors:
+            raise errors.pop()
+        return real_accept(sock)
+
+    monkeypatch.setattr(socket.socket, "accept", accept)
+    arrived = threading.Event()
+    listener = Listener("job", "b", "secret", "127.0.0.1", arrived.set)
+    with closing(listener), connect(listener) as sock:
+        peer_authentication.initiate(sock, hello(), "secret")
+        wait_until(arrived.is_set)
+    assert not errors
 
 
 def test_handshake_cannot_be_replayed(listener):

@@ -18,6 +18,7 @@ import pytest
 import stamina
 from msgspec import structs
 
+from harness import waiting
 from reknit._utils.errors import ControlPlaneUnreachable
 from reknit.bus.bus import Received
 from reknit.bus.service_runner.reducer_types import ReducerInput, Tick
@@ -29,7 +30,7 @@ from reknit.services.monitor.decide import decide
 from reknit.services.monitor.notifications import delivery, formats, notification
 from reknit.services.monitor.notifications.delivery import recipients
 from reknit.services.monitor.notifications.notification import SEVERITIES, Notification
-from support.buses import joined, until, wait_until
+from support.buses import joined, until
 from support.servers.webhook_receiver import WebhookReceiver
 from support.services.monitored import RUNS, STUCK, submit_job
 from support.services.service_process import ServiceProcess, ready
@@ -317,7 +318,7 @@ def alertmanager(directory: Path, receiver: str) -> Iterator[str]:
             stderr=log,
         )
     try:
-        wait_until(lambda: is_ready(f"{url}/-/ready"), "Alertmanager")
+        waiting.until(lambda: is_ready(f"{url}/-/ready"), "Alertmanager")
         yield url
     finally:
         process.kill()

@@ -12,6 +12,7 @@ import pytest
 import torch
 
 import reknit
+from harness.waiting import until
 from reknit._utils.errors import ShardsFailed, StateError, UsageError
 from reknit.bus.bus_thread import BusThread
 from reknit.config.child_process_env import WORKER, Endpoint, WorkerContext, to_env
@@ -20,7 +21,6 @@ from reknit.worker.leases import api as lease_api
 from reknit.worker.leases.api import Lease, Shard
 from reknit.worker.process import current_session
 from reknit.worker.process.failure import Left
-from support.buses import wait_until
 from support.services.service_process import ServiceProcess
 
 
@@ -161,7 +161,7 @@ class OtherWorker:
             self.job, WorkerLeasing(node="n", shards=shards, items=shards, source=source, **me)
         )
         self.bus.publish(self.job, ShardsReported(want=1, **me))
-        wait_until(lambda: self.granted, "the other worker has leased a shard")
+        until(lambda: self.granted, "the other worker has leased a shard")
 
     def die(self) -> None:
         self.bus.publish(self.job, WorkerDying(worker="w1", incarnation=1, node="n", pid=1))
@@ -179,7 +179,7 @@ def test_idle_worker_takes_over_shard_of_dead_worker(other: OtherWorker) -> None
     seen = []
     timer = threading.Timer(
         0.0,
-        lambda: (wait_until(lambda: len(seen) == 4, "the remaining shards are done"), other.die()),
+        lambda: (until(lambda: len(seen) == 4, "the remaining shards are done"), other.die()),
     )
     timer.start()
     for shard in reknit.lease("l", range(5)):

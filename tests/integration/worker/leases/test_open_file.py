@@ -19,6 +19,7 @@ import fsspec
 import pytest
 
 import reknit
+from harness.waiting import until
 from reknit._utils.errors import UsageError
 from reknit.config.child_process_env import Endpoint, WorkerContext
 from reknit.events import Member
@@ -26,7 +27,6 @@ from reknit.network.links.listener import Listener
 from reknit.worker.leases.file_cache.disk_cache import ANY_RUN, DiskCache, cache_key
 from reknit.worker.leases.file_cache.open_file import Files
 from reknit.worker.leases.file_cache.peer_files import FileServer, rank_nodes
-from support.buses import wait_until
 from support.servers.file_source import Source
 
 FILES = 15
@@ -148,7 +148,7 @@ def test_read_restores_missing_replica(cluster: Cluster) -> None:
     name = cache_key("r1", address)
     owners = rank_nodes(address, "abc")[:2]
     a.read(address)
-    wait_until(
+    until(
         lambda: all(cluster.nodes[owner].server._disk.find(name) for owner in owners),
         "both owners have the file",
     )
@@ -157,7 +157,7 @@ def test_read_restores_missing_replica(cluster: Cluster) -> None:
     reader = next(node for node in (a, b, c) if node.context.node not in owners)
     shutil.rmtree(reader.directory, ignore_errors=True)
     reader.read(address)
-    wait_until(lambda: cluster.nodes[owners[1]].server._disk.find(name), "the replica is restored")
+    until(lambda: cluster.nodes[owners[1]].server._disk.find(name), "the replica is restored")
     assert cluster.source.total == 1
 
 
@@ -181,7 +181,7 @@ def test_corrupted_peer_copy_is_fetched_elsewhere(
 ) -> None:
     a, b = cluster.add_node("a"), cluster.add_node("b")
     cluster.read_all(a)
-    wait_until(lambda: len(list(b.directory.glob("data/*/*"))) == FILES, "node b has all files")
+    until(lambda: len(list(b.directory.glob("data/*/*"))) == FILES, "node b has all files")
     for file in b.directory.glob("data/*/*"):
         file.write_bytes(file.read_bytes()[:-1] + b"?")  # Node b has already verified this file.
     shutil.rmtree(a.directory)
