@@ -80,10 +80,11 @@ class _SlowTask(Generic[_T]):
         """
         if self._task is None:
             self._task = asyncio.create_task(start())
-        await asyncio.wait({self._task}, timeout=_RECONSIDER_INTERVAL)
-        if self._task is None or not self._task.done():
+        task = self._task
+        await asyncio.wait({task}, timeout=_RECONSIDER_INTERVAL)
+        if self._task is not task or not task.done():
             return None
-        return self._task.result()
+        return task.result()
 
     def reset(self) -> None:
         """Cancel the task, and discard its result."""

@@ -184,7 +184,7 @@ class FinalCheckpoint:
         timeout = pending_checkpoint_timeout(
             remaining, self._previous_seconds, now - earlier.start_time
         )
-        if timeout is None or earlier.evaluation:
+        if timeout is None or earlier.manifest.evaluation:
             return math.inf
         return now + timeout
 

@@ -17,7 +17,7 @@ def doctor(*, as_json: options.JsonFlag = False) -> int:
 
     Each check reports ok, warn or fail, with a suggested fix. Exits with code 1 if a check fails.
     """
-    results = check_machine(options.settings)
+    results = check_machine(options.resolve_and_export_settings)
     if as_json:
         output.document([dataclasses.asdict(result) for result in results])
     else:

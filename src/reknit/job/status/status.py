@@ -69,6 +69,7 @@ WorkerState = Literal[
     "lost",  # Evicted or unreachable.
     "dead",  # Exited unexpectedly.
     "refused",  # Not admitted to the job.
+    "unresponsive",  # Only in reports: joining, on a node whose heartbeats are overdue.
 ]
 
 

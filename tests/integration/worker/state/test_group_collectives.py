@@ -52,7 +52,7 @@ def check_only_changed_buckets_are_exchanged(group: CountingGroup) -> None:
         group.gathered_keys = 0
         holders = agree_on_holders(buckets, holders, group, number=step)
         assert group.gathered_keys == expected
-        assert [one.size for one in holders.values()] == [SIZE // count for count in counts]
+        assert [one.rank_count for one in holders.values()] == [SIZE // count for count in counts]
 
 
 def check_only_identical_buckets_are_shared(group: Group) -> None:
