@@ -79,7 +79,11 @@ def report(status: Status, now: float | None = None) -> dict[str, Any]:
     reduction_reason = status.reduction.reason if status.reduction else ""
     end = {"outcome": "", "root_worker": "", "state_hash": ""}
     if status.finished is not None:
-        end = _fields(status.finished, "outcome root_worker state_hash")
+        end = {
+            "outcome": status.finished.outcome,
+            "root_worker": status.finished.root_worker,
+            "state_hash": status.finished.state_hash,
+        }
 
     return {
         "job": status.job,
@@ -116,7 +120,13 @@ def report(status: Status, now: float | None = None) -> dict[str, Any]:
         "checkpoint": _checkpoint(status),
         "alerts": [_alert(status, alert) for alert in sort_by_severity(status.alerts)],
         "silences": [
-            _fields(silence, "alert subject until seconds reason")
+            {
+                "alert": silence.alert,
+                "subject": silence.subject,
+                "until": silence.until,
+                "seconds": silence.seconds,
+                "reason": silence.reason,
+            }
             for _, silence in sorted(status.silences.items())
         ],
         "worlds": [_membership(record) for record in status.worlds],
@@ -129,7 +139,9 @@ def _checkpoint(status: Status) -> dict[str, Any]:
     return {
         "id": saving.checkpoint,
         "step": step,
-        **_fields(saving, "path requested failed"),
+        "path": saving.path,
+        "requested": saving.requested,
+        "failed": saving.failed,
         "warning": saving.non_finite_warning,
         "memory": _in_memory(status),
     }
@@ -137,7 +149,14 @@ def _checkpoint(status: Status) -> dict[str, Any]:
 
 def _alert(status: Status, alert: Alert) -> dict[str, Any]:
     return {
-        **_fields(alert, "alert variant subject severity reason suggestion details number"),
+        "alert": alert.alert,
+        "variant": alert.variant,
+        "subject": alert.subject,
+        "severity": alert.severity,
+        "reason": alert.reason,
+        "suggestion": alert.suggestion,
+        "details": alert.details,
+        "number": alert.number,
         "since": status.raised_at.get((alert.alert, alert.subject), 0.0),
         "silenced_until": silenced_until(status, alert.alert, alert.subject),
     }
@@ -145,7 +164,10 @@ def _alert(status: Status, alert: Alert) -> dict[str, Any]:
 
 def _membership(record: MembershipRecord) -> dict[str, Any]:
     return {
-        **_fields(record, "generation status reason planned"),
+        "generation": record.generation,
+        "status": record.status,
+        "reason": record.reason,
+        "planned": record.planned,
         "size": len(record.members),
         "added": list(record.added),
         "removed": list(record.removed),
@@ -173,7 +195,15 @@ def _world(status: Status) -> dict[str, Any]:
     if world is None or status.ringless:
         return fields
 
-    fields |= _fields(world, "generation status reason planned awaiting retry_at restarts")
+    fields |= {
+        "generation": world.generation,
+        "status": world.status,
+        "reason": world.reason,
+        "planned": world.planned,
+        "awaiting": world.awaiting,
+        "retry_at": world.retry_at,
+        "restarts": world.restarts,
+    }
     fields["size"] = len(world.members)
     fields["spares"] = count_spares(world.members, status.slots)
     fields["members"] = [member.worker for member in world.members]
@@ -199,14 +229,16 @@ def _workers(status: Status, now: float | None) -> list[dict[str, Any]]:
 
 def _node(node: NodeStatus) -> dict[str, Any]:
     fields = {
-        **_fields(node, "node host up"),
+        "node": node.node,
+        "host": node.host,
+        "up": node.up,
         "load": None,
         "standbys": None,
         "restarts": node.restarts,
         "flaps": max(node.join_count - 1, 0),
     }
     if node.heartbeat is not None:
-        fields |= _fields(node.heartbeat, "load standbys")
+        fields |= {"load": node.heartbeat.load, "standbys": node.heartbeat.standbys}
     return fields
 
 
@@ -214,16 +246,29 @@ def _plan(status: Status) -> dict[str, Any]:
     if status.plan is None:
         return {}
     ranges = {slots.worker: [slots.first, slots.end] for slots in status.plan.ranges}
-    return {**_fields(status.plan, "generation version slots reason"), "ranges": ranges}
+    return {
+        "generation": status.plan.generation,
+        "version": status.plan.version,
+        "slots": status.plan.slots,
+        "reason": status.plan.reason,
+        "ranges": ranges,
+    }
 
 
 def _resume(status: Status) -> dict[str, Any]:
     """Describe the first resume that differed and the verdict of `--test-resume`."""
     checks = {"mismatch": status.resumes.mismatch, "test": decisive_test(status)}
-    fields = "verdict step generation detail compared_steps"
     resume: dict[str, Any] = {}
     for name, check in checks.items():
-        resume[name] = _fields(check, fields) if check else None
+        resume[name] = None
+        if check is not None:
+            resume[name] = {
+                "verdict": check.verdict,
+                "step": check.step,
+                "generation": check.generation,
+                "detail": check.detail,
+                "compared_steps": check.compared_steps,
+            }
     resume["summary"] = summarize_checks(status, ended=status.finished is not None)
     return resume
 
@@ -245,15 +290,15 @@ def _in_memory(status: Status) -> dict[str, Any]:
 def _failure(status: Status) -> dict[str, Any] | None:
     if status.restart.failure is None:
         return None
-    fields = _fields(status.restart.failure, "worker rank error traceback")
+    fields = {
+        "worker": status.restart.failure.worker,
+        "rank": status.restart.failure.rank,
+        "error": status.restart.failure.error,
+        "traceback": status.restart.failure.traceback,
+    }
     if status.restart.failure.unattributed:
         return fields | {"worker": None, "rank": None}
     return fields
-
-
-def _fields(source: object, names: str) -> dict[str, Any]:
-    """Return the attributes of `source` that the space-separated `names` list."""
-    return {name: getattr(source, name) for name in names.split()}
 
 
 def _reason(status: Status) -> str:
@@ -303,7 +348,7 @@ def _servers(status: Status, now: float | None) -> list[dict[str, Any]]:
         state = _server_state(server, now)
         if state == "drained":
             continue
-        fields = _fields(server, "server address pid")
+        fields = {"server": server.server, "address": server.address, "pid": server.pid}
         fields |= {"state": state, "share": 0.0, "bandwidth": 0.0}
         if status.reduction is not None:
             fields["share"] = status.reduction.shares.get(name, 0.0)
@@ -374,7 +419,11 @@ def _restart_progress(status: Status, now: float | None) -> dict[str, Any]:
     if (loss := reported.metrics.get("loss")) is not None:
         progress |= {"loss": finite_or_none(loss.value), "loss_finite": math.isfinite(loss.value)}
     if now is not None and status.finished is None and not status.interrupted:
-        progress |= _fields(reported, "step_seconds snapshot_step collective_rate")
+        progress |= {
+            "step_seconds": reported.step_seconds,
+            "snapshot_step": reported.snapshot_step,
+            "collective_rate": reported.collective_rate,
+        }
     return progress
 
 
@@ -447,12 +496,22 @@ def _worker(worker: WorkerStatus, now: float | None, status: Status) -> dict[str
     heartbeat = worker.heartbeat
     log = worker.exit.log if worker.exit else ""
     fields: dict[str, Any] = {
-        **_fields(worker, "worker incarnation node pid state stuck"),
+        "worker": worker.worker,
+        "incarnation": worker.incarnation,
+        "node": worker.node,
+        "pid": worker.pid,
+        "state": worker.state,
+        "stuck": worker.stuck_reason,
         "note": describe_sync_progress(worker, status.committed) or worker.note,
         "log": log,
     }
     if heartbeat is not None:
-        fields |= _fields(heartbeat, "phase step slots rss")
+        fields |= {
+            "phase": heartbeat.phase,
+            "step": heartbeat.step,
+            "slots": heartbeat.slots,
+            "rss": heartbeat.rss,
+        }
         for name in ("in_phase", "rate", "step_seconds", "compute_seconds", "loss"):
             fields[name] = finite_or_none(getattr(heartbeat, name))
         fields["silent"] = None
