@@ -361,7 +361,7 @@ class Worker:
         else:
             total, decision = yield from self._receive()
             if where.last_position == 0:
-                yield from self._wait(state.joining.idle_weights_digest, in_ring=True)
+                yield from self._wait(state.stepping.idle_weights_digest, in_ring=True)
             if where.forwards_result or where.last_position == 0:
                 self._transmit((total, decision))
         return ev.AllReduceFinished(decision, _digest((operation.chain, total)), total, SHAPE)

@@ -204,7 +204,7 @@ class Batches(abc.ABC):
     def _load_slot(self, step: int, slot: int) -> Fetched:
         """Load a micro-batch, and leave the RNGs in the state in which its forward pass starts."""
 
-    def prefetch_slots(self, expected_slots: Callable[[int], Sequence[int]]) -> None:
+    def set_expected_slots(self, expected_slots: Callable[[int], Sequence[int]]) -> None:
         """Set the function that predicts this worker's slots in a step, for prefetching."""
         self._expected_slots = expected_slots
 

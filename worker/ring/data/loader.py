@@ -98,7 +98,7 @@ class LoaderBatches(Batches):
 
     def _sample_ids(self, epoch_order: EpochOrder | None, step: int, slot: int) -> tuple[int, ...]:
         first, end = self.schedule.span(step)
-        if epoch_order is None or not first <= first + slot < end:
+        if epoch_order is None or not 0 <= slot < end - first:
             return ()
         batch = epoch_order.batches[first + slot]
         with suppress(TypeError):

@@ -38,7 +38,7 @@ class _ProbeResult(NamedTuple):
     read_num_workers: bool
 
     @property
-    def has_samples(self) -> bool:
+    def is_comparable(self) -> bool:
         """Whether the probe has produced samples that can be compared."""
         return self.digest is not None
 
@@ -266,10 +266,10 @@ class Partitioner:
         parts = max(2, self.parts)
         first = self._probe(0, parts)
         second = self._probe(1, parts)
-        if not first.has_samples or first.digest == second.digest:
+        if not first.is_comparable or first.digest == second.digest:
             return False
 
-        if self._worker_init_fn is not None and second.has_samples and not first.read_num_workers:
+        if self._worker_init_fn is not None and second.is_comparable and not first.read_num_workers:
             raise UnsupportedInRingMode(
                 "worker_init_fn splits the dataset without reading the number of loader workers, "
                 "so some samples would be skipped",
@@ -278,7 +278,7 @@ class Partitioner:
         if self.parts == 1 or not first.read_num_workers:
             return False
         last = self._probe(self.parts - 1, self.parts)
-        return last.has_samples
+        return last.is_comparable
 
     def _probe(self, part: int, parts: int) -> _ProbeResult:
         """Read the first samples of a partition, to find out whether the dataset shards itself."""

@@ -83,6 +83,10 @@ class _Sampling:
         seed_all(seed)
         return seed
 
+    def seed_sampler(self, sampler: Any, epoch: int) -> None:
+        """Seed the global generators and those of a copy of the sampler, before it is iterated."""
+        ReachableGenerators(sampler=sampler).seed(self.seed_epoch(epoch))
+
     def check_ranks(self, by_rank: list[list[Batch]]) -> None:
         """Reject a sampler that ignores its ``rank``, which would limit training to one shard."""
         if len(by_rank) > 1 and self._ignores_rank(by_rank):
@@ -134,9 +138,8 @@ class _FiniteEpochs:
 
         by_rank = []
         for rank in range(distributed.num_replicas):
-            rank_sampler = _copy_sampler(sampler)
             # The rank is set first, because some samplers select their shard in set_epoch.
-            _find_distributed(rank_sampler).rank = rank
+            rank_sampler = _copy_for_rank(sampler, rank)
             _set_epoch(rank_sampler, epoch)
             by_rank.append(self._iterate(rank_sampler, epoch))
         if check_ranks:
@@ -144,7 +147,7 @@ class _FiniteEpochs:
         return interleave(by_rank)
 
     def _iterate(self, sampler: Any, epoch: int) -> list[Batch]:
-        ReachableGenerators(sampler=sampler).seed(self._sampling.seed_epoch(epoch))
+        self._sampling.seed_sampler(sampler, epoch)
         return self._sampling.to_batches(sampler, drop_last=self._sampling.drop_last)
 
     def _draw_all_ranks(self, sampler: DistributedSampler[Any]) -> list[Batch]:
@@ -202,12 +205,13 @@ class _InfiniteEpochs:
     def _restart_iterators(self) -> None:
         """Rewind an infinite sampler to epoch 0, with a separate copy for each rank."""
         template = _copy_sampler(self._sampling.sampler)
-        ranks = template.num_replicas if _has_ranks(template) else 1
-        samplers = [_copy_sampler(template) for _ in range(ranks)]
-        if ranks > 1:
-            for rank, sampler in enumerate(samplers):
-                sampler.rank = rank
-        self._iterators = [iter(sampler) for sampler in samplers]
+        distributed = _find_distributed(template)
+        ranks = 1 if distributed is None else distributed.num_replicas
+        self._iterators = []
+        for rank in range(ranks):
+            sampler = template if distributed is None else _copy_for_rank(template, rank)
+            self._sampling.seed_sampler(sampler, epoch=0)
+            self._iterators.append(iter(sampler))
         self._iterator_epoch = 0
 
     def _take_batches(self, iterator: Iterator[Any], count: int) -> list[Batch]:
@@ -348,6 +352,12 @@ def _find_distributed(sampler: Any) -> Any:
         if _has_ranks(candidate):
             return candidate
     return None
+
+
+def _copy_for_rank(sampler: Any, rank: int) -> Any:
+    rank_sampler = _copy_sampler(sampler)
+    _find_distributed(rank_sampler).rank = rank
+    return rank_sampler
 
 
 def _has_length(sampler: Any) -> bool:

@@ -28,7 +28,6 @@ SQUARED_NORM = "squared_gradient_of_a_slot"
 
 The sample ledger stores it.
 """
-"""The key in ``Terms.accumulate`` whose value is ``GradientNoise.largest``."""
 _NORM_CHUNK = 1 << 16
 """The number of elements that are converted to fp64 at a time.
 
@@ -37,7 +36,7 @@ Larger chunks miss the cache and are slower.
 
 
 @dataclasses.dataclass(slots=True)
-class _Totals:
+class GradientTotals:
     """The sums over the rounds so far. `GradientSum.add` describes the fields."""
 
     names: list[str]
@@ -46,12 +45,28 @@ class _Totals:
     loss_stats: list[float]
 
 
+def _encode_totals(totals: GradientTotals | None) -> list[Any]:
+    """Return the checkpoint format: one list per field, all of which are empty for None."""
+    if totals is None:
+        return [[], [], [], []]
+    return [totals.names, totals.values, totals.counts, totals.loss_stats]
+
+
+def _decode_totals(fields: Sequence[Any]) -> GradientTotals | None:
+    """Invert `_encode_totals`. This is unambiguous, because every round has loss statistics."""
+    if not any(fields):
+        return None
+    names, values, counts, loss_stats = fields
+    return GradientTotals(names, values, counts, loss_stats)
+
+
 class GradientSum:
     """Accumulates the all-reduced gradients over the rounds of one optimizer step.
 
     Each round calls `start_round`, `add` and `record_norm`, in this order.
 
     Attributes:
+        totals: The sums of the current step, or None if no round has been accumulated.
         squared_norm: The squared norm of the last complete step's gradient, if ``measures_norm`` is
             set.
     """
@@ -60,11 +75,11 @@ class GradientSum:
         self._is_last_round = True
         self.squared_norm = 0.0
         self._measures_norm = measures_norm
-        self._totals: _Totals | None = None  # None before the first round of a step.
+        self.totals: GradientTotals | None = None
 
     def clear(self) -> None:
         """Reset the accumulated gradients for the next optimizer step."""
-        self._totals = None
+        self.totals = None
 
     def start_round(self, *, is_last: bool) -> None:
         """Declare whether the next round completes its optimizer step."""
@@ -85,17 +100,18 @@ class GradientSum:
             names: The names of the trained parameters.
             values: Their flat gradients, as one tensor per dtype.
             counts: For each parameter, the number of slots in which it had a gradient.
-            loss_stats: The loss statistics of the flat buffer.
+            loss_stats: Three sums over the slots: their weight, their weighted loss, and the weight
+                of those that reported a loss.
 
         Raises:
             UnsupportedInRingMode: If this round trains other parameters than the earlier rounds.
         """
-        totals = self._totals
+        totals = self.totals
         if totals is None:
             if self._is_last_round:
                 return values, counts, loss_stats
-            totals = _Totals(names, [value.clone() for value in values], counts, loss_stats)
-            self._totals = totals
+            totals = GradientTotals(names, [value.clone() for value in values], counts, loss_stats)
+            self.totals = totals
         elif names != totals.names:
             differing = ", ".join(sorted(set(names) ^ set(totals.names)))
             raise UnsupportedInRingMode(
@@ -120,16 +136,6 @@ class GradientSum:
         if self._measures_norm and self._is_last_round:
             self.squared_norm = squared_norm(means)
 
-    def export(self) -> list[Any]:
-        """Return the accumulated gradients, counts and loss statistics as a serializable list."""
-        totals = self._totals or _Totals([], [], [], [])
-        return [totals.names, totals.values, totals.counts, totals.loss_stats]
-
-    def load(self, exported: Sequence[Any]) -> None:
-        """Restore the values that :meth:`export` returned."""
-        totals = _Totals(*exported)
-        self._totals = totals if totals.loss_stats else None
-
 
 def squared_norm(tensors: Iterable[torch.Tensor]) -> float:
     """Return the sum of the squares of all elements, computed in fp64 and in a fixed order."""
@@ -148,7 +154,7 @@ class AccumulatedStep(msgspec.Struct, frozen=True):
     samples: int
     metrics: dict[str, float]  # The mean of each metric over the micro-batches that logged it.
     nonfinite: tuple[tuple[int, tuple[int, ...]], ...]  # See `Step.nonfinite`.
-    noise: float  # The gradient noise scale in samples, or 0 if it is not measured.
+    noise_samples: float  # The gradient noise scale in samples, or 0 if it is not measured.
 
 
 class Accumulation:
@@ -190,7 +196,7 @@ class Accumulation:
         # The number of committed rounds of the current step.
         self.rounds_done = 0
         self.gradients = GradientSum(measures_norm=self.measures_noise)
-        self.noise = NoiseEstimate()
+        self._noise_estimate = NoiseEstimate()
         self._clear()
 
     def _clear(self) -> None:
@@ -221,7 +227,7 @@ class Accumulation:
         if self._schedule is None:
             return False
         if isinstance(self._schedule, GradientNoise):
-            rounds = self.noise.rounds
+            rounds = self._noise_estimate.rounds
         else:
             # The step's first round selects the entry: round 8 if two rounds precede round 10.
             first_round = round_index - self.rounds_done
@@ -251,11 +257,11 @@ class Accumulation:
 
     def end(self) -> AccumulatedStep:
         """Return the totals of the completed optimizer step, and reset them for the next step."""
-        slot_norm, measured_slots = self.metrics.pop(SQUARED_NORM, (0.0, 0.0))
+        mean_squared_norm, measured_slots = self.metrics.pop(SQUARED_NORM, (0.0, 0.0))
         if isinstance(self._schedule, GradientNoise):
-            self.noise = accumulation_schedule.observe(
-                self.noise,
-                mean_squared_norm=slot_norm,
+            self._noise_estimate = accumulation_schedule.observe(
+                self._noise_estimate,
+                mean_squared_norm=mean_squared_norm,
                 squared_norm_of_mean=self.gradients.squared_norm,
                 count=measured_slots,
                 slots=self._slots,
@@ -265,8 +271,12 @@ class Accumulation:
 
         metrics = {name: mean for name, (mean, _) in sorted(self.metrics.items())}
         # The estimate counts slots. With 64 samples in 8 slots, a scale of 3 is 24 samples.
-        noise = self.noise.scale * self.samples / measured_slots if measured_slots else 0.0
-        result = AccumulatedStep(self.rounds_done, self.samples, metrics, self.nonfinite, noise)
+        noise_samples = 0.0
+        if measured_slots:
+            noise_samples = self._noise_estimate.scale * self.samples / measured_slots
+        result = AccumulatedStep(
+            self.rounds_done, self.samples, metrics, self.nonfinite, noise_samples
+        )
         self._clear()
         return result
 
@@ -277,8 +287,8 @@ class Accumulation:
             "samples": self.samples,
             "metrics": self.metrics,
             "nonfinite": self.nonfinite,
-            "gradients": self.gradients.export(),
-            "noise": dataclasses.astuple(self.noise),
+            "gradients": _encode_totals(self.gradients.totals),
+            "noise": dataclasses.astuple(self._noise_estimate),
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -287,5 +297,5 @@ class Accumulation:
         self.samples = state["samples"]
         self.metrics = dict(state["metrics"])
         self.nonfinite = state["nonfinite"]
-        self.gradients.load(state["gradients"])
-        self.noise = NoiseEstimate(*state["noise"])
+        self.gradients.totals = _decode_totals(state["gradients"])
+        self._noise_estimate = NoiseEstimate(*state["noise"])

@@ -117,6 +117,11 @@ class Strategy(abc.ABC):
         [value] = views
         value.copy_(as_real(current))
 
+    def write_unweighted(  # noqa: B027 - Most strategies have no such part.
+        self, views: Sequence[torch.Tensor], current: torch.Tensor, slot: int
+    ) -> None:
+        """Write the part of a slot's value that must not be weighted."""
+
     @abc.abstractmethod
     def combine(self, reduced: Reduced) -> torch.Tensor:
         """Return the buffer's new value, as :func:`as_real` represents it."""
@@ -224,9 +229,7 @@ class MeanOfWriters(Strategy):
         written = torch.ones_like(current, dtype=torch.bool)
         if previous is not None:
             written = current != previous
-            if bool(previous.any()) and bool((written | (current == 0)).all()):
-                # Every nonzero element changed, so this is a statistic with some zeros. From
-                # [1, 0, 2] to [3, 0, 4], all three count as written. To [3, 0, 2], only one does.
+            if _is_rewritten_entirely(previous, current, written):
                 written = torch.ones_like(written)
         if writers.numel() != current.numel():
             written = written.reshape(len(writers), -1).any(1).view(writers.shape)
@@ -264,13 +267,21 @@ class CustomMerge(Strategy):
         return [rows.view(-1, *self.form.real_shape)]
 
     def write(self, *_: object) -> None:
-        """Write nothing, because these values must not be weighted. See :meth:`write_row`."""
+        """Write nothing, because these values must not be weighted."""
 
-    def write_row(self, views: Sequence[torch.Tensor], current: torch.Tensor, slot: int) -> None:
+    def write_unweighted(
+        self, views: Sequence[torch.Tensor], current: torch.Tensor, slot: int
+    ) -> None:
         """Write a slot's value to its row. The other rows are zero, so the sum keeps each value."""
         [rows] = views
         rows.zero_()
         rows[slot].copy_(as_real(current))
+        if current.dtype is torch.int64 and not torch.equal(rows[slot].long(), current):
+            raise UnsupportedInRingMode(
+                f"{self.name} contains integers of more than 53 bits, which ring.merge cannot "
+                "transfer exactly",
+                hint="store the upper and the lower 32 bits in separate elements",
+            )
 
     def combine(self, reduced: Reduced) -> torch.Tensor:
         """Call the script's function, and raise ``UsageError`` if its result has a wrong shape."""
@@ -330,6 +341,17 @@ def _is_torch_layer(module: torch.nn.Module) -> bool:
     origin = type(module).__module__
     containers = {torch.nn.Module.__module__, torch.nn.Sequential.__module__}
     return origin.startswith("torch.") and origin not in containers
+
+
+def _is_rewritten_entirely(
+    previous: torch.Tensor, current: torch.Tensor, changed: torch.Tensor
+) -> bool:
+    """Return whether every nonzero element has changed, as in a statistic with some zeros.
+
+    This holds from [1, 0, 2] to [3, 0, 4], but not to [3, 0, 2]. The values cannot distinguish such
+    a statistic from a memory bank in which one slot overwrites all populated rows.
+    """
+    return bool(previous.any()) and bool((changed | (current == 0)).all())
 
 
 def _has_inexact_integers(tensor: torch.Tensor) -> bool:

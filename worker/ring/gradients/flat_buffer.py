@@ -381,6 +381,8 @@ class FlatPacker:
         The mean excludes micro-batches without a backward pass. A parameter that received no
         gradient in any slot gets ``.grad = None``. Every other parameter gets a new tensor.
 
+        If the set of module buffers changes, this rebuilds the layout, which replaces ``shape``.
+
         Args:
             result: The sum of the flat buffers of all slots. It is not modified.
             on_device: The bytes of its gradient sections, if they are not in ``result``.

@@ -3,16 +3,18 @@
 Every slot of a step starts from the *committed* buffers. One of the `buffer_strategies` then
 reduces the slots' values.
 
-A non-persistent buffer that the forward pass creates, or whose shape or dtype it changes, is a
-cache and is ignored from then on. A persistent buffer must keep its shape.
+A buffer's *form* is its dtype and shape, and the *layout* lists the reduced buffers with their
+forms. A *transient* (non-persistent) buffer that the forward pass creates, or whose form it
+changes, is a cache and is ignored from then on. A persistent buffer must keep its shape.
 """
 
 from __future__ import annotations
 
 import contextlib
 import dataclasses
+import enum
 from collections.abc import Iterator, Sequence
-from typing import Literal
+from typing import Literal, TypeGuard
 
 import torch
 
@@ -24,14 +26,13 @@ from reknit.worker.process.global_generators import preserve_rng
 from reknit.worker.reduction.flat_layout import TensorSpec
 from reknit.worker.ring.replica.tracked import Tracked
 
-from .buffer_strategies import CustomMerge, Form, Reduced, Strategy, as_real, choose_strategy
+from .buffer_strategies import Form, Reduced, Strategy, as_real, choose_strategy
 
-_MIN_CHANGED_FORM_COUNT = 4096
 RebuildTime = Literal["before_training", "between_steps", "after_slot"]
 BufferValues = list[tuple[torch.Tensor | None, torch.Tensor | None]]
 """The values of each module buffer before and after a micro-batch, in host memory.
 
-A value is None if its form differs from that in the layout.
+A value is None if the layout cannot hold it, because it is absent or has a different form.
 """
 _RESIZED_HINT = (
     "if only the first forward pass resizes the buffer, as in quantization observers, run one "
@@ -65,11 +66,9 @@ class BufferEntry:
             return tensor.detach()
         return tensor
 
-    def if_same_form(self, tensor: torch.Tensor | None) -> torch.Tensor | None:
-        """Return ``tensor`` if it has this entry's dtype and shape, and None otherwise."""
-        if tensor is None or (tensor.dtype, tensor.shape) != self.form:
-            return None
-        return tensor
+    def matches_layout(self, tensor: torch.Tensor | None) -> TypeGuard[torch.Tensor]:
+        """Return whether ``tensor`` exists and has this entry's form."""
+        return tensor is not None and (tensor.dtype, tensor.shape) == self.form
 
     def restore(self) -> None:
         """Reset this module buffer to the value that it had at the start of the step."""
@@ -89,6 +88,40 @@ class BufferEntry:
         )
 
 
+class _Change(enum.Enum):
+    """What the forward pass has changed in a buffer."""
+
+    NONE = enum.auto()
+    VALUE = enum.auto()
+    FORM = enum.auto()  # This includes the removal of the buffer.
+
+
+class _ChangeCode:
+    """Encodes a `_Change` as a count, because the all-reduce can only sum the slots' reports.
+
+    `NONE` counts 0, `VALUE` counts 1, and `FORM` counts more than the number of slots. With three
+    slots, the sum 1 + 0 + 1 therefore decodes to `VALUE`, and 1 + 4096 + 0 decodes to `FORM`.
+    """
+
+    # Any count above the number of slots would work. This minimum is part of the wire format.
+    _MIN_FORM_COUNT = 4096
+
+    def __init__(self, slots: int) -> None:
+        self._form_count = float(max(self._MIN_FORM_COUNT, slots + 1))
+
+    def encode(self, change: _Change) -> float:
+        """Return the count for one slot."""
+        if change is _Change.FORM:
+            return self._form_count
+        return 1.0 if change is _Change.VALUE else 0.0
+
+    def decode(self, total: float) -> _Change:
+        """Return the largest change in any slot, given the sum of their counts."""
+        if total >= self._form_count:
+            return _Change.FORM
+        return _Change.VALUE if total else _Change.NONE
+
+
 class ModuleBuffers:
     """The module buffers that are part of the training state.
 
@@ -105,9 +138,7 @@ class ModuleBuffers:
     def __init__(self, tracked: Tracked, slots: int) -> None:
         self._tracked = tracked
         self._slots = slots
-        # The count of a slot that has changed a buffer's form. Every other slot counts 0 or 1, so
-        # their sum cannot reach it.
-        self._changed_form_count = float(max(_MIN_CHANGED_FORM_COUNT, slots + 1))
+        self._change_code = _ChangeCode(slots)
         self.entries: list[BufferEntry] = []  # In the order of the layout.
         self.version = 0  # Incremented whenever the layout changes.
         self._buffer_counts = (0, 0)
@@ -116,8 +147,13 @@ class ModuleBuffers:
     def rebuild(self, moment: RebuildTime) -> None:
         """Rescan the tracked modules for buffers, and record their current shapes and dtypes.
 
-        The current values are committed, except after a slot. Once training has started, a new
-        non-persistent buffer is added to ``Tracked.caches``.
+        The first matching row determines what happens to a buffer:
+
+            buffer                     moment               form      committed value
+            transient, new             not before_training  (moves to ``Tracked.caches``)
+            transient, of a new form   any                  previous  previous
+            any                        after_slot           current   previous, or None if new
+            any                        otherwise            current   current
 
         Raises:
             UnsupportedInRingMode: If a micro-batch changed the shape of a persistent buffer.
@@ -206,20 +242,29 @@ class ModuleBuffers:
         if self._buffer_counts != self._count_buffers_and_caches():
             return True
         persistent = (entry for entry in self.entries if not entry.transient)
-        return any(entry.if_same_form(entry.current) is None for entry in persistent)
+        return not all(entry.matches_layout(entry.current) for entry in persistent)
 
     def commit(self) -> None:
-        """Make the module buffers' current values those that every micro-batch starts from."""
-        fitting = [entry.if_same_form(entry.current) for entry in self.entries]
-        has_misfit = any(current is None for current in fitting)
-        may_be_outdated = has_misfit or self._buffer_counts != self._count_buffers_and_caches()
-        if may_be_outdated and self.outdated:
+        """Make the module buffers' current values those that every micro-batch starts from.
+
+        If the layout is :attr:`outdated`, this calls :meth:`rebuild`, which can add to
+        ``Tracked.caches``.
+        """
+        # This evaluates `outdated` in the same pass as the values, because it runs in every step.
+        is_outdated = self._buffer_counts != self._count_buffers_and_caches()
+        values = []
+        for entry in self.entries:
+            current = entry.current
+            if entry.matches_layout(current):
+                values.append((entry, current))
+            elif not entry.transient:
+                is_outdated = True
+
+        if is_outdated:
             self.rebuild("between_steps")
             return
-
-        for entry, current in zip(self.entries, fitting, strict=True):
-            if current is not None:
-                entry.committed = current.clone()
+        for entry, value in values:
+            entry.committed = value.clone()
 
     def restore(self) -> None:
         """Reset all module buffers to the values that they had at the start of the step."""
@@ -231,12 +276,14 @@ class ModuleBuffers:
 
         See :meth:`Downloads.snapshot`.
         """
-        before = [entry.if_same_form(entry.committed) for entry in self.entries]
-        for number, tensor in enumerate(before):
-            if tensor is not None:
-                before[number] = downloads.start(tensor)
+        before: list[torch.Tensor | None] = []
+        after: list[torch.Tensor | None] = []
+        for entry in self.entries:
+            committed = entry.committed
+            current = entry.current
+            before.append(downloads.start(committed) if entry.matches_layout(committed) else None)
+            after.append(current if entry.matches_layout(current) else None)
 
-        after = [entry.if_same_form(entry.current) for entry in self.entries]
         copies = iter(downloads.snapshot([tensor for tensor in after if tensor is not None]))
         for number, tensor in enumerate(after):
             if tensor is not None:
@@ -251,29 +298,28 @@ class ModuleBuffers:
             views: For each module buffer, its slices of the flat buffer.
 
         Returns:
-            For each module buffer, 0 if the micro-batch left it unchanged, 1 if it changed its
-            value, or more than the number of slots if it changed its shape or dtype.
+            For each module buffer, a count that encodes its change. See `_ChangeCode`.
         """
         counts = []
-        for entry, (previous, current), cells in zip(self.entries, values, views, strict=True):
+        for entry, (previous, current), slices in zip(self.entries, values, views, strict=True):
             if current is None:
-                counts.append(self._changed_form_count)
-                for cell in cells:
-                    cell.zero_()
+                counts.append(self._change_code.encode(_Change.FORM))
+                for view in slices:
+                    view.zero_()
                 continue
 
             changed = previous is None or not torch.equal(current, previous)
-            counts.append(float(changed))
-            entry.strategy.write(cells, current, previous, changed)
+            counts.append(self._change_code.encode(_Change.VALUE if changed else _Change.NONE))
+            entry.strategy.write(slices, current, previous, changed)
         return counts
 
     def write_merged(
         self, values: BufferValues, views: Sequence[Sequence[torch.Tensor]], slot: int
     ) -> None:
         """Copy the module buffers that have a ``ring.merge`` function into the flat buffer."""
-        for entry, (_, current), cells in zip(self.entries, values, views, strict=True):
-            if isinstance(entry.strategy, CustomMerge) and current is not None:
-                entry.strategy.write_row(cells, current, slot)
+        for entry, (_, current), slices in zip(self.entries, values, views, strict=True):
+            if current is not None:
+                entry.strategy.write_unweighted(slices, current, slot)
 
     def apply(
         self,
@@ -282,7 +328,10 @@ class ModuleBuffers:
         used_slots: int,
         weight: float,
     ) -> None:
-        """Set the module buffers to their combined values after the all-reduce.
+        """Set the module buffers to their combined values after the all-reduce, and commit them.
+
+        A buffer whose form has changed in any slot is added to ``Tracked.caches``, and the layout
+        is rebuilt without it.
 
         Args:
             views: For each module buffer, its slices of the all-reduce result, in pageable memory.
@@ -291,12 +340,14 @@ class ModuleBuffers:
             used_slots: The number of micro-batches that contained samples.
             weight: The total weight of the micro-batches.
         """
-        for entry, cells, count in zip(self.entries, views, counts, strict=True):
-            if count >= self._changed_form_count:
+        for entry, slices, count in zip(self.entries, views, counts, strict=True):
+            change = self._change_code.decode(count)
+            if change is _Change.FORM:
                 entry.restore()
                 self._tracked.caches.add(entry.name)
-            elif count:
-                reduced = Reduced(cells, entry.if_same_form(entry.committed), used_slots, weight)
+            elif change is _Change.VALUE:
+                previous = entry.committed if entry.matches_layout(entry.committed) else None
+                reduced = Reduced(slices, previous, used_slots, weight)
                 _assign(entry, entry.strategy.combine(reduced))
             else:
                 # An unchanged buffer is not averaged, because the mean of equal values can round.
@@ -362,8 +413,8 @@ def _check_shape_is_unchanged(name: str, committed: torch.Tensor | None, form: F
 
 def _assign(entry: BufferEntry, value: torch.Tensor) -> None:
     """Copy a value into a module buffer, which is allocated first if necessary."""
-    current = entry.if_same_form(entry.current)
-    if current is None:
+    current = entry.current
+    if current is None or not entry.matches_layout(current):
         device = next(entry.module.parameters(), value).device
         current = torch.empty(entry.form.shape, dtype=entry.form.dtype, device=device)
         torch_internals.own_buffers(entry.module)[entry.attribute] = current

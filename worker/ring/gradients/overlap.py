@@ -52,6 +52,7 @@ class CopiedGradients(NamedTuple):
 class _SlotCopy:
     """The progress of a slot whose gradients the hooks copy."""
 
+    step: int
     buffer: GradientBuffer
     # False in a dry run, which releases nothing to the ring thread.
     is_sending: bool
@@ -100,6 +101,8 @@ class BackwardOverlap:
         self.overlapped_slots = 0
         self._enabled = enabled
         self._copy: _SlotCopy | None = None
+        # The step in which the script has abandoned a slot that was being sent. See `begin`.
+        self._abandoned_step: int | None = None
         self._hooks: list[torch.utils.hooks.RemovableHandle] = []
         self._reset()
 
@@ -110,7 +113,7 @@ class BackwardOverlap:
         self._releasable_bytes = _round_down_to_chunks(
             flat.gradient_layout.offsets(), flat.shape.chunks()
         )
-        self._dry_runs = 0
+        self._verified_slots = 0
         self._stable_slots = 0
         # For each parameter, the number of hook calls in the previous slot and in the current one.
         self._expected_calls: list[int] = []
@@ -131,13 +134,17 @@ class BackwardOverlap:
         """
         if not self._enabled:
             return
+        if self._abandoned_step == step:
+            # The new gradient may differ from the chunks that the abandoned attempt has sent.
+            self._abandoned_step = None
+            self._partial_slot.invalidate("overlap: the script repeats a micro-batch")
         if not self._hooks:
             self._register_hooks()
         self._calls = [0] * len(self._calls)
 
         if not last or self._stable_slots < STABLE_SLOTS or not self._flat.is_current:
             return
-        verified = self._dry_runs >= DRY_RUNS
+        verified = self._verified_slots >= DRY_RUNS
         if verified and not full:
             return
 
@@ -148,7 +155,7 @@ class BackwardOverlap:
                 self._sums.release(buffer)  # A recovery has changed this worker's slots.
                 return
         self._copy = _SlotCopy(
-            buffer, is_sending=verified, is_full_batch=full, copied=[False] * len(self._calls)
+            step, buffer, is_sending=verified, is_full_batch=full, copied=[False] * len(self._calls)
         )
         self._start_copying(self._copy)
 
@@ -188,7 +195,7 @@ class BackwardOverlap:
 
         reason = self._find_obstacle(copy, scaled=scaled)
         if reason is None:
-            self._dry_runs += 1
+            self._verified_slots += 1
             return CopiedGradients(copy.buffer, copied=copy.copied)
 
         self.close()
@@ -213,7 +220,9 @@ class BackwardOverlap:
     def cancel(self) -> None:
         """Stop overlapping the current micro-batch, because the script has abandoned it."""
         copy = self._take_copy()
-        if copy is not None and not copy.is_sending:  # Otherwise the ring thread may be reading it.
+        if copy is not None and copy.is_sending:
+            self._abandoned_step = copy.step  # The ring thread may still be reading the buffer.
+        elif copy is not None:
             self._sums.release(copy.buffer)
         self._partial_slot.end()
 

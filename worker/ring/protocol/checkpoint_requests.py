@@ -42,11 +42,11 @@ class CheckpointRequests:
 
         self._schedule = schedule
         # The number of steps in the latest checkpoint that was started.
-        self._taken = 0
-        # When `_taken` last changed. The time interval counts from here.
+        self._taken_steps = 0
+        # When `_taken_steps` last changed. The time interval counts from here.
         self._taken_at = now
         # The highest number of steps for which a checkpoint was requested.
-        self._requested = 0
+        self._requested_steps = 0
         # The step after which the ring took an unfinished checkpoint.
         self._in_progress: Committed | None = None
         # When this worker was asked to leave. It stays None in a run without checkpoints.
@@ -56,7 +56,7 @@ class CheckpointRequests:
 
     def request(self, num_steps: int) -> None:
         """Make a checkpoint due unless one with at least `num_steps` steps has been started."""
-        self._requested = max(self._requested, num_steps)
+        self._requested_steps = max(self._requested_steps, num_steps)
 
     def committed(self, num_steps: int) -> None:
         """Record that a checkpoint of `num_steps` steps is durable."""
@@ -65,14 +65,14 @@ class CheckpointRequests:
     def restored(self, now: float, num_steps: int, *, is_saved: bool) -> None:
         """Record that the run continues after `num_steps` steps."""
         self._in_progress = None
-        self._taken = num_steps
+        self._taken_steps = num_steps
         self._taken_at = now
         if is_saved:
             self.saved = num_steps
 
     def _reset_if_rolled_back(self, now: float, step: int) -> None:
         """Forget all checkpoints if a peer has restored a state that precedes the latest one."""
-        if max(self.saved, self._taken) > step:
+        if max(self.saved, self._taken_steps) > step:
             # Only that peer knows the correct counts. `follow` raises them from 0 again.
             self.restored(now, num_steps=0, is_saved=True)
 
@@ -83,7 +83,8 @@ class CheckpointRequests:
 
         Args:
             step: The index of the step that the ring is reducing.
-            training_step: The index of the training thread's step, which may be earlier.
+            training_step: The index of the training thread's step, which may be earlier, or None
+                before that thread has started to train.
         """
         if self._schedule is None:
             return SaveStatus()
@@ -93,20 +94,25 @@ class CheckpointRequests:
             activity = SaveActivity.WRITING
         elapsed = now - self._taken_at
         is_due = self._schedule.is_due(
-            step + 1, self._taken, elapsed, requested_step=self._requested
+            step + 1, self._taken_steps, elapsed, requested_step=self._requested_steps
         )
         awaited = 0
         if self._leave is not None and self.waits_for_commit(now):
             awaited = self._leave.num_steps
         return SaveStatus(
-            taken=self._taken, saved=self.saved, awaited=awaited, is_due=is_due, activity=activity
+            taken=self._taken_steps,
+            saved=self.saved,
+            awaited=awaited,
+            is_due=is_due,
+            activity=activity,
         )
 
     def _is_copy_pending(self, training_step: int | None) -> bool:
         """Return whether the training thread may still have to copy the state for a checkpoint."""
         if self._in_progress is None or training_step is None:
             return False
-        return training_step <= self._taken
+        # A checkpoint of 10 steps contains the steps 0 to 9, and is copied during step 10.
+        return training_step <= self._taken_steps
 
     def follow(self, now: float, commit: Committed) -> None:
         """Record what the ring has reported and decided in a step."""
@@ -119,8 +125,8 @@ class CheckpointRequests:
         if decision.checkpoint:
             self._in_progress = commit
             taken = commit.step + 1
-        if taken > self._taken:
-            self._taken = taken
+        if taken > self._taken_steps:
+            self._taken_steps = taken
             self._taken_at = now
 
     def _conclude(self, start: Committed, end: Committed) -> None:

@@ -20,7 +20,7 @@ from .output import ProtocolOutput
 from .stages import Stages
 from .step_log import StepLog
 from .tasks import Result
-from .verification import UPDATE_HINT, Diverged, Mismatch
+from .verification import NO_DIGEST, UPDATE_HINT, Diverged, Mismatch
 from .weights_check import WeightsCheck
 
 
@@ -47,6 +47,8 @@ class DivergenceHandler:
         self._joining = joining
         self._weights = weights
         self._audit = audit
+        # This worker has published that the run is not bitwise reproducible.
+        self._has_reported_inexact = False
 
     # -------------------------------------------------------------------------------------- Weights
 
@@ -60,7 +62,7 @@ class DivergenceHandler:
                 sketch=event.sketch,
             )
 
-    def check_weights(self, step: int, result: Result) -> bool:
+    def verify_weights_or_recover(self, step: int, result: Result) -> bool:
         """Return whether this worker has the weights that a result was computed with.
 
         If not, resync or fail.
@@ -122,8 +124,14 @@ class DivergenceHandler:
 
     def on_slot_audited(self, event: ev.SlotAudited) -> None:
         """Record the digests of a micro-batch, unless the weights are about to be replaced."""
-        if not self._joining.syncing:
-            self._audit.record(event.step, event.slot, event.batch, event.gradient, event.caught)
+        if self._joining.syncing:
+            return
+        audit = self._audit
+        skipped = event.caught is not None and audit.caught_errors.record(event.caught)
+        if event.step == self._log.step:
+            audit.record_attempt(event.slot, event.batch, event.gradient, skipped=skipped)
+        else:
+            audit.record_replay(event.step, event.batch, event.gradient)
 
     def handle_passed_audit(self, step: int, verdict: AuditVerdict) -> None:
         """Handle a comparison that allows the commit.
@@ -136,17 +144,17 @@ class DivergenceHandler:
         if verdict.cause == Cause.NONDETERMINISTIC:
             # The script is not deterministic, so further comparisons would be meaningless.
             audit.disable()
-        elif verdict.cause != Cause.INEXACT_KERNELS or audit.reported_inexact:
+        elif verdict.cause != Cause.INEXACT_KERNELS or self._has_reported_inexact:
             return
         if config.worker != verdict.right:  # Only one worker publishes the finding.
             return
 
-        audit.mark_inexact_reported()
+        self._has_reported_inexact = True
         samples = self._log.data.samples(step, verdict.slot)
         self._output.publish(
             JobInexact(
                 run=config.run,
-                worker="",
+                worker="",  # The finding concerns the whole run.
                 incarnation=self._membership.incarnation,
                 node=config.node,
                 difference=redundant_computation.describe(verdict, step, samples),
@@ -158,14 +166,15 @@ class DivergenceHandler:
 
         Every member receives the same verdict, and acts on its cause:
 
-        - `contested`: the first comparison differed, so the step is repeated with more attempts.
-        - `unknown`: the faulty worker cannot be identified, so every worker fails.
-        - `left out`: a script has skipped a micro-batch. Its worker fails, and the rest end the
+        - `CONTESTED`: the first comparison differed, so the step is repeated with more attempts.
+        - `NO_MAJORITY`: the faulty worker cannot be identified, so every worker fails.
+        - `SKIPPED`: a script has skipped a micro-batch. Its worker fails, and the rest end the
           ring.
         - Otherwise the workers in `verdict.wrong` fail, `verdict.right` reports them, and the rest
           end the ring.
 
-        A synthetic `LinkFailed` ends the ring, so that the usual recovery follows.
+        A synthetic `LinkFailed` for the link to the previous member ends the ring, so that the
+        usual recovery follows.
         """
         stages = self._stages
         worker = self._config.worker
@@ -184,7 +193,7 @@ class DivergenceHandler:
                 "do not catch the exception; reknit then replaces this worker and recomputes the "
                 "micro-batch on a different one"
             )
-            stages.abort(UsageError(f"{reason}: {self._audit.caught_error}", hint=hint))
+            stages.abort(UsageError(f"{reason}: {self._audit.caught_errors.latest}", hint=hint))
         elif verdict.cause == Cause.SKIPPED:
             stages.on_link_failed(ev.LinkFailed("previous", reason))
         elif faulty:
@@ -211,8 +220,8 @@ class DivergenceHandler:
                 generation=self._membership.generation,
                 step=step,
                 what=subject,
-                digest=0,
-                right=0,
+                digest=NO_DIGEST,
+                right=NO_DIGEST,  # The correct digest, which a verdict does not contain.
                 observer=self._config.worker,
             )
         )

@@ -63,7 +63,7 @@ class Finishing:
             return None
 
         # `Joining` withholds the digest while a sync is replacing the weights.
-        digest = self._joining.weights_digest()
+        digest = self._weights.vote(self._log.step, training_at_step=self._joining.training_at_step)
         if digest is None:
             return None
         return op.GatherFinalDigests(

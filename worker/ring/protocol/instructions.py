@@ -90,9 +90,9 @@ class AllReduce(msgspec.Struct, frozen=True):
     step: int
     generation: int
     ring: tuple[str, ...]
-    owners: tuple[Range, ...]
+    owners: tuple[Range, ...]  # The slots that each worker computes.
     shape: Shape
-    chain: int
+    chain: int  # The rolling hash of the results before this step.
     # Send the shape even if it has not changed, because some member may not know it.
     announce_shape: bool
 

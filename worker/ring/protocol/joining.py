@@ -14,7 +14,6 @@ from .audit_state import AuditState
 from .output import ProtocolOutput
 from .step_log import StepLog
 from .tasks import StateCopy
-from .verification import NO_DIGEST
 from .weights_check import WeightsCheck
 
 
@@ -24,6 +23,14 @@ class _Validity(enum.Enum):
     MISSING = enum.auto()  # They do not lead to the step in progress.
     UNCONFIRMED = enum.auto()  # They do, but the run may have continued differently.
     UP_TO_DATE = enum.auto()
+
+
+class _SyncPhase(enum.Enum):
+    """The progress in replacing the weights with a peer's copy."""
+
+    IDLE = enum.auto()
+    AWAITING_COPY = enum.auto()
+    AWAITING_LOAD = enum.auto()  # The copy has arrived, and the training thread must load it.
 
 
 class _ReceivedState(NamedTuple):
@@ -40,14 +47,24 @@ class Joining:
       its memory is the latest, its training thread restores one, and `accept_restored` follows.
     - Sync: it fetches a peer's copy, and queues the results of the steps that commit meanwhile.
 
-    The main transitions are:
+    The validity describes the state that this worker can reach, and the sync phase describes what
+    its training thread is waiting for. These are all transitions, where "-" means no change:
 
-        method             validity                     syncing
-        start_syncing      MISSING                      True
-        on_state_received  UP_TO_DATE                   stays True
-        on_state_loaded    unchanged                    False
-        accept_restored    UP_TO_DATE                   False
-        doubt_state        UNCONFIRMED, unless MISSING  unchanged
+        method             validity                     sync phase
+        start_syncing      MISSING                      any -> AWAITING_COPY
+        discard_state      MISSING                      IDLE -> AWAITING_COPY
+        on_state_received  UP_TO_DATE                   AWAITING_* -> AWAITING_LOAD
+        on_state_loaded    -                            AWAITING_LOAD -> IDLE
+        accept_restored    UP_TO_DATE                   any -> IDLE
+        confirm_state      UP_TO_DATE                   -
+        doubt_state        UNCONFIRMED, unless MISSING  -
+
+    A restore can overlap with a sync in two ways:
+
+    - All sources fail during a sync, and this worker must provide the state. The requested restore
+      takes precedence, and ends the sync.
+    - The ring ends during a restore, and the next handshake starts a sync. `cancel_restore` cannot
+      interrupt the training thread, so `accept_restored` rejects the state that arrives late.
 
     `catching_up` is independent: results then arrive from a stream instead of the ring.
     """
@@ -55,17 +72,13 @@ class Joining:
     def __init__(
         self, output: ProtocolOutput, log: StepLog, weights: WeightsCheck, audit: AuditState
     ) -> None:
-        self._validity = _Validity.MISSING
-        # The weights are invalid until a copy of the state is loaded.
-        self.syncing = False
         # This worker follows the run from outside the ring.
         self.catching_up = False
-        # A received copy that the training thread has not loaded yet.
-        self.pending_load: StateCopy | None = None
-        # The digest of the untrained state, until a received state replaces it.
-        self.initial_digest = NO_DIGEST
-        # The number of steps in the latest saved state that this worker can restore, or -1.
-        self.restorable = -1
+        # The digest of the untrained state. It is None before the script has built that state, and
+        # after a peer's copy has arrived.
+        self.initial_digest: int | None = None
+        # The number of steps in the latest saved state that this worker can restore, if any.
+        self.restorable_step: int | None = None
 
         self._output = output
         self._log = log
@@ -74,11 +87,25 @@ class Joining:
         # The step at which the training thread starts.
         self._first_step = 0
 
+        self._validity = _Validity.MISSING
+        # Only `_enter` changes the phase and its copy.
+        self._phase = _SyncPhase.IDLE
+        self._pending_load: StateCopy | None = None
         self._restore_requested = False
         # The first result that was queued while syncing.
         self._sync_from = 0
         # Identifies a copy that was received since the last handshake.
         self._received: _ReceivedState | None = None
+
+    @property
+    def syncing(self) -> bool:
+        """Whether the weights are invalid until a copy of the state is loaded."""
+        return self._phase is not _SyncPhase.IDLE
+
+    @property
+    def pending_load(self) -> StateCopy | None:
+        """The received copy that the training thread has not loaded yet, if any."""
+        return self._pending_load
 
     @property
     def has_state(self) -> bool:
@@ -100,26 +127,13 @@ class Joining:
         """Whether the training thread has valid weights for the step in progress."""
         return self._log.training_step == self._log.step and not self.syncing
 
-    def weights_digest(self) -> int | None:
-        """Return the digest of the weights for the step in progress, or None if it is pending.
-
-        The result is `NO_DIGEST` if the run does not compare weights.
-        """
-        weights = self._weights
-        if not weights.enabled:
-            return NO_DIGEST
-        if self.training_at_step and weights.step == self._log.step:
-            return weights.digest
-        return None
-
-    def idle_weights_digest(self) -> int | None:
-        """Return `weights_digest` for a member without slots, or `NO_DIGEST` if it cannot vote."""
+    @property
+    def can_vote(self) -> bool:
+        """Whether the training thread has or will reach the weights of the step in progress."""
         # A peer that is earlier in the ring may have provided a state that already contains the
         # step in progress.
         is_ahead = not self.syncing and self._log.applied_steps > self._log.step
-        if is_ahead or not self.up_to_date:
-            return NO_DIGEST
-        return self.weights_digest()
+        return self.up_to_date and not is_ahead
 
     def is_pending(self, copy: StateCopy) -> bool:
         """Return whether a copy was accepted, and waits to be loaded."""
@@ -151,20 +165,26 @@ class Joining:
             self._validity = _Validity.UNCONFIRMED
 
     def discard_state(self) -> None:
-        """Record that the weights are invalid."""
+        """Record that the weights are invalid, which suspends training.
+
+        A sync in progress keeps its phase and its copy. The caller must force a handshake or
+        restart the catch-up, because only these determine the step for `start_syncing`.
+        """
         self._validity = _Validity.MISSING
-        self.syncing = True
+        if self._phase is _SyncPhase.IDLE:
+            self._enter(_SyncPhase.AWAITING_COPY)
 
     # ------------------------------------------------------------------------------------ Restoring
 
     def on_initialized(self, event: ev.Initialized) -> None:
         """Record the initial state that the script has built."""
         self.initial_digest = event.digest
-        self.restorable = event.restorable_step
+        self.restorable_step = event.restorable_step if event.restorable_step >= 0 else None
 
     def add_restorable(self, step: int) -> None:
-        """Record that this worker can restore a state with `step` steps."""
-        self.restorable = max(self.restorable, step)
+        """Record that this worker can restore a state with `step` steps, unless it is negative."""
+        if step >= 0:
+            self.restorable_step = max(self.restorable_step or 0, step)
 
     def provide_state(self) -> bool:
         """Provide the state for a ring without one.
@@ -173,7 +193,8 @@ class Joining:
         """
         # An untrained state always goes through a restore, which applies `--init-from`.
         is_trained = self.has_state and self._log.step > 0
-        if is_trained and self._log.step >= self.restorable:
+        has_later_save = self.restorable_step is not None and self.restorable_step > self._log.step
+        if is_trained and not has_later_save:
             self.confirm_state()
             return True
         self.doubt_state()
@@ -186,14 +207,15 @@ class Joining:
 
     def accept_restored(self, event: ev.StateRestored) -> bool:
         """Continue from a restored state, and return whether it was still needed."""
-        if self.syncing and not self._restore_requested:
-            return False  # During the restore, a later handshake chose a different worker's state.
+        is_superseded_by_sync = self.syncing and not self._restore_requested
+        if is_superseded_by_sync:
+            return False
         if event.announcement is not None:
             self._output.publish(event.announcement)
 
         self._restore_requested = False
-        self.syncing = False
-        self._discard_received_copy()
+        self._enter(_SyncPhase.IDLE)
+        self._received = None
         self._weights.invalidate()
         self._first_step = event.step
         self._log.move_to(event.step, event.chain)
@@ -204,28 +226,30 @@ class Joining:
 
     def start_syncing(self, step: int, owners: tuple[Range, ...], chain: int) -> None:
         """Discard everything that depends on the weights, and queue the results from `step` on."""
-        self.discard_state()
+        self._validity = _Validity.MISSING
+        self._enter(_SyncPhase.AWAITING_COPY)
+        self._sync_from = step
+        self._received = None
         self._weights.reset_for_sync()
         self._audit.reset_for_sync()
-        self._sync_from = step
-        self._discard_received_copy()
         self._log.restart_at(step, owners, chain)
         self._output.report_phase("sync")
         self._output.emit(op.RewindLedger(step))
 
-    def _discard_received_copy(self) -> None:
-        self.pending_load = None
-        self._received = None
+    def _enter(self, phase: _SyncPhase, copy: StateCopy | None = None) -> None:
+        assert (copy is not None) == (phase is _SyncPhase.AWAITING_LOAD)
+        self._phase = phase
+        self._pending_load = copy
 
     def on_state_received(self, event: ev.StateReceived) -> None:
         """Accept a peer's copy of the state if the queued results continue it."""
         copy = event.copy
         if not self.syncing or copy.step < self._sync_from:
             return
-        self.pending_load = copy
+        self._enter(_SyncPhase.AWAITING_LOAD, copy)
         self._received = _ReceivedState(copy.step, copy.chain)
         self.confirm_state()
-        self.initial_digest = NO_DIGEST
+        self.initial_digest = None
         self._weights.record_replacement()
 
     def on_state_loaded(self, event: ev.StateLoaded) -> None:
@@ -233,8 +257,7 @@ class Joining:
         is_awaited = self.pending_load is not None and self.pending_load.step == event.step
         self._log.move_training_to(event.step, abandons_slots=is_awaited)
         if is_awaited:
-            self.pending_load = None
-            self.syncing = False
+            self._enter(_SyncPhase.IDLE)
             self._weights.invalidate()
             self._log.release_results_before(event.step)
 
@@ -261,8 +284,11 @@ class Joining:
         """Wait for a new copy of the state."""
         self.start_syncing(event.step, (), event.chain)
 
-    def followed_result(self) -> None:
-        """Record that a result has continued the rolling hash, which proves the state valid."""
+    def on_catch_up_result(self) -> None:
+        """Update the validity after a streamed result has continued the rolling hash.
+
+        This confirms a loaded state. A copy that still awaits its load becomes unconfirmed.
+        """
         if self.has_state and not self.syncing:
             self.confirm_state()
         else:

@@ -21,8 +21,11 @@ class LoopStatus(NamedTuple):
     """The fields of `StepRequests` from which the ring decides whether a `break` ends the run."""
 
     left_loop: frozenset[str] = frozenset()  # The workers whose gradients the step lacks.
-    left_since: int = NEVER  # The first step of a script that has chosen to leave its loop.
-    runs_since: int = NEVER  # The first step of a script that is still in its loop.
+    # The step at which the script entered its loop: `left_since` after a voluntary `break`, and
+    # `runs_since` while it is in the loop. Across workers, left_since=0 and runs_since=50 end the
+    # run, because the oldest script has left.
+    left_since: int = NEVER
+    runs_since: int = NEVER
 
 
 class Leaving:

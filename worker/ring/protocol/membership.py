@@ -98,7 +98,10 @@ class Membership:
         return None
 
     def too_few(self, staying: Collection[str]) -> bool:
-        """Return whether the given members of the ring are on too few nodes to continue."""
+        """Return whether the given members of the ring are on too few nodes to continue.
+
+        Call this only after `ring_recovered`, which updates `nodes`.
+        """
         return len({self.nodes[worker] for worker in staying}) < self._config.min_nodes
 
     def is_new(self, world: WorldChanged) -> bool:

@@ -121,9 +121,11 @@ class Recovery:
     def handshake(self) -> op.Handshake:
         """Exchange progress reports with all members."""
         self._joining.skip_to_received_state()
-        return op.Handshake(self._membership.rank, len(self._membership.ring), self._report())
+        return op.Handshake(
+            self._membership.rank, len(self._membership.ring), self._build_handshake_report()
+        )
 
-    def _report(self) -> HandshakeReport:
+    def _build_handshake_report(self) -> HandshakeReport:
         """Build this worker's handshake report, in which an unavailable digest is 0."""
         log = self._log
         joining = self._joining
@@ -137,7 +139,7 @@ class Recovery:
             sketch = weights.sketch
             optimizer_digest = weights.optimizer_digest
         initial_digest = 0
-        if log.step == 0 and weights.verified:
+        if log.step == 0 and weights.verified and joining.initial_digest is not None:
             initial_digest = joining.initial_digest
 
         return HandshakeReport(
@@ -153,7 +155,7 @@ class Recovery:
             chain=log.chain,
             initial_digest=initial_digest,
             last_step_in_memory=joining.last_step,
-            restorable=joining.restorable,
+            restorable=-1 if joining.restorable_step is None else joining.restorable_step,
             leaving=self._leaving.is_leaving,
             finished=log.training_finished,
             weights_digest=digest,
@@ -175,7 +177,7 @@ class Recovery:
         if was_up_to_date and not self._joining.up_to_date:
             # This worker discarded its state after it had sent its report, so the plan that its
             # peers compute is invalid.
-            stages.end_ring_after_divergence("next", self._weights.mismatch)
+            stages.end_ring_after_divergence("next", self._weights.mismatch_reason)
             return
 
         self._leaving.set_leavers(report.worker for report in event.reports if report.leaving)
@@ -230,7 +232,9 @@ class Recovery:
         """Repeat the handshake once the training thread has hashed the weights."""
         if self._membership.interrupted:
             self._stages.end_ring()
-        elif self._joining.weights_digest() is not None:
+            return
+        vote = self._weights.vote(self._log.step, training_at_step=self._joining.training_at_step)
+        if vote is not None:
             self._stages.enter(RingStage.HANDSHAKE)
 
     def _adopt(self, plan: RecoveryPlan) -> None:
@@ -334,9 +338,8 @@ class Recovery:
             return None
         if plan.result_sender == self._config.worker:
             return op.SendResult(self._log.results[plan.furthest_step])
-        return op.ReceiveResult(
-            plan.furthest_step, forward=self._membership.neighbor(1) != plan.result_sender
-        )
+        successor = self._membership.neighbor(1)
+        return op.ReceiveResult(plan.furthest_step, forward=successor != plan.result_sender)
 
     def on_result_sent(self, _: ev.ResultSent) -> None:
         """Finish the recovery."""
@@ -360,9 +363,14 @@ class Recovery:
             log.forget_result(step)
         else:
             expected = log.results[step].commit.chain
-            self._divergence.discard_state(
-                reason, Mismatch(log.worker, "result", event.chain, expected, "own")
+            mismatch = Mismatch(
+                worker=log.worker,
+                what="result",
+                digest=event.chain,
+                correct_digest=expected,
+                by="own",
             )
+            self._divergence.discard_state(reason, mismatch)
         self._stages.end_ring_after_divergence("next", reason)
 
     def _finish(self) -> None:
@@ -371,5 +379,5 @@ class Recovery:
         # In a worker's first ring, the audit schedule starts at the plan's step, unless a graceful
         # change has added the worker to a ring that is already training.
         if self.connections == 1 and not self._membership.ring_world.planned:
-            self._audit.schedule.start_step = self._plan.step
+            self._audit.start_schedule_at(self._plan.step)
         self._stepping.start(self._plan)

@@ -185,7 +185,7 @@ def plan_recovery(
     up_to_date = frozenset(report.worker for report in current)
     assignments = [report.owners for report in holders if report.owners]
     if assignments:
-        spares = _spares(current, assignments[0])
+        spares = _idle_active_members(current, assignments[0])
         owners, orphans = reassign_slots(assignments[0], ring, up_to_date, slots, spares=spares)
     else:
         owners = _initial_assignment(reports, slots, generation)
@@ -398,7 +398,7 @@ def _initial_assignment(
     return nonempty_ranges(micro_batch_assignment.split(slots, starters))
 
 
-def _spares(current: Sequence[HandshakeReport], owners: Sequence[Range]) -> list[str]:
+def _idle_active_members(current: Sequence[HandshakeReport], owners: Sequence[Range]) -> list[str]:
     owning = {owner.worker for owner in owners}
     idle = [report for report in current if report.worker not in owning]
     return [report.worker for report in idle if report.accepts_slots]
@@ -452,6 +452,8 @@ def decide_step(
 
     with_state = set(current) | {owner.worker for owner in owners}
     staying = with_state.intersection(ring) - requests.left_loop - requests.leaving
+    # Both are steps at which a script entered its loop. A `break` in a script that has run since
+    # step 0 ends the run, but one in a script that joined it in step 50 does not.
     has_oldest_script_left = requests.left_since <= requests.runs_since
     ends_run = has_oldest_script_left or not staying
     next_owners: tuple[Range, ...] = ()

@@ -101,7 +101,7 @@ class Stages:
     def _report_broken_link(self, failure: ev.LinkFailed) -> None:
         """Publish `RingBroken`, preferring a known local cause to the connection's error."""
         membership = self._membership
-        mismatch = self._weights.mismatch
+        mismatch = self._weights.mismatch_reason
         # In the first two cases, this worker has aborted the link itself.
         if mismatch:
             failure = ev.LinkFailed(failure.side, mismatch, diverged=True)

@@ -195,7 +195,7 @@ class RingProtocol:
         self.output.now = now
         if not self.stepping.requests_ready():
             return None
-        return self.stepping.requests(observed)
+        return self.stepping.prepare_requests(observed)
 
     @property
     def poll_interval(self) -> float | None:
@@ -238,9 +238,9 @@ class RingProtocol:
             RingStage.AWAITING_DIGEST: self.recovery.awaiting_digest,
             RingStage.STARTING_SYNC: self.recovery.starting_sync,
             RingStage.RESENDING: self.recovery.resending,
-            RingStage.REDUCING: self.stepping.reducing,
-            RingStage.DRAINING: self.stepping.draining,
-            RingStage.SWITCHING: self.stepping.switching,
+            RingStage.REDUCING: self.stepping.start_all_reduce,
+            RingStage.DRAINING: self.stepping.drain_links,
+            RingStage.SWITCHING: self.stepping.end_ring_if_ready,
             RingStage.FINISHING: self.finishing.store_ledger,
             RingStage.FINAL_CHECK: self.finishing.gather_digests,
             RingStage.CLOSING: self.finishing.send_goodbye,
@@ -379,7 +379,7 @@ class RingProtocol:
             self.output.fail(error)
             return
         self.stepping.commit(event.result, publish=False)
-        self.joining.followed_result()
+        self.joining.on_catch_up_result()
 
     def _on_loop_left(self, _: ev.LoopLeft) -> None:
         self.leaving.leave_loop()

@@ -170,9 +170,9 @@ class ProtocolStatus:
         return self._protocol.weights.corrupted
 
     @property
-    def script_mismatches(self) -> int:
+    def mismatches_toward_eviction(self) -> int:
         """How often a mismatch of the weights was attributed to this worker's script."""
-        return self._protocol.weights.script_mismatches
+        return self._protocol.weights.mismatches_toward_eviction
 
     @property
     def leave_reason(self) -> str | None:

@@ -132,7 +132,7 @@ class StepLog:
             self._own_slots = cached
         return cached.slots
 
-    def free_slot(self) -> int | None:
+    def next_free_slot(self) -> int | None:
         """Return this worker's first slot that the training thread has not started, if any."""
         if self.step < self.total:
             return self.slots.first_free(self.own_slots())
@@ -202,7 +202,10 @@ class StepLog:
     # -------------------------------------------------------------------------------------- Results
 
     def append(self, result: Result) -> None:
-        """Store the result of a committed step, and advance to the next step."""
+        """Store the result of a committed step, and advance to the next step.
+
+        If the ring has decided to stop, this also ends the run after that step.
+        """
         commit = result.commit
         self.results[commit.step] = result
         self.step = commit.step + 1

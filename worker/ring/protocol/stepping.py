@@ -27,7 +27,7 @@ from .state_source import StateSource
 from .step_log import StepLog
 from .tasks import Result
 from .verification import NO_DIGEST
-from .weights_check import WeightsCheck
+from .weights_check import ABSTENTION, WeightsCheck
 
 _NO_SWITCH = 0  # No graceful membership change is pending. Generations are numbered from 1.
 
@@ -36,8 +36,8 @@ class Stepping:
     """Runs one step after another, from the end of a recovery until the ring ends.
 
     In each step, the training thread computes its slots and digests (see `TrainingTasks`).
-    Meanwhile `reducing` issues the all-reduce, which calls back into `computed_slots`, `requests`
-    and, on one worker, `decide`. `on_all_reduce_finished` commits the result.
+    Meanwhile `start_all_reduce` issues the all-reduce, which calls back into `computed_slots`,
+    `prepare_requests` and, on one worker, `decide`. `on_all_reduce_finished` commits the result.
     """
 
     def __init__(
@@ -117,7 +117,7 @@ class Stepping:
 
     # ----------------------------------------------------------------------------------- All-reduce
 
-    def reducing(self) -> op.AllReduce | None:
+    def start_all_reduce(self) -> op.AllReduce | None:
         """Start the all-reduce of the step in progress, unless the run is complete."""
         log = self._log
         membership = self._membership
@@ -152,11 +152,11 @@ class Stepping:
 
     def requests_ready(self) -> bool:
         """Return whether the training thread has computed all digests for the control message."""
-        if self._log.own_slots() and self._joining.weights_digest() is None:
+        if self._log.own_slots() and self._vote() is None:
             return False
         return self._audit.next_slot() is None
 
-    def requests(self, observed: ev.Observations) -> StepRequests:
+    def prepare_requests(self, observed: ev.Observations) -> StepRequests:
         """Return this worker's contribution to the control message of the current all-reduce."""
         log = self._log
         leaving = self._leaving
@@ -190,9 +190,16 @@ class Stepping:
             runs_since=loop.runs_since,
         )
 
+    def idle_weights_digest(self) -> int | None:
+        """Return the vote of a member without slots, or None until its digest is computed."""
+        return self._vote() if self._joining.can_vote else ABSTENTION
+
+    def _vote(self) -> int | None:
+        return self._weights.vote(self._log.step, training_at_step=self._joining.training_at_step)
+
     def _digests(self) -> tuple[int, int]:
         """Return the digests of the weights and of the optimizer state that the step compares."""
-        weights_digest = self._joining.weights_digest()
+        weights_digest = self._vote()
         if weights_digest and self._log.own_slots():
             return weights_digest, self._weights.optimizer_digest
         return NO_DIGEST, NO_DIGEST
@@ -202,16 +209,16 @@ class Stepping:
 
         The last active worker calls this.
         """
-        current = self._all_reduce
-        assert current is not None
+        operation = self._all_reduce
+        assert operation is not None
         return recovery_plan.decide_step(
             requests,
-            current.owners,
+            operation.owners,
             self._config.slots,
-            generation=current.generation,
-            ring=current.ring,
+            generation=operation.generation,
+            ring=operation.ring,
             current=self._up_to_date,
-            used=self._log.data.used_slots(current.step),
+            used=self._log.data.used_slots(operation.step),
             too_few=self._membership.too_few,
         )
 
@@ -230,6 +237,7 @@ class Stepping:
             self.end_run_before(step, decision.left_loop, interrupted=were_all_asked_to_leave)
             return
         if decision.left_loop:
+            # The step is not committed. The workers that remain in the loop repeat it.
             self._log.assign(step, decision.owners)
             self._leaving.continue_without(decision.left_loop)
             return
@@ -288,12 +296,12 @@ class Stepping:
 
     # ------------------------------------------------------------------- Graceful membership change
 
-    def draining(self) -> op.DrainLinks:
+    def drain_links(self) -> op.DrainLinks:
         """Send the rest of the last step before the ring ends."""
         self._stages.enter(RingStage.SWITCHING)
         return op.DrainLinks()
 
-    def switching(self) -> None:
+    def end_ring_if_ready(self) -> None:
         """End the ring once the generation that the members have agreed on has arrived."""
         # A member without slots takes no part in the agreement, so it may not have received the
         # generation yet.

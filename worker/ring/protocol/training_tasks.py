@@ -36,6 +36,10 @@ class TrainingTasks:
     def take_next_task(self, step: int, *, finished: bool) -> tasks.Task | None:
         """Assign the next task to a training thread that is at `step`, or None if it must wait.
 
+        The branches are in order of priority. A copy is first, because a peer is waiting for it.
+        The digest must describe the weights before the result changes them. A result precedes
+        `Leave`, so that the worker exits with all committed steps applied.
+
         `finished` means that the run is complete.
         """
         log = self._log
@@ -46,29 +50,29 @@ class TrainingTasks:
         if self._needs_digest(step, result):
             return tasks.Verify(step)
         if result is not None:
-            return self._result_task(step, result)
+            return self._start_result_task(step, result)
         if self._leaving.exit_reason is not None:
             return tasks.Leave(self._leaving.exit_reason)
         if step == log.total and finished:
             return tasks.Done()
-        return self._slot_task(step)
+        return self._start_slot_task(step)
 
-    def _result_task(self, step: int, result: Result) -> tasks.Audit | tasks.Apply | None:
-        """Apply a result after any replay that is due. Return None if the weights are wrong."""
-        if not self._divergence.check_weights(step, result):
+    def _start_result_task(self, step: int, result: Result) -> tasks.Audit | tasks.Apply | None:
+        """Return the task that replays or applies a result, or None if the weights are wrong."""
+        if not self._divergence.verify_weights_or_recover(step, result):
             return None
         slot = self._audit.start_replay(result.commit)
         if slot is not None:
             return tasks.Audit(step, slot)
         return tasks.Apply(step, result)
 
-    def _slot_task(self, step: int) -> tasks.Compute | tasks.Audit | None:
+    def _start_slot_task(self, step: int) -> tasks.Compute | tasks.Audit | None:
         """Start one of this worker's slots, or else a redundant one, unless a digest is awaited."""
         is_in_progress = step == self._log.step and step < self._log.total
         if not is_in_progress or self._weights.requested:
             return None
 
-        if (slot := self._log.free_slot()) is not None:
+        if (slot := self._log.next_free_slot()) is not None:
             self._weights.invalidate()
             return self._log.start_slot(slot)
         if (slot := self._audit.next_slot()) is not None:
@@ -89,4 +93,4 @@ class TrainingTasks:
             return True
         # The digest follows the last slot, so that it also detects a change of the weights between
         # two slots.
-        return log.free_slot() is None and self._audit.next_slot() is None
+        return log.next_free_slot() is None and self._audit.next_slot() is None

@@ -6,6 +6,9 @@ import dataclasses
 
 from .verification import NO_DIGEST, Mismatch
 
+ABSTENTION = NO_DIGEST
+"""The vote of a worker that takes no part in a comparison of the weights."""
+
 
 @dataclasses.dataclass(slots=True)
 class WeightsCheck:
@@ -27,11 +30,12 @@ class WeightsCheck:
         optimizer_digest: It is only taken at checkpoints and after the last step.
         verified: False from a sync until the weights have matched those of the peers.
         requested: The handshake waits for a digest, which must be taken before the next slot.
-        mismatch: Describes a mismatch that this worker has detected itself, until it starts to
-            resync.
+        mismatch_reason: Describes a mismatch that this worker has detected itself, until it starts
+            to resync.
         corrupted: The weights are known to be wrong, and no state was received since.
         self_detected: How often this worker has found that its weights differ from the agreed ones.
-        script_mismatches: How often a mismatch was attributed to this worker's script.
+        mismatches_toward_eviction: The mismatches that were attributed to this worker's script, and
+            the self-detected ones after the first.
     """
 
     enabled: bool = False
@@ -41,14 +45,27 @@ class WeightsCheck:
     optimizer_digest: int = NO_DIGEST
     verified: bool = True
     requested: bool = False
-    mismatch: str = ""
+    mismatch_reason: str = ""
     corrupted: bool = False
     self_detected: int = 0
-    script_mismatches: int = 0
+    mismatches_toward_eviction: int = 0
 
     def digest_of(self, step: int) -> int:
         """Return the digest of the weights in `step`, or `NO_DIGEST` if there is none."""
         return self.digest if step == self.step else NO_DIGEST
+
+    def vote(self, step: int, *, training_at_step: bool) -> int | None:
+        """Return the digest that this worker contributes to the comparison in `step`.
+
+        Returns:
+            None while the training thread has yet to reach the step or to hash its weights, and
+            `ABSTENTION` if the run does not compare weights.
+        """
+        if not self.enabled:
+            return ABSTENTION
+        if training_at_step and self.step == step:
+            return self.digest
+        return None
 
     def record(self, step: int, digest: int, *, optimizer_digest: int, sketch: int) -> None:
         """Store the digests of the weights and of the optimizer state in `step`."""
@@ -76,24 +93,24 @@ class WeightsCheck:
         """Discard the digest and mark the weights as unverified, before a sync replaces them."""
         self.invalidate()
         self.verified = False
-        self.mismatch = ""
+        self.mismatch_reason = ""
 
     def record_corruption(self, reason: str, mismatch: Mismatch) -> None:
         """Record that this worker has found corruption in its weights or in a stored result."""
-        self.mismatch = reason
+        self.mismatch_reason = reason
         self.corrupted = True
         if mismatch.what == "weights":
             # No vote classifies this mismatch. If it recurs after a resync, the worker must be
             # evicted eventually.
             self.self_detected += 1
             if self.self_detected > 1:
-                self.script_mismatches += 1
+                self.mismatches_toward_eviction += 1
 
     def record_lost_vote(self, mismatch: Mismatch) -> None:
         """Record that the majority has outvoted this worker."""
         self.corrupted = True
         if mismatch.by == "script":
-            self.script_mismatches += 1
+            self.mismatches_toward_eviction += 1
 
     def record_replacement(self) -> None:
         """Record that a peer's state has arrived, which replaces any corrupted weights."""

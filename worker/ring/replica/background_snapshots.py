@@ -8,28 +8,25 @@ step is committed, which confirms that all workers had equal weights.
 
 from __future__ import annotations
 
-import contextlib
-import enum
 import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import Future
+from functools import partial
 from typing import NamedTuple
 
 from reknit._utils import log
-from reknit._utils.errors import CheckpointError, StateError
+from reknit._utils.errors import StateError
 from reknit.checkpoint.policy import snapshot_interval
 from reknit.config.child_process_env import WorkerContext
 from reknit.worker.process.cpu_priority import lower_thread_priority
 from reknit.worker.ring.collective.step_agreement import Committed
 from reknit.worker.state.snapshots.buffers import Snapshot
-from reknit.worker.state.snapshots.file import SnapshotFile, pinning_device
-from reknit.worker.state.snapshots.parts import Part
-from reknit.worker.state.snapshots.placement import MAX_COPIES_PER_PART
-from reknit.worker.state.snapshots.store import FilePair, describe_shortage, memory_budget
+from reknit.worker.state.snapshots.file import SnapshotFile
 
-from . import serialization, snapshot_contents
-from .flat_state import weights_are_finite
+from . import snapshot_contents
+from .node_snapshot_files import NodeSnapshotFiles, Role
+from .snapshot_loader import SnapshotLoader
 from .snapshotter import Snapshotter
 from .tracked import Tracked
 
@@ -41,35 +38,19 @@ SnapshotCheck = Callable[[Snapshot], str | None]
 """Returns why a snapshot is invalid, or None if it is valid."""
 
 
-class UnusableSnapshot(LookupError):
-    """Raised when a snapshot cannot be loaded. The tracked objects are then unchanged."""
-
-
-class _Role(enum.Enum):
-    """This worker's part in the node's snapshots. It only advances, in this order."""
-
-    READER = enum.auto()  # It has not obtained the node's lock.
-    ALLOCATING = enum.auto()  # It has the lock, and a thread is allocating the files.
-    WRITER = enum.auto()
-
-
 class _UnsealedSnapshot(NamedTuple):
+    """Everything that the training thread passes to the sealing thread."""
+
     step: int
+    file: SnapshotFile
     copy: Future[Snapshot]
-    script: bytes
-
-
-def host_copies(context: WorkerContext) -> int:
-    """Return how many copies of the state must fit into the node's budget for snapshots."""
-    if context.snapshot_memory:
-        return MAX_COPIES_PER_PART
-    # The default budget is most of the free memory, from which each worker takes a copy to join or
-    # to serve a join.
-    return MAX_COPIES_PER_PART + context.local_workers
+    script: bytes  # The serialized `ScriptState`.
+    started_at: float  # In monotonic time.
+    stall_seconds: float  # The CPU time that the training thread has spent on it.
 
 
 class BackgroundSnapshots:
-    """Copies the state into the node's snapshot files during a step, and loads it after a restart.
+    """Copies the state into the node's snapshot files during a step. `loader` reads them.
 
     The worker that obtains the node's lock becomes the writer, and allocates the files on a
     background thread. It has at most one pending snapshot, which passes through three calls on the
@@ -96,52 +77,45 @@ class BackgroundSnapshots:
         export_ledger: Callable[[], bytes],
         export_script: Callable[[], bytes],
     ) -> None:
-        self._context = context
-        self._tracked = tracked
         self._export_ledger = export_ledger
         self._export_script = export_script
-        self._file_pair = FilePair(context.memory)
-        self._pinning_device = pinning_device(tracked.items.parameters())
-        # The largest state that has fit into the budget.
-        self._checked_size = 0
-        self._snapshotter = Snapshotter(tracked, allocate=self._allocate)
-        self._role = _Role.READER
+        self._files = NodeSnapshotFiles(context, tracked)
+        self._snapshotter = Snapshotter(tracked)
+        self.loader = SnapshotLoader(self._files, tracked, self.invalidate)
+        # It is cleared under the files' lock, so that a canceled snapshot is never sealed. Only the
+        # training thread sets it, and only while it is None, which needs no lock.
         self._pending: _UnsealedSnapshot | None = None
-        # Makes the check of `_pending` and the seal atomic with respect to `invalidate`. Only the
-        # training thread sets a new `_pending`, and only while there is none, so it needs no lock.
-        self._lock = threading.Lock()
-        # The file that the pending snapshot is copied into. The copying thread sets it.
-        self._target_file: SnapshotFile | None = None
-        # The monotonic times at which the latest snapshot started and the next one is due.
-        self._started_at = 0.0
+        # The monotonic time of the next snapshot. `_seal` sets it before it clears `_pending`.
         self._next_due_at = 0.0
-        # The CPU time that the training thread spent on the latest snapshot.
-        self._stall_seconds = 0.0
-
-    @property
-    def _is_enabled(self) -> bool:
-        """Whether the agent has provided files, and no error has made this worker drop them."""
-        return bool(self._file_pair.files)
 
     def begin(self, step: int, last: Committed) -> None:
         """Start a snapshot of the state before ``step`` if one is due.
 
         ``last`` is the preceding step.
         """
-        is_due = self._pending is None and time.monotonic() >= self._next_due_at
-        if not self._is_enabled or not is_due or not self._try_to_become_writer():
+        if self._files.role in (Role.STOPPED, Role.DISABLED):
+            return
+        if self._pending is not None or time.monotonic() < self._next_due_at:
+            return
+        file = self._acquire_file()
+        if file is None:
             return
 
-        self._started_at = time.monotonic()
+        started_at = time.monotonic()
         cpu_start = time.thread_time()
         try:
-            future = self._snapshotter.begin(step, chain=last.chain, generation=last.generation)
+            copy = self._snapshotter.begin(
+                step,
+                chain=last.chain,
+                generation=last.generation,
+                allocate=partial(self._files.recycle, file),
+            )
         except StateError:  # The state is not serializable, which `SerializabilityCheck` reports.
-            # Unlike `_disable`, this keeps the earlier snapshots, from which a restart can resume.
-            self._file_pair = FilePair()
+            self._files.stop_writing()
             return
-        self._pending = _UnsealedSnapshot(step, future, self._export_script())
-        self._stall_seconds = time.thread_time() - cpu_start
+        script = self._export_script()
+        stall_seconds = time.thread_time() - cpu_start
+        self._pending = _UnsealedSnapshot(step, file, copy, script, started_at, stall_seconds)
 
     def wait(self) -> None:
         """Wait until the state has been copied, so that the weights can be modified."""
@@ -167,101 +141,22 @@ class BackgroundSnapshots:
 
     def invalidate_if_writer(self) -> None:
         """Discard the snapshots that this worker took, because its state may have been wrong."""
-        if self._role is not _Role.READER:
+        if self._files.role is not Role.READER:
             self.invalidate()
 
     def invalidate(self) -> None:
         """Invalidate all snapshots on this node."""
-        with self._lock:  # This also cancels a snapshot that is being sealed.
+        with self._files.lock:  # This also cancels a snapshot that is being sealed.
             self._pending = None
-            self._file_pair.invalidate()
+            self._files.pair.invalidate()
 
-    def headers(self) -> list[Part]:
-        """Return the headers of the snapshots on this node."""
-        return list(self._file_pair.headers().values())
-
-    def load(self, part: Part) -> tuple[Snapshot, bytes]:
-        """Load a snapshot into the tracked objects, and return it with its sample ledger records.
-
-        Raises:
-            UnusableSnapshot: If the snapshot is unusable. The tracked objects are then unchanged.
-            StateError: If the snapshot does not match the tracked objects.
-        """
-        is_writer = self._role is not _Role.READER
-        lock = contextlib.nullcontext(True) if is_writer else self._file_pair.locked_for_reading()
-        with lock as is_locked:
-            if not is_locked:
-                raise UnusableSnapshot(
-                    f"the snapshot of step {part.step} in the node's memory is being replaced"
-                )
-            try:
-                snapshot, ledger = self._read(part)
-            except (CheckpointError, OSError) as error:
-                if (file := self._file_pair.find(part)) is not None:
-                    file.invalidate()  # The next snapshot would otherwise overwrite the intact one.
-                raise UnusableSnapshot(str(error)) from error
-
-            try:
-                serialization.load(self._tracked, snapshot.layout, snapshot.memory)
-            except StateError:  # The next worker then resumes from a checkpoint.
-                self.invalidate()
-                raise
-            return snapshot, ledger
-
-    def _read(self, part: Part) -> tuple[Snapshot, bytes]:
-        snapshot, ledger = snapshot_contents.read(self._file_pair, part)
-        parameters = {name for name, _ in self._tracked.parameters()}
-        if not weights_are_finite(snapshot.layout, snapshot.memory, parameters):
-            raise CheckpointError(
-                f"the snapshot of step {part.step} in the node's memory contains NaN or Inf weights"
-            )
-        return snapshot, ledger
-
-    def _try_to_become_writer(self) -> bool:
-        """Return whether this worker takes the node's snapshots and has allocated their memory.
-
-        The first call that obtains the node's lock starts the allocation.
-        """
-        if self._role is _Role.READER:
-            if not self._file_pair.lock_for_writing():
-                self._next_due_at = time.monotonic() + _LOCK_RETRY_SECONDS
-                return False
-            size = self._snapshotter.measure()
-            self._role = _Role.ALLOCATING
-            threading.Thread(
-                target=self._prepare, args=(size,), name="snapshot-memory", daemon=True
-            ).start()
-        return self._role is _Role.WRITER and self._is_enabled
-
-    def _prepare(self, size: int) -> None:
-        lower_thread_priority()
-        try:
-            self._check_size(size)
-            for file in self._file_pair.files.values():
-                file.allocate(size, pin_for=self._pinning_device)
-        except (StateError, OSError) as error:
-            self._disable(error)
-        finally:
-            self._role = _Role.WRITER
-
-    def _check_size(self, size: int) -> None:
-        """Raise `StateError` if the copies of a state of ``size`` bytes exceed the budget."""
-        if size <= self._checked_size:
-            return
-        context = self._context
-        needed = host_copies(context) * size
-        descriptors = [file.descriptor for file in self._file_pair.files.values()]
-        budget = memory_budget(context.snapshot_memory, descriptors)
-        if needed > budget:
-            raise StateError(describe_shortage(context.node, needed, budget))
-        self._checked_size = size
-
-    def _allocate(self, size: int) -> memoryview:
-        """Invalidate the older snapshot, and return its memory."""
-        self._check_size(size)  # The state grows when an optimizer takes its first step.
-        self._target_file = self._file_pair.files[self._file_pair.next_number()]
-        self._target_file.invalidate()
-        return self._target_file.allocate(size, pin_for=self._pinning_device).data
+    def _acquire_file(self) -> SnapshotFile | None:
+        """Return the file for the next snapshot, or None if this worker cannot write one now."""
+        files = self._files
+        if files.role is Role.READER and not files.try_to_become_writer(self._snapshotter.measure):
+            self._next_due_at = time.monotonic() + _LOCK_RETRY_SECONDS
+            return None
+        return files.next_file()
 
     def _seal(self, pending: _UnsealedSnapshot, check: SnapshotCheck) -> None:
         """Make a snapshot valid if it passes ``check``, and schedule the next one by its cost."""
@@ -273,20 +168,15 @@ class BackgroundSnapshots:
             snapshot.stream_position = pending.script
             ledger = self._export_ledger()
 
-            with self._lock:
-                if self._pending is not pending or self._target_file is None:
+            with self._files.lock:
+                if self._pending is not pending:
                     return  # The snapshot was discarded in the meantime.
                 if not problem:
-                    snapshot_contents.seal(self._target_file, snapshot, ledger)
+                    snapshot_contents.seal(pending.file, snapshot, ledger)
                 # This thread handles only this snapshot. Its CPU time delays training if no CPU is
                 # idle.
-                cost = self._stall_seconds + snapshot.seconds + time.thread_time()
-                self._next_due_at = self._started_at + snapshot_interval(cost)
+                cost = pending.stall_seconds + snapshot.seconds + time.thread_time()
+                self._next_due_at = pending.started_at + snapshot_interval(cost)
                 self._pending = None
         except Exception as error:  # noqa: BLE001 - Training continues without snapshots.
-            self._disable(error)
-
-    def _disable(self, error: Exception) -> None:
-        """Free the files. No further snapshot starts, so `_pending` no longer matters."""
-        _log.warning("in-memory snapshots are disabled", reason=str(error))
-        self._file_pair.release()
+            self._files.disable(error)

@@ -55,8 +55,6 @@ class Snapshotter:
             directory.
         max_cached_bytes: The size in bytes of the largest state for which a buffer is kept between
             snapshots.
-        allocate: Returns the buffer for a snapshot of the given number of bytes, instead of
-            anonymous memory.
     """
 
     def __init__(
@@ -65,11 +63,9 @@ class Snapshotter:
         *,
         spill: Path | None = None,
         max_cached_bytes: int = 0,
-        allocate: Callable[[int], memoryview] | None = None,
     ) -> None:
         self._tracked = tracked
         self._spill = spill
-        self._allocate = allocate
         self._max_cached_bytes = max_cached_bytes
         # At most one buffer, which is kept for the next checkpoint.
         self._idle_buffers: list[SnapshotMemory] = []
@@ -129,6 +125,7 @@ class Snapshotter:
         part: Callable[[int], range] = _whole_state,
         digest: Callable[[Tensors], tuple[int, int]] | None = None,
         for_joining_workers: bool = False,
+        allocate: Callable[[int], memoryview] | None = None,
     ) -> Future[Snapshot]:
         """Start copying the training state to a snapshot buffer in the background.
 
@@ -139,6 +136,8 @@ class Snapshotter:
                 `wait` returns.
             for_joining_workers: Whether the snapshot is for joining workers. It then uses a
                 separate buffer, which is freed when the snapshot is no longer referenced.
+            allocate: Returns the buffer for a snapshot of the given number of bytes, instead of
+                anonymous memory.
 
         Returns:
             A future for the snapshot. It raises `StateError` if there is not enough memory or the
@@ -157,7 +156,10 @@ class Snapshotter:
                 stream.synchronize()
 
             started = time.thread_time()
-            memory = self._reserve(len(span), for_joining_workers=for_joining_workers)
+            if allocate is not None:
+                memory = allocate(len(span))
+            else:
+                memory = self._reserve(len(span), for_joining_workers=for_joining_workers)
             write(captured, memory, span)
             digests = (NO_DIGEST, NO_DIGEST)
             if digest is not None:
@@ -188,9 +190,6 @@ class Snapshotter:
 
     def _reserve(self, size: int, *, for_joining_workers: bool) -> memoryview:
         """Return the memory for a snapshot, which is released with its last reference."""
-        if self._allocate is not None:
-            return self._allocate(size)
-
         release: Callable[[SnapshotMemory], None]
         if for_joining_workers:
             memory = self._take_reserved(size)

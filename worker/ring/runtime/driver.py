@@ -274,7 +274,7 @@ class RingDriver:
     def has_free_slot(self) -> bool:
         """Return whether this worker has an unstarted micro-batch in the current step."""
         with self.lock:
-            return self.protocol.log.free_slot() is not None
+            return self.protocol.log.next_free_slot() is not None
 
     def offer_state(self, copy: StateCopy) -> bool:
         """Pass a peer's training state to the protocol, and return whether it was accepted."""

@@ -277,7 +277,7 @@ class RingThread(Network):
             blocks=Blocks(state.config.block_size, state.used_slots(operation.step)),
             requests=self._step_requests,
             decide=protocol.stepping.decide,
-            weights_digest=lambda: driver.wait_in_ring(protocol.joining.idle_weights_digest),
+            weights_digest=lambda: driver.wait_in_ring(protocol.stepping.idle_weights_digest),
             own_shape=lambda: state.slot_shape,
             allocate=driver.pool.take,
             announce_shape=operation.announce_shape,

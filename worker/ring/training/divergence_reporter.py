@@ -42,9 +42,9 @@ class DivergenceReporter:
         Raises:
             RefusedByJob: If this is not the first mismatch.
         """
-        if self._driver.state.script_mismatches <= self._divergences:
+        if self._driver.state.mismatches_toward_eviction <= self._divergences:
             return
-        self._divergences = self._driver.state.script_mismatches
+        self._divergences = self._driver.state.mismatches_toward_eviction
         if details := self._describe_differences(layout, lag=step - position):
             self._differences = details[:_MAX_REPORTED_DIFFERENCES]
         summary = (

@@ -27,8 +27,8 @@ from reknit.worker.ring.protocol import events as ev
 from reknit.worker.ring.protocol.audit_state import DataQueries
 from reknit.worker.ring.protocol.tasks import Result
 from reknit.worker.ring.replica import serialization
-from reknit.worker.ring.replica.background_snapshots import host_copies
 from reknit.worker.ring.replica.checkpointing import Checkpointer
+from reknit.worker.ring.replica.node_snapshot_files import host_copies
 from reknit.worker.ring.replica.serializability_check import SerializabilityCheck
 from reknit.worker.ring.replica.snapshotter import Snapshotter
 from reknit.worker.ring.replica.tracked import Tracked
@@ -107,7 +107,7 @@ class LoopBuilder:
         self._shared_buffers = self._build_shared_buffers()
         self._driver = self._build_driver(block_size)
         # The driver needs the batches, so they can only learn this worker's slots afterward.
-        batches.prefetch_slots(self._driver.state.slots_of)
+        batches.set_expected_slots(self._driver.state.slots_of)
 
     def build(self, preloaded_steps: int) -> StepLoop:
         """Return the loop for a script whose own state already has ``preloaded_steps`` steps."""

@@ -37,7 +37,8 @@ from reknit.worker.process import script_misuse
 from reknit.worker.ring.gradients.flat_buffer import FlatPacker
 from reknit.worker.ring.protocol import events as ev
 from reknit.worker.ring.replica import serialization
-from reknit.worker.ring.replica.background_snapshots import BackgroundSnapshots, UnusableSnapshot
+from reknit.worker.ring.replica.background_snapshots import BackgroundSnapshots
+from reknit.worker.ring.replica.snapshot_loader import UnusableSnapshot
 from reknit.worker.ring.replica.tracked import Tracked
 from reknit.worker.ring.runtime.driver import RingDriver
 from reknit.worker.ring.runtime.ledger_queue import LedgerQueue
@@ -138,7 +139,7 @@ class ReplicaRestorer:
 
     def _usable_snapshots(self, saved: Manifest | None) -> list[Part]:
         """Return this node's snapshots that take precedence over ``saved``, best first."""
-        headers = self._memory_snapshots.headers()
+        headers = self._memory_snapshots.loader.headers()
         if not headers:
             return []
         try:
@@ -331,7 +332,7 @@ class ReplicaRestorer:
         self, part: Part, ledger: LedgerQueue, skipped: tuple[str, ...]
     ) -> RestoredState:
         """Load a memory snapshot, or raise ``UnusableSnapshot``."""
-        snapshot, records = self._memory_snapshots.load(part)
+        snapshot, records = self._memory_snapshots.loader.load(part)
         self._flat.commit_buffers()
         # The previous workers may have died before they published these records.
         ledger.merge(records)

@@ -324,7 +324,7 @@ class StepLoop:
         step.mark_complete(
             rounds=total.rounds,
             batch=total.samples,
-            noise=total.noise,
+            noise=total.noise_samples,
             generation=committed.generation,
         )
         self._stage = "after"

@@ -35,11 +35,11 @@ def test_batches_are_identical_for_any_slot_assignment(start_method: str) -> Non
     )
     try:
         pids: set[int] = set()
-        ahead.prefetch_slots(lambda _step: [0, 1])
+        ahead.set_expected_slots(lambda _step: [0, 1])
         places = [(0, 0), (0, 1), (0, 3), (1, 0), (1, 2), (1, 1), (1, 1), (3, 3), (4, 0), (5, 2)]
         for number, (step, slot) in enumerate(places):
             if number == 4:
-                ahead.prefetch_slots(lambda _step: [1, 2, 3])
+                ahead.set_expected_slots(lambda _step: [1, 2, 3])
             got, by = fetched(ahead, step, slot)
             assert got == fetched(alone, step, slot)[0], (step, slot)
             pids |= by
@@ -51,7 +51,7 @@ def test_batches_are_identical_for_any_slot_assignment(start_method: str) -> Non
 
 def test_every_epoch_uses_num_workers_processes() -> None:
     alone, ahead = make_batches(0), make_batches(2)
-    ahead.prefetch_slots(lambda _step: [0, 1, 2, 3])
+    ahead.set_expected_slots(lambda _step: [0, 1, 2, 3])
     try:
         for step in (0, 4):
             got = [fetched(ahead, step, slot) for slot in range(4)]
@@ -66,7 +66,7 @@ def test_every_epoch_uses_num_workers_processes() -> None:
 def test_dataset_changes_invalidate_prefetched_batches() -> None:
     data = Noisy()
     batches = make_batches(1, data, persistent_workers=True)
-    batches.prefetch_slots(lambda _step: [0, 1, 2, 3])
+    batches.set_expected_slots(lambda _step: [0, 1, 2, 3])
     try:
         fetched(batches, 0, 0)
         data.level = 2.0
@@ -79,7 +79,7 @@ def test_dataset_error_is_raised_when_its_batch_is_fetched() -> None:
     data = Noisy()
     batches = make_batches(1, data)
     data.bad = batches.samples(0, 2)[0]
-    batches.prefetch_slots(lambda _step: [0, 1, 2, 3])
+    batches.set_expected_slots(lambda _step: [0, 1, 2, 3])
     try:
         for slot in (0, 1, 3):
             fetched(batches, 0, slot)

@@ -11,6 +11,7 @@ import msgspec
 import pytest
 import torch
 
+from reknit._utils.errors import StateError
 from reknit.checkpoint.listing import list_manifests
 from reknit.checkpoint.naming import saver_claim_name
 from reknit.config.child_process_env import AgentContext, Endpoint, WorkerContext
@@ -18,7 +19,12 @@ from reknit.worker.agent.decision.actions import Fork
 from reknit.worker.agent.snapshot_store import SnapshotStore
 from reknit.worker.agent.worker_process import worker_spec
 from reknit.worker.ring.collective.step_agreement import Committed, StepDecision
-from reknit.worker.ring.replica import background_snapshots, saver, serialization
+from reknit.worker.ring.replica import (
+    background_snapshots,
+    node_snapshot_files,
+    saver,
+    serialization,
+)
 from reknit.worker.ring.replica.background_snapshots import BackgroundSnapshots
 from reknit.worker.ring.replica.tracked import Tracked
 from reknit.worker.ring.runtime.event_sink import EventSink
@@ -62,7 +68,7 @@ class Worker:
     def die(self) -> None:
         """Release the file lock, as a process exit would."""
         wait_until(lambda: self.snapshots._pending is None, what="the last snapshot to be sealed")
-        self.snapshots._file_pair._lock(fcntl.LOCK_UN)
+        self.snapshots._files.pair._lock(fcntl.LOCK_UN)
 
     def train_until_copied(self, step: int = 1) -> int:
         """Train until a snapshot of `step` or later exists, and return the next step."""
@@ -93,9 +99,9 @@ def test_another_worker_on_node_restores_identical_state(memory: SnapshotStore) 
     one.train_until_copied()
     other = Worker(memory, 2)
     with pytest.raises(LookupError, match="being replaced"):
-        other.snapshots.load(memory.latest())
+        other.snapshots.loader.load(memory.latest())
     one.die()
-    sealed, ledger = other.snapshots.load(memory.latest())
+    sealed, ledger = other.snapshots.loader.load(memory.latest())
     assert serialization.digest(other.tracked) == one.digests[sealed.step]
     assert (sealed.chain, sealed.stream_position, ledger) == (70 + sealed.step, b"script", LEDGER)
 
@@ -113,6 +119,23 @@ def test_snapshot_of_uncommitted_step_is_ignored(memory: SnapshotStore) -> None:
     assert memory.latest() is None
 
 
+def test_snapshots_can_be_invalidated_after_state_becomes_unserializable(
+    memory: SnapshotStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    worker = Worker(memory, 1)
+    step = worker.train_until_copied()
+    wait_until(lambda: worker.snapshots._pending is None, what="the last one is sealed")
+
+    def fail(_tracked: Tracked) -> None:
+        raise StateError("not serializable")
+
+    monkeypatch.setattr("reknit.worker.ring.replica.snapshotter.capture", fail)
+    worker.train(step)
+    assert memory.latest() is not None
+    worker.snapshots.invalidate_if_writer()
+    assert memory.latest() is None
+
+
 def test_only_one_worker_per_node_takes_snapshots(memory: SnapshotStore) -> None:
     one, other = Worker(memory, 1), Worker(memory, 2)
     one.train_until_copied()
@@ -127,11 +150,11 @@ def test_worker_remains_sole_writer_after_loading_its_snapshot(memory: SnapshotS
     one, other = Worker(memory, 1), Worker(memory, 2)
     step = one.train_until_copied()
     wait_until(lambda: one.snapshots._pending is None, what="the last one is sealed")
-    one.snapshots.load(memory.latest())
+    one.snapshots.loader.load(memory.latest())
     for later in range(step, step + 5):
         other.train(later)
     assert other.snapshots._pending is None
-    assert other.snapshots._role is background_snapshots._Role.READER
+    assert other.snapshots._files.role is node_snapshot_files.Role.READER
 
 
 def test_snapshots_with_nan_are_skipped(memory: SnapshotStore) -> None:
@@ -141,7 +164,7 @@ def test_snapshots_with_nan_are_skipped(memory: SnapshotStore) -> None:
     one.train_until_copied()
     one.die()
     with pytest.raises(LookupError, match="NaN"):
-        Worker(memory, 2).snapshots.load(memory.latest())
+        Worker(memory, 2).snapshots.loader.load(memory.latest())
 
 
 def save_from(memory: SnapshotStore, directory: Path) -> list[int]:
@@ -188,14 +211,14 @@ def test_previous_snapshot_replaces_a_damaged_one(memory: SnapshotStore, tmp_pat
     one = Worker(memory, 1)
     one.train_until_copied(one.train_until_copied())
     one.die()
-    latest, previous = restore_order(one.snapshots.headers(), None)
+    latest, previous = restore_order(one.snapshots.loader.headers(), None)
     FilePair(memory.shared_paths()).find(latest).allocate(1)[0] ^= 1
     assert save_from(memory, tmp_path) == [previous.step]
     other = Worker(memory, 2)
     with pytest.raises(LookupError, match="damaged"):
-        other.snapshots.load(latest)
-    assert other.snapshots.headers() == [previous]
-    other.snapshots.load(previous)
+        other.snapshots.loader.load(latest)
+    assert other.snapshots.loader.headers() == [previous]
+    other.snapshots.loader.load(previous)
     assert serialization.digest(other.tracked) == one.digests[previous.step]
 
 
@@ -216,12 +239,12 @@ def test_snapshots_are_disabled_when_state_outgrows_the_budget(
     memory: SnapshotStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # Only the weights fit.
-    monkeypatch.setattr(background_snapshots, "memory_budget", lambda *_: 4 * 20_000)
+    monkeypatch.setattr(node_snapshot_files, "memory_budget", lambda *_: 4 * 20_000)
     worker, steps = Worker(memory, 1), itertools.count(1)
 
     def is_disabled() -> bool:
         worker.train(next(steps))
-        return not worker.snapshots._file_pair.files
+        return not worker.snapshots._files.pair.files
 
     wait_until(is_disabled, what="the snapshots are disabled")
     assert memory.latest() is None
@@ -239,6 +262,6 @@ def test_budget_reserves_a_copy_for_each_worker_of_this_node() -> None:
     )
     spec = worker_spec(agent, Fork("n-0", 0, 0, 0), 1, threads=1)
     assert (
-        background_snapshots.host_copies(msgspec.json.decode(spec.context, type=WorkerContext))
+        node_snapshot_files.host_copies(msgspec.json.decode(spec.context, type=WorkerContext))
         == 3 + 8
     )

@@ -24,6 +24,7 @@ from torch.utils.data import (
 
 from reknit._utils.errors import UsageError
 from reknit.worker.ring.data.loader import LoaderBatches, batches_of_loader
+from reknit.worker.ring.data.sampler_order import SamplerOrder
 
 ROWS = list(range(37))
 
@@ -226,3 +227,27 @@ def test_ranks_may_share_samples_deliberately(ranks: int) -> None:
 def test_sampler_that_ignores_rank_attribute_is_rejected(kind: type[Repeated]) -> None:
     with pytest.raises(UsageError, match="same samples for every value of its rank"):
         make_batches(DataLoader(ROWS, batch_size=3, sampler=kind(3)), slots=3)
+
+
+def test_infinite_batch_sampler_covers_all_ranks_of_its_sampler() -> None:
+    class CustomBatches(BatchSampler):
+        pass
+
+    loader = DataLoader(ROWS, batch_sampler=CustomBatches(Endless(2, 0), 5, drop_last=False))
+    batches = SamplerOrder(loader, len(ROWS), seed=0).draw(0).batches
+    assert batches[:2] == [list(itertools.islice(Endless(2, rank), 5)) for rank in range(2)]
+
+
+def test_generator_of_infinite_sampler_is_seeded() -> None:
+    class Unseeded(Sampler[int]):
+        def __init__(self) -> None:
+            self.rng = random.Random()
+
+        def __iter__(self) -> Iterator[int]:
+            while True:
+                yield self.rng.choice(ROWS)
+
+    first, second = (
+        SamplerOrder(DataLoader(ROWS, sampler=Unseeded()), len(ROWS), seed=0) for _ in range(2)
+    )
+    assert first.draw(1).batches == second.draw(1).batches

@@ -1,7 +1,9 @@
 """Tests of the strategies that combine the values of a module buffer."""
 
+import pytest
 import torch
 
+from reknit._utils.errors import UnsupportedInRingMode
 from reknit.worker.ring.gradients.buffer_strategies import CustomMerge, Form, Reduced
 
 
@@ -12,7 +14,15 @@ def test_complex_buffer_can_be_merged() -> None:
     [cell] = strategy.cells()
     memory = torch.empty(2, cell.length)
     for slot, value in enumerate(values):
-        strategy.write_row(strategy.view([memory[slot]]), value, slot)
+        strategy.write_unweighted(strategy.view([memory[slot]]), value, slot)
 
     merged = strategy.combine(Reduced(strategy.view([memory.sum(0)]), None, used_slots=2, weight=2))
     assert torch.equal(torch.view_as_complex(merged), values[0] * values[1])
+
+
+def test_merge_rejects_integers_that_would_be_rounded() -> None:
+    strategy = CustomMerge("hash", Form(torch.int64, (1,)), lambda _, values: values[0], slots=1)
+    views = strategy.view([torch.empty(1, dtype=torch.float64)])
+    strategy.write_unweighted(views, torch.tensor([2**53]), 0)
+    with pytest.raises(UnsupportedInRingMode, match="53 bits"):
+        strategy.write_unweighted(views, torch.tensor([2**53 + 1]), 0)

@@ -273,9 +273,9 @@ def test_idle_member_waits_for_no_digest_of_a_step_that_its_copied_state_contain
     state = training_worker()
     state.joining.start_syncing(0, (), 0)
     state.handle(ev.StateReceived(tasks.StateCopy(1, 0, b"", memoryview(b""), b"")), 0)
-    assert state.joining.idle_weights_digest() is None
+    assert state.stepping.idle_weights_digest() is None
     state.handle(ev.StateLoaded(1), 0)
-    assert state.joining.idle_weights_digest() == 0
+    assert state.stepping.idle_weights_digest() == 0
 
 
 def test_ring_thread_is_not_woken_until_the_digest_is_ready() -> None:

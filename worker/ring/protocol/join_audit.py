@@ -1,0 +1,171 @@
+"""Checks a joining worker while it catches up, and schedules the checks that follow its join.
+
+A *reference* holds the digests of one micro-batch of the member that has copied its state for the
+joining worker. In a *replay*, the joining worker recomputes that micro-batch and compares the
+digests. It is *proven* once it has taken part in a comparison within the ring.
+
+The timeline of a join is:
+
+    step     event                                        effect
+    100      A member copies its state.                   References.copied_step = 100
+    100-108  It provides references when checks are due.  Each has `since` = 100.
+             The joining worker reproduces them.          Replays.checked_since returns 100.
+    109      The ring assigns slots to that worker.       AuditSchedule.start_step = 110
+    110      It passes a check, and reports `since`.      AuditSchedule.start_step = 100
+
+The next checks are then in steps 116 and 132. After a missed or different replay, the worker has no
+`since` (None here, and `NO_STEP` in messages), so the checks are in 111, 112, 114 and so on.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Iterable
+from typing import NamedTuple
+
+from reknit.events import Range
+from reknit.worker.ring.collective import redundant_computation
+from reknit.worker.ring.collective.redundant_computation import NO_STEP, AuditAttempt
+from reknit.worker.ring.collective.step_agreement import Committed, busy_workers
+
+
+class Reference(NamedTuple):
+    """The digests of one micro-batch of a step, which a joining worker has to reproduce."""
+
+    step: int
+    attempt: AuditAttempt
+
+
+class AuditSchedule:
+    """Tracks the step from which the intervals between checks count. Each join restarts them.
+
+    Attributes:
+        start_step: That step, or None until a committed step or a recovery has set it.
+        last_compared: The latest step in which slots were compared, if any.
+    """
+
+    def __init__(self) -> None:
+        self.start_step: int | None = None
+        self.last_compared: int | None = None
+        # The step since which each worker has had slots.
+        self._first_steps: dict[str, int] = {}
+        # The assignment that `_first_steps` reflects.
+        self._owners: tuple[Range, ...] = ()
+        # The value of `start_step` at the latest comparison.
+        self._checked_start: int | None = None
+
+    def advance(self, committed: Committed) -> None:
+        """Update the schedule after a committed step."""
+        has_same_owners = self._owners == committed.owners == committed.decision.owners
+        if not has_same_owners:
+            self._restart_for_new_workers(committed)
+
+        if committed.decision.audit.checked:
+            self.last_compared = committed.step
+            self._checked_start = self.start_step
+
+    def _restart_for_new_workers(self, committed: Committed) -> None:
+        """Restart the schedule of checks when a worker receives its first slots."""
+        step = committed.step
+        decision = committed.decision
+        active = set(busy_workers(committed.owners))
+        next_active = {owner.worker for owner in decision.owners}
+        if next_active - active:
+            # A planned join: the new worker has its first slots in the next step.
+            self.start_step = step + 1
+        elif decision.audit.since != NO_STEP:
+            # The new worker has reproduced all references since the step of its copy.
+            # The checks count from there, unless a later start has already been checked.
+            self.start_step = decision.audit.since
+            if self._checked_start is not None:
+                self.start_step = max(self.start_step, self._checked_start)
+        elif active - self._first_steps.keys():
+            # No decision has announced the worker: a recovery gave it slots in this step.
+            self.start_step = step
+
+        self._first_steps = {worker: self._first_steps.get(worker, step) for worker in active}
+        self._owners = committed.owners
+
+    def last_verified_step(self, workers: Iterable[str], step: int) -> int:
+        """Return the latest step before `step` that was verified or computed without `workers`."""
+        first_computed = min(self._first_steps.get(worker, step) for worker in workers)
+        if self.last_compared is None:
+            return first_computed - 1
+        return max(self.last_compared, first_computed - 1)
+
+
+class Replays:
+    """The references that a joining worker has recomputed since its latest sync.
+
+    If they match, they count as its first checks, which then do not delay the ring.
+    """
+
+    def __init__(self) -> None:
+        # The reference whose replay was started last.
+        self._current: Reference | None = None
+        # The replays of all earlier steps have finished or were omitted.
+        self._next_step = 0
+        # The step of the copy whose references this worker has reproduced.
+        self._reproduced_since: int | None = None
+        self._has_differed = False
+
+    def accepts(self, step: int) -> bool:
+        """Return whether a step's reference is still useful. Return False after a mismatch."""
+        return step >= self._next_step and not self._has_differed
+
+    def start(self, reference: Reference) -> None:
+        """Expect the digests for a reference."""
+        self._current = reference
+
+    def covers(self, step: int, slot: int) -> bool:
+        """Return whether the latest replay is that of the given micro-batch."""
+        if self._current is None:
+            return False
+        return self._current.step == step and self._current.attempt.slot == slot
+
+    def record(self, step: int, batch: int, gradient: int) -> None:
+        """Compare a replayed slot with its reference. A mismatch voids the earlier matches."""
+        if self._current is None or self._current.step != step:
+            return
+        reference = self._current.attempt
+        self._next_step = step + 1
+        if (batch, gradient) != (reference.batch, reference.gradient):
+            # Two workers cannot decide which of them is wrong, so the ring's own checks have to
+            # find the cause.
+            self._has_differed = True
+            self._reproduced_since = None
+        elif self._reproduced_since is None:
+            self._reproduced_since = reference.since
+
+    def checked_since(self, step: int, *, unproven: bool) -> int | None:
+        """Return the step from which this worker's checks count, or None if it missed one."""
+        since = self._reproduced_since
+        if since is None or not unproven:
+            return since
+
+        # `step - 1` is exempt. If the first slots are in step 109, they arrive with the result of
+        # step 108, which is too late to replay it. The check in step 109 replaces that replay.
+        for unchecked in range(self._next_step, step - 1):
+            if redundant_computation.is_audit_due(unchecked, since):
+                return None
+        return since
+
+
+class References:
+    """The digests that a member provides to a joining worker, after it has copied its state."""
+
+    def __init__(self) -> None:
+        # The step before which this worker has last copied its state for a joining worker.
+        self.copied_step: int | None = None
+        self._latest: Reference | None = None
+
+    def provide(self, step: int, attempt: AuditAttempt) -> None:
+        """Make one of this worker's attempts the reference of a step."""
+        assert self.copied_step is not None
+        self._latest = Reference(step, dataclasses.replace(attempt, since=self.copied_step))
+
+    def of_step(self, step: int) -> AuditAttempt | None:
+        """Return the reference of a step, if it has one."""
+        if self._latest is None or self._latest.step != step:
+            return None
+        return self._latest.attempt
