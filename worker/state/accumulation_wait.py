@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 
-from .schedule import Measurements
+from .measurements import Measurements
 
 MIN_STEPS = 32
 """A save may wait at least this many steps, even if no accumulation has been measured yet."""
@@ -42,7 +42,7 @@ class AccumulationWait:
         """Advance to a coordination point, and return whether the ranks must not save there."""
         # No save is possible at a position to which the script could not return. Such a step still
         # counts toward the limits if the script accumulates gradients.
-        is_unresumable = bool(measured.postpone)
+        is_unresumable = measured.must_postpone_save
         if not is_due:
             self._end()
             return is_unresumable
@@ -57,7 +57,7 @@ class AccumulationWait:
         if _should_wait(measured):
             if not is_expired:
                 return True
-            self._expired_step = int(measured.step)
+            self._expired_step = measured.step
         self._end()
         return False
 
@@ -76,8 +76,7 @@ class AccumulationWait:
         if self._start is None:
             self._start = measured
         if self._stop_deadline is None and measured.is_stopping:
-            stop_timeout = -measured.negated_stop_timeout
-            self._stop_deadline = measured.since_snapshot + stop_timeout
+            self._stop_deadline = measured.since_snapshot + measured.stop_timeout
         if self._expired_step is not None and measured.update_step <= self._expired_step:
             return True  # An earlier save has already waited for this accumulation.
 
@@ -109,13 +108,13 @@ class NonFiniteWait:
         all further saves.
         """
         if self._non_finite_step is None or self._non_finite_step <= snapshot_step:
-            self._non_finite_step = int(measured.step)
+            self._non_finite_step = measured.step
         return measured.update_step <= self._non_finite_step
 
 
 def _should_wait(measured: Measurements) -> bool:
     # The checkpoint of `--keep-best` must contain the weights that were evaluated.
-    return bool(measured.accumulating) and not measured.evaluated
+    return measured.accumulating and not measured.evaluated
 
 
 def _step_limit(measured: Measurements) -> float:
@@ -126,4 +125,4 @@ def _step_limit(measured: Measurements) -> float:
 
 def _needs_boundary(measured: Measurements) -> bool:
     """Return whether the job may be resized, and its accumulations are known to end."""
-    return bool(measured.may_resize) and measured.update_interval > 1
+    return measured.may_resize and measured.update_interval > 1

@@ -16,6 +16,7 @@ from . import schedule
 from .accumulation import declared_batch
 from .accumulation_wait import AccumulationWait, NonFiniteWait
 from .live_state import Locate
+from .measurements import Measurements, ResizeWindow, pack, unpack
 from .rank_components import RankComponents
 from .snapshot_procedure import SnapshotKind
 from .verification.resume_check import Conclusion
@@ -35,9 +36,7 @@ class CoordinationPoints:
         self._components = components
         self._accumulation_wait = AccumulationWait()
         self._non_finite_wait = NonFiniteWait()
-        self._resize_window: Callable[[], schedule.ResizeWindow] = lambda: (
-            schedule.ResizeWindow.ALWAYS
-        )
+        self._resize_window: Callable[[], ResizeWindow] = lambda: ResizeWindow.ALWAYS
         self.next_step = 0
 
     @property
@@ -55,11 +54,11 @@ class CoordinationPoints:
         self._non_finite_wait = NonFiniteWait()
         self.next_step = 0
 
-    def set_resize_window(self, window: Callable[[], schedule.ResizeWindow]) -> None:
+    def set_resize_window(self, window: Callable[[], ResizeWindow]) -> None:
         """Register the function that returns when this rank's open loops allow a resize."""
         self._resize_window = window
 
-    def measure_at_boundary(self, *, resumable: bool) -> schedule.Measurements:
+    def measure_at_boundary(self, *, resumable: bool) -> Measurements:
         """Measure at a point inside a loop, where the ranks may take a snapshot."""
         self._components.checkpoints.continue_training()
         # This is collective, so it must not be skipped.
@@ -71,8 +70,8 @@ class CoordinationPoints:
 
     def poll_and_measure(
         self, *, postpone: bool, has_unreduced_gradients: bool = False
-    ) -> schedule.Measurements:
-        """Handle the agent's messages, and return the maximum of all ranks' measurements."""
+    ) -> Measurements:
+        """Handle the agent's messages, and return the combination of all ranks' measurements."""
         components = self._components
         components.steps.queue.use(components.items.device())
         # A stop would have to wait for all queued steps. One of them remains, so that the device
@@ -83,13 +82,13 @@ class CoordinationPoints:
         local = self._measure_rank(
             postpone=postpone, has_unreduced_gradients=has_unreduced_gradients
         )
-        measured = schedule.Measurements(*components.group.maximum(dataclasses.astuple(local)))
-        components.live_state.record_accumulation(on_any_rank=bool(measured.accumulating))
+        measured = unpack(components.group.maximum(pack(local)))
+        components.live_state.record_accumulation(on_any_rank=measured.accumulating)
         components.losses.select(measured.loss_priority)
         measured.check_steps_are_equal()
         return measured
 
-    def coordinate(self, locate: Locate, measured: schedule.Measurements) -> None:
+    def coordinate(self, locate: Locate, measured: Measurements) -> None:
         """Decide whether to save or stop at a coordination point, and do so."""
         components = self._components
         if measured.resume_mismatch:
@@ -103,7 +102,7 @@ class CoordinationPoints:
 
         plan = self._plan_with_checks(measured)
         components.step_recorder.configure(
-            plan.digest_interval, has_accelerator=bool(measured.has_accelerator)
+            plan.digest_interval, has_accelerator=measured.has_accelerator
         )
         starts_test = measured.is_resumable and components.resume_check.is_test_due(self._step)
         takes_snapshot = plan.snapshot or starts_test
@@ -147,9 +146,7 @@ class CoordinationPoints:
         # The script may have replaced the SIGTERM handler.
         components.stop_handshake.announce(looping=True)
 
-    def _measure_rank(
-        self, *, postpone: bool, has_unreduced_gradients: bool
-    ) -> schedule.Measurements:
+    def _measure_rank(self, *, postpone: bool, has_unreduced_gradients: bool) -> Measurements:
         components = self._components
         now = time.monotonic()
         updates = components.optimizer_steps
@@ -160,10 +157,10 @@ class CoordinationPoints:
         expected_interval = components.batches.expected_iterations() if accumulating else 1
         has_node_range = components.context.min_nodes < components.context.max_nodes
         is_elastic = has_node_range or declared_batch() is not None
-        return schedule.Measurements(
+        return Measurements(
             step=self._step,
-            negated_step=-self._step,
-            postpone=postpone or has_unreduced_gradients,
+            lowest_step=self._step,
+            must_postpone_save=postpone or has_unreduced_gradients,
             stop_requested=components.inbox.stop is not None,
             writing=components.checkpoints.is_writing(),
             step_seconds=components.steps.seconds_per_step(now),
@@ -176,12 +173,12 @@ class CoordinationPoints:
             requested_step=components.inbox.requested_step,
             signaled=components.stop_handshake.sigterm.is_pending,
             resume_mismatch=components.resume_check.has_mismatch(),
-            keeps_snapshot=components.resume_check.is_testing
+            is_snapshot_pinned=components.resume_check.is_testing
             or components.guard.is_replaying(self._step),
             non_finite_loss=components.guard.needs_early_check(),
             loss_priority=components.losses.priority,
             evaluated=components.keep_best.is_pending,
-            not_evaluated=not components.keep_best.is_pending,
+            evaluated_on_all=components.keep_best.is_pending,
             saver_running=components.inbox.saver == "running",
             saver_succeeded=components.inbox.saver == "succeeded",
             has_accelerator=components.steps.queue.device is not None,
@@ -190,25 +187,25 @@ class CoordinationPoints:
             update_interval=max(updates.longest_interval, expected_interval),
             may_resize=is_elastic and components.snapshotter.intervals.in_memory,
             incomplete_update=components.batches.meter.is_unconfirmed,
-            negated_stop_timeout=-components.stop_handshake.accumulation_timeout(now),
+            stop_timeout=components.stop_handshake.accumulation_timeout(now),
             resize_window=self._resize_window(),
             resize_deferred=components.inbox.is_resize_deferred,
         )
 
-    def _postpone_in_accumulation(self, measured: schedule.Measurements) -> schedule.Measurements:
-        """Return the measurements with ``postpone`` set if a save awaits an optimizer step."""
+    def _postpone_in_accumulation(self, measured: Measurements) -> Measurements:
+        """Set ``must_postpone_save`` in the result if a save awaits an optimizer step."""
         unrestricted = self._components.snapshotter.plan(
-            dataclasses.replace(measured, postpone=False)
+            dataclasses.replace(measured, must_postpone_save=False)
         )
         is_due = unrestricted.snapshot or self._components.resume_check.is_test_due(self._step)
         postpone = self._accumulation_wait.advance(measured, is_due=is_due)
-        return dataclasses.replace(measured, postpone=postpone)
+        return dataclasses.replace(measured, must_postpone_save=postpone)
 
-    def _plan_with_checks(self, measured: schedule.Measurements) -> schedule.SavePlan:
+    def _plan_with_checks(self, measured: Measurements) -> schedule.SavePlan:
         """Return what is due, without a snapshot if its gradients are suspect or incomplete."""
         components = self._components
         if measured.non_finite_loss:
-            components.guard.check(self._step)
+            components.guard.roll_back_if_non_finite(self._step)
         if self._accumulation_wait.abandons_accumulation(measured):
             measured = dataclasses.replace(measured, incomplete_update=True)
         plan = components.snapshotter.plan(measured)
@@ -232,7 +229,7 @@ class CoordinationPoints:
         if starts_test or self._components.resume_check.is_testing:
             self._components.resume_check.start_test(self._step)
 
-    def _prepare_stop(self, plan: schedule.SavePlan, measured: schedule.Measurements) -> None:
+    def _prepare_stop(self, plan: schedule.SavePlan, measured: Measurements) -> None:
         if self._components.resume_check.awaits_verdict:
             self.conclude_resume_check()
         if not plan.snapshot:
@@ -245,7 +242,7 @@ class CoordinationPoints:
             measured, checkpoint_step=self._components.snapshotter.last_checkpoint.step
         )
 
-    def _complete_stop(self, plan: schedule.SavePlan, measured: schedule.Measurements) -> None:
+    def _complete_stop(self, plan: schedule.SavePlan, measured: Measurements) -> None:
         """Wait for the final save, and then let the stop signal reach the script."""
         components = self._components
         # A script that handles the signal may run further steps differently.

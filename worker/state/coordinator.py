@@ -12,7 +12,7 @@ from collections.abc import Callable
 from contextlib import nullcontext, suppress
 
 from reknit._utils.errors import CheckpointError
-from reknit.events import StepRanges
+from reknit.events import StepRanges, Workload
 from reknit.worker.process import agent_channel
 
 from . import prepared_schedulers, schedule
@@ -22,6 +22,7 @@ from .coordination_points import CoordinationPoints
 from .ddp.ordered_reduction import OrderedHooks
 from .declared.items import Items
 from .live_state import Locate
+from .measurements import Measurements, ResizeWindow
 from .options import Options
 from .rank_components import RankComponents
 from .saved import SavedState
@@ -80,14 +81,14 @@ class Coordinator:
         """The watcher of the current training's global batch size."""
         return self._components.batches
 
-    def set_resize_window(self, window: Callable[[], schedule.ResizeWindow]) -> None:
+    def set_resize_window(self, window: Callable[[], ResizeWindow]) -> None:
         """Register the function that returns when this rank's open loops allow a resize."""
         self._points.set_resize_window(window)
 
     def start_training(self, items: Items, options: Options) -> SavedState | None:
         """Start the next training, and return its saved state, which is final if it is skipped."""
         components = self._components
-        components.use(items)
+        components.switch_items(items)
         if components.stop_handshake.has_stopped:
             return None
 
@@ -140,7 +141,7 @@ class Coordinator:
 
     def end_training(self) -> None:
         """Release the items, so that the script can free their memory. This is not collective."""
-        self._components.use(Items({}))
+        self._components.switch_items(Items({}))
         self.guard.end_training()
 
     def _save_previous_training(self) -> None:
@@ -240,6 +241,15 @@ class Coordinator:
         """Whether the run was started with ``--allow-dataset-change``."""
         return self._components.attached.allow_dataset_change
 
+    @property
+    def has_workload(self) -> bool:
+        """Whether :meth:`set_workload` has been called."""
+        return self.milestones.workload is not None
+
+    def set_workload(self, workload: Workload) -> None:
+        """Set the workload that this rank's milestones report. This is not collective."""
+        self.milestones.workload = workload
+
     def offer_resize(self, locate: Locate, *, resumable: bool) -> None:
         """Save and stop before an epoch's first batch if a resize is waiting for that point."""
         if self._components.stop_handshake.has_stopped or not self.epoch_restriction.is_active:
@@ -251,6 +261,10 @@ class Coordinator:
         """Perform a waiting save before an epoch, since an accumulation may end with an epoch."""
         if self._points.awaits_optimizer_step and not self._components.stop_handshake.has_stopped:
             self._points.coordinate(locate, self._points.measure_at_boundary(resumable=resumable))
+
+    def discard_evaluation(self) -> None:
+        """Discard an unsaved value of the ``--keep-best`` metric, before the weights change."""
+        self.keep_best.discard()
 
     def iteration_starts(self, item: object) -> None:
         """Record the item that a loop is about to yield. The innermost loop yields the batch."""
@@ -303,7 +317,7 @@ class Coordinator:
         delay_warning = self.keep_best.explaining_delay() if evaluated else nullcontext()
         with delay_warning:
             measured = self._points.measure_at_boundary(resumable=resumable)
-        if resumable and measured.evaluated and measured.not_evaluated:
+        if resumable and measured.evaluated and not measured.evaluated_on_all:
             raise self.keep_best.missing_on_some_ranks()
         if confirms_digests and digests is not None:
             components.step_recorder.store_confirmed(step, digests)
@@ -346,13 +360,13 @@ class Coordinator:
         )
         self.guard.end_replay_if_passed(self.step)
 
-    def _measure_at_end(self) -> schedule.Measurements:
+    def _measure_at_end(self) -> Measurements:
         """Measure after the last step of a training."""
         self._components.steps.queue.wait_for_current_stream()
         self._components.checkpoints.continue_training()
         return self._points.poll_and_measure(postpone=True)
 
-    def _conclude_resume_check_if_due(self, measured: schedule.Measurements) -> None:
+    def _conclude_resume_check_if_due(self, measured: Measurements) -> None:
         """Publish a verdict at the end of a training. A resume test may restart the ranks here."""
         if measured.resume_mismatch or self._components.resume_check.ends_with_loop(self.step):
             self._points.conclude_resume_check()
@@ -360,7 +374,7 @@ class Coordinator:
     def _save_result(
         self,
         read: Callable[[], RankState],
-        measured: schedule.Measurements,
+        measured: Measurements,
         *,
         evaluation: dict[str, float],
         kind: SnapshotKind,

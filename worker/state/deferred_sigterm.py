@@ -36,6 +36,7 @@ class DeferredSigterm:
         self._is_urgent = is_urgent
         # The handler that `start` has replaced.
         self._previous: Any = None
+        self._is_in_previous = False
         # This flag is in shared memory, because the worker processes of loaders read it.
         self._deferring = RawValue(ctypes.c_bool, False)
         self.is_pending = False
@@ -57,7 +58,10 @@ class DeferredSigterm:
             signal.signal(signal.SIGTERM, self._handle)
 
     def stop(self) -> bool:
-        """Stop deferring SIGTERM, and return whether the caller must deliver a pending signal."""
+        """Stop deferring SIGTERM, and return whether a signal was pending.
+
+        The caller must then raise that signal itself, because :meth:`deliver` no longer does.
+        """
         self._deferring.value = False
         self._uninstall()
         was_pending = self.is_pending
@@ -73,7 +77,7 @@ class DeferredSigterm:
             return
         self.is_pending = False
         if callable(self._previous):
-            self._previous(signal.SIGTERM, frame)
+            self._call_previous(signal.SIGTERM, frame)
         else:
             self.stop()
             signal.raise_signal(signal.SIGTERM)
@@ -103,11 +107,21 @@ class DeferredSigterm:
         if self._is_installed() and _in_main_thread():
             signal.signal(signal.SIGTERM, self._previous)
 
+    def _call_previous(self, number: int, frame: FrameType | None) -> None:
+        self._is_in_previous = True
+        try:
+            self._previous(number, frame)
+        finally:
+            self._is_in_previous = False
+
     def _handle(self, number: int, frame: FrameType | None) -> None:
+        # A second `start` may have replaced a handler of the script that calls this one.
+        if self._is_in_previous:
+            return
         # The script has installed a handler since, which calls the one it replaced.
         if not self._is_installed():
             if callable(self._previous):
-                self._previous(number, frame)
+                self._call_previous(number, frame)
             return
         self.is_pending = True
         if not self._deferring.value or self._is_urgent():

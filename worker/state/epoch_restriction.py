@@ -11,7 +11,8 @@ from reknit.worker.process import agent_channel, usable_sizes
 
 from .agent_inbox import AgentInbox
 from .group import Group
-from .schedule import Measurements, ResizeWindow, allows_deferred_resize
+from .measurements import Measurements, ResizeWindow
+from .schedule import allows_deferred_resize
 
 _SOURCE = "data position"
 _REASON = (

@@ -13,7 +13,7 @@ from reknit.worker.process.step_counter import StepCounter
 from .agent_inbox import AgentInbox
 from .checkpoints.rank_checkpoints import Checkpoints
 from .group import Group
-from .schedule import Measurements
+from .measurements import Measurements
 from .snapshots.replicated import ReplicatedSnapshots
 
 

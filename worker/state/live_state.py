@@ -76,15 +76,19 @@ class LiveState:
         """
         captured, position = self._capture(locate)
         computed = checksums(captured.tensors)
-        self._guard.read({key: computed[index] for key, index in captured.indices.items()})
+        self._guard.scan_tensors({key: computed[index] for key, index in captured.indices.items()})
         self._guard.roll_back_if_faulty(self._steps.launched)
         self._report_stale_gradients(captured)
         return RankState(dataclasses.replace(captured, checksums=computed), position)
 
     def copy(self, locate: Locate, *, on_all_ranks: bool) -> RankState:
-        """Return a copy in host memory. This is collective only if ``on_all_ranks``."""
+        """Return a copy in host memory. This is collective only if ``on_all_ranks``.
+
+        With ``on_all_ranks``, the caller must then call ``NumericalGuard.roll_back_if_faulty``.
+        Without it, a non-finite value on this rank causes a rollback, and this does not return.
+        """
         self._steps.check_collectives()  # The copy would wait for a failed collective.
-        self._guard.read(cached_checksums={})  # The state has not been captured yet.
+        self._guard.scan_tensors(cached_checksums={})  # The state has not been captured yet.
         if not on_all_ranks:
             # The loop may have been left within a step, which has not been counted.
             unfinished_step = self._steps.launched + 1

@@ -65,18 +65,22 @@ class RankComponents:
         self.bucket_orders = BucketOrders(self.items, self.group.report)
         self.keep_best = KeepBest(self.context.keep_best, self.group)
 
-        self.attached = self._attach(is_trainer=is_trainer)
+        self.attached = self._attach_and_apply_history(is_trainer=is_trainer)
         self._init_storage()
         self._init_checks()
         self._init_stopping()
         self._init_start_and_snapshots()
 
-    def use(self, items: Items) -> None:
-        """Continue with the items of another training. This is not collective."""
+    def switch_items(self, items: Items) -> None:
+        """Continue with the items of another training. This is not collective.
+
+        It replaces ``batches``, so callers must not retain that object across trainings.
+        """
         self.items = items
         self.optimizer_steps.search_again()
         self.batches = BatchWatcher(items, self.optimizer_steps, self.group)
-        self.resume_check.use(items)
+        self.resume_check.set_items(items)
+        self.step_recorder.set_items(items)
         self.live_state.use(items)
         self.bucket_orders.use(items)
 
@@ -84,8 +88,8 @@ class RankComponents:
         """Connect the hooks to the job's reduction servers, if it has any."""
         self.servers = connect_servers(hooks, self.context, self.group, self.agent, self.attached)
 
-    def _attach(self, *, is_trainer: bool) -> agent_channel.Attached:
-        """Register with the agent, and apply the pending rollbacks and skipped steps."""
+    def _attach_and_apply_history(self, *, is_trainer: bool) -> agent_channel.Attached:
+        """Register with the agent, create ``milestones``, and apply rollbacks and skipped steps."""
         descriptor = self.steps.counter.descriptor
         attached = agent_channel.attach(self.agent, descriptor)
         reporter = self.agent if self.group.rank == 0 else None
@@ -208,10 +212,13 @@ class RankComponents:
 
     def _on_step_completed(self, step: int) -> None:
         self.milestones.step_completed(step)
-        self.memory.record(step, None)
+        self.memory.record(step, digests=None)
 
     def _prepare_rollback(self) -> None:
-        """Secure the latest good state, and discard the digests of the suspect steps after it."""
+        """Secure the latest good state, and discard the digests of the suspect steps after it.
+
+        This ends with a barrier, so that no rank is killed before all ranks have finished.
+        """
         self.memory.discard_digests()
         with self.steps.counter.saving():
             self.memory.wait_for_replication()

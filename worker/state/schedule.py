@@ -12,13 +12,14 @@ import enum
 import math
 from collections.abc import Sequence
 
-from reknit._utils.errors import UsageError
 from reknit.checkpoint.policy import (
     CheckpointSchedule,
     metric_cost,
     passed_multiple,
     snapshot_interval,
 )
+
+from .measurements import Measurements, ResizeWindow
 
 # The fraction of the training time that digests may take.
 _DIGEST_SHARE = 0.003
@@ -40,117 +41,6 @@ class Intervals:
     snapshot_steps: int | None = None  # By default, the interval follows the cost of a snapshot.
     checkpoints: CheckpointSchedule = dataclasses.field(default_factory=CheckpointSchedule)
     in_memory: bool = True  # Whether snapshots are taken between checkpoints.
-
-
-class ResizeWindow(enum.IntEnum):
-    """When the open loops allow a change of the world size.
-
-    The highest value of any rank applies.
-    """
-
-    ALWAYS = 0
-    NOW = 1  # Only between epochs, and an epoch is about to start.
-    LATER = 2  # Only between epochs, and an epoch has started.
-
-
-@dataclasses.dataclass(frozen=True, slots=True)
-class Measurements:
-    """The timings and flags that the ranks all-reduce to decide when to save.
-
-    The fields are floats, because they are sent as one tensor and reduced to their maximum. A flag
-    is 0 or 1, and is thus set if any rank sets it. A ``negated_`` field yields the minimum of its
-    value. Times are in seconds.
-
-    Attributes:
-        negated_step: Its maximum is the smallest step of any rank.
-        postpone: The script could not return to this position.
-        writing: A checkpoint is being written or committed.
-        snapshot_seconds: The duration of a snapshot; 0 before the first one.
-        digest_seconds: The duration of a digest of the weights.
-        requested_step: The minimum step of the latest checkpoint that a user has requested.
-        servers_changed: The connections to the reduction servers have changed.
-        signaled: A rank has received SIGTERM directly.
-        resume_mismatch: A repeated step has given a different result.
-        keeps_snapshot: Only a stop or an evaluation may cause a snapshot, as in a test or a replay.
-        non_finite_loss: A rank has logged a non-finite loss, so the state is checked before the
-            next snapshot.
-        loss_priority: See `LossWatcher.priority`.
-        evaluated: A rank has logged the metric of `--keep-best` for the current state.
-        not_evaluated: A rank has not logged that metric.
-        saver_running: The agents are writing the latest snapshot, because a stop could not wait for
-            a step.
-        saver_succeeded: The agents have written that snapshot.
-        accumulating: A rank has gradients that its optimizer has not applied yet.
-        suspect_gradients: Accumulated gradients are not finite, and an optimizer may apply them.
-        update_step: The step in which an optimizer last stepped.
-        update_interval: The highest number of steps between two steps of one optimizer.
-        negated_stop_timeout: The negated time for which a stop may wait for an optimizer step.
-        resize_deferred: A resize is waiting for the end of the epoch.
-        may_resize: The job has a range of nodes or a declared global batch, and keeps snapshots in
-            memory.
-        incomplete_update: The state is not saved, because it is inside a gradient accumulation
-            whose optimizer step has, or after a resize would have, the wrong number of samples.
-    """
-
-    step: float
-    negated_step: float
-    postpone: float
-    stop_requested: float
-    writing: float
-    step_seconds: float
-    snapshot_seconds: float
-    digest_seconds: float
-    since_snapshot: float
-    since_checkpoint: float
-    requested_step: float = 0.0
-    servers_changed: float = 0.0
-    signaled: float = 0.0
-    resume_mismatch: float = 0.0
-    keeps_snapshot: float = 0.0
-    non_finite_loss: float = 0.0
-    loss_priority: float = 0.0
-    evaluated: float = 0.0
-    not_evaluated: float = 0.0
-    saver_running: float = 0.0
-    saver_succeeded: float = 0.0
-    has_accelerator: float = 0.0
-    accumulating: float = 0.0
-    suspect_gradients: float = 0.0
-    update_step: float = 0.0
-    update_interval: float = 1.0
-    negated_stop_timeout: float = 0.0
-    resize_window: float = ResizeWindow.ALWAYS
-    resize_deferred: float = 0.0
-    may_resize: float = 0.0
-    incomplete_update: float = 0.0
-
-    @property
-    def has_snapshot(self) -> bool:
-        """Whether the ranks have timed a snapshot of this training."""
-        return self.snapshot_seconds != 0
-
-    @property
-    def is_stopping(self) -> bool:
-        """Whether the agent has requested a stop, or a rank has received SIGTERM."""
-        return bool(self.stop_requested or self.signaled)
-
-    @property
-    def is_resumable(self) -> bool:
-        """Whether the script could resume from a snapshot of this point."""
-        return not (self.postpone or self.incomplete_update)
-
-    def check_steps_are_equal(self) -> None:
-        """Raise ``UsageError`` unless all ranks have completed the same number of steps."""
-        lowest_step = -self.negated_step
-        if self.step != lowest_step:
-            raise UsageError(
-                f"the ranks have completed between {lowest_step:.0f} and {self.step:.0f} "
-                "iterations of state.loop(), but all ranks must run the same iterations",
-                hint=(
-                    "give each rank the same number of batches, and do not wrap loops that only "
-                    "some ranks run"
-                ),
-            )
 
 
 @dataclasses.dataclass(slots=True)
@@ -264,11 +154,21 @@ def plan(
 
     The first applicable rule decides: a postponement, a stop, an evaluation for ``--keep-best``, a
     reason to keep the previous snapshot, and finally the regular intervals.
+
+    Four flags of ``measured`` can prevent a save:
+
+    * ``must_postpone_save``: Any save or stop waits for the next step. For example, the script
+      could not resume after the last iteration of a loop.
+    * ``is_snapshot_pinned``: The latest snapshot is still needed, for example by a resume test
+      that will restart from it. Only a stop or an evaluation replaces it.
+    * ``suspect_gradients``: Accumulated gradients are not finite, as after an overflow.
+    * ``incomplete_update``: An optimizer step may have the wrong number of samples, as after a
+      resize inside a gradient accumulation.
     """
-    step = int(measured.step)
+    step = measured.step
     step_seconds = max(measured.step_seconds, _MIN_STEP_SECONDS)
     digest_interval = max(1, math.ceil(measured.digest_seconds / (step_seconds * _DIGEST_SHARE)))
-    if measured.postpone:
+    if measured.must_postpone_save:
         return SavePlan(
             snapshot=False,
             checkpoint=False,
@@ -281,10 +181,11 @@ def plan(
     if measured.is_stopping:
         snapshot = not is_unusable  # Otherwise, the previous state remains the latest one.
         checkpoint = snapshot and not _is_left_to_agents(intervals, measured)
-    elif measured.evaluated:
+    elif measured.evaluated and not measured.incomplete_update:
+        # Suspect gradients have not affected the evaluated weights, which cannot be saved later.
         snapshot = True
         checkpoint = True
-    elif measured.keeps_snapshot or is_unusable:
+    elif measured.is_snapshot_pinned or is_unusable:
         snapshot = False
         checkpoint = False
     else:
@@ -315,10 +216,10 @@ def _is_checkpoint_due(intervals: Intervals, measured: Measurements, previous_st
     if measured.writing:
         return False
     return intervals.checkpoints.is_due(
-        int(measured.step),
+        measured.step,
         previous_step,
         measured.since_checkpoint,
-        requested_step=int(measured.requested_step),
+        requested_step=measured.requested_step,
     )
 
 
@@ -329,7 +230,7 @@ def _is_snapshot_due(intervals: Intervals, measured: Measurements, previous_step
         return measured.since_snapshot >= snapshot_interval(measured.snapshot_seconds)
     if not measured.has_snapshot:
         return True
-    return passed_multiple(int(measured.step), previous_step, intervals.snapshot_steps)
+    return passed_multiple(measured.step, previous_step, intervals.snapshot_steps)
 
 
 def _steps_until_coordination(intervals: Intervals, step: int, step_seconds: float) -> int:

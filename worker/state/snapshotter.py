@@ -18,6 +18,7 @@ from reknit.worker.process.step_counter import StepCounter
 from . import schedule
 from .checkpoints.rank_checkpoints import Checkpoints
 from .group import Group
+from .measurements import Measurements
 from .snapshots.buffers import SnapshotMemory
 from .snapshots.contents import PartContents, WrittenPart
 from .snapshots.parts import Part
@@ -107,7 +108,7 @@ class RankSnapshotter:
         step, age = self._checkpoints.finder.latest_step_and_age()
         self.last_checkpoint = SavePoint(step, self.last_checkpoint.time - age)
 
-    def plan(self, measured: schedule.Measurements) -> schedule.SavePlan:
+    def plan(self, measured: Measurements) -> schedule.SavePlan:
         """Return what is due at a coordination point."""
         return schedule.plan(
             self.intervals,
@@ -116,7 +117,7 @@ class RankSnapshotter:
             checkpoint_step=self.last_checkpoint.step,
         )
 
-    def advance_checkpoints(self, measured: schedule.Measurements) -> schedule.Measurements:
+    def advance_checkpoints(self, measured: Measurements) -> Measurements:
         """Conclude a checkpoint whose files are complete, and wait briefly if the next one is due.
 
         This is collective. It returns the measurements with an updated field ``writing``.
@@ -128,7 +129,7 @@ class RankSnapshotter:
         if measured.writing:
             self._checkpoints.warn_if_slow()
 
-        step = int(measured.step)
+        step = measured.step
         is_due = self.intervals.checkpoints.is_due_by_steps(step, self.last_checkpoint.step)
         if is_due and not measured.stop_requested:
             have_ended = self._checkpoints.wait(schedule.Wait.BRIEFLY)

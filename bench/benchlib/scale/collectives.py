@@ -154,7 +154,7 @@ def _run_rank(store: str, size: int, rank: int) -> _Counts:
             with meter.counting(
                 f"to check, divide and place {which} snapshot with {layout}", target=target
             ):
-                guard.read({})
+                guard.scan_tensors({})
                 guard.roll_back_if_faulty(step)
                 holders = agree_on_holders(
                     _buckets(rank, shards, step), holders, group, number=step

@@ -35,7 +35,12 @@ class PrefetchState(TypedDict):
 
 def is_prepared(iterable: object) -> bool:
     """Return whether an iterable is a loader that Accelerate has prepared."""
-    return _has_class(iterable, "DataLoaderShard") or _has_class(iterable, "DataLoaderDispatcher")
+    return _has_class(iterable, "DataLoaderShard") or is_dispatched(iterable)
+
+
+def is_dispatched(iterable: object) -> bool:
+    """Return whether an iterable is a prepared loader whose batches rank 0 sends to all ranks."""
+    return _has_class(iterable, "DataLoaderDispatcher")
 
 
 def source(iterable: Any) -> Any:
@@ -53,7 +58,7 @@ def samples_per_step(loader: Any) -> int | None:
     """
     if not is_prepared(loader):
         return skipping.samples_per_step(loader)
-    if _has_class(loader, "DataLoaderDispatcher"):
+    if is_dispatched(loader):
         return _dispatched_samples_per_step(loader)
 
     batches = _unsharded(loader.base_dataloader.batch_sampler)
@@ -147,6 +152,7 @@ class AccelerateIterator:
 
         def batches() -> Iterator[Any]:
             exhausted = self._saved is not None and self._saved["exhausted"]
+            # Opening may draw a seed, so it needs the RNG state of the start of the epoch.
             rest = self._open_source(count)
             # Accelerate yields one batch while it prefetches the next. This placeholder stands for
             # the last consumed batch, and is discarded.
@@ -187,7 +193,11 @@ class AccelerateIterator:
             random_state.restore(self._before_fetch, device=None)
 
     def _start(self, open_source: Callable[[], Iterator[Any]]) -> Any:
-        """Return the first batch, and make the loader iterate over ``open_source()``."""
+        """Return the first batch, and make the loader iterate over ``open_source()``.
+
+        Accelerate's ``__iter__`` is a generator that opens ``base_dataloader`` once, in its first
+        ``next()``. The replacement is therefore needed only during that call.
+        """
         self._has_started = True
         base = self._loader.base_dataloader
         self._loader.base_dataloader = WithIterator(base, open_source)

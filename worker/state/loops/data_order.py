@@ -119,7 +119,7 @@ class DataOrder:
         self._sites: dict[int, Site] = {}
         self._site = Site()
         if enclosing is not None and ordinal < _MAX_SITES:
-            self._site = enclosing._sites.setdefault(ordinal, self._site)  # noqa: SLF001
+            self._site = enclosing.inner_site(ordinal)
         self._start_readings: list[VariableReading] = []
         self._running_loaders: list[str] = []
         # Whether an epoch that is shorter than `len()` must be reported as a faulty resume.
@@ -140,22 +140,26 @@ class DataOrder:
         # Whether the loop resumes although the length of a dataset has changed.
         self.has_other_dataset = False
 
+    def inner_site(self, ordinal: int) -> Site:
+        """Return the site of a loop inside this one, which is created on first use."""
+        return self._sites.setdefault(ordinal, Site())
+
     def start(self) -> None:
         """Start from the first item.
 
         After a restart, restore what the previous epoch had left in the pipeline.
         """
         site = self._site
-        self._must_be_complete = site.start_epoch()
-        previous = self._context.histories.match(self._pipeline, site.state["at_end"])
+        self._must_be_complete = site.must_check_length
+        previous = self._context.histories.match(self._pipeline, site.end_values)
         if site.has_run:
             for path in site.observe_changes(previous):
                 self._report_wrong_restore(path)
-        elif previous and site.state["lengths"] == self._dataset_lengths:
+        elif previous and site.has_lengths(self._dataset_lengths):
             self._restore_kept(previous)
         elif self._pipeline.has_dataset:
             self._warn_if_unclaimed()
-        self._record_start()
+        self._record_start(is_resumed=False)
 
     def resume(self, saved: SavedLoop, *, rank_is_new: bool) -> None:
         """Return the pipeline to the start of the saved epoch.
@@ -173,7 +177,7 @@ class DataOrder:
         self._start_persistent_workers(saved["running_loaders"])
         for pair in restorable:
             pipeline_state.restore(*pair)
-        self._record_start()
+        self._record_start(is_resumed=True)
 
     def check_lengths(self, saved: SavedLoop, step: int, *, may_depend_on_world_size: bool) -> None:
         """Compare the lengths of the datasets with the saved ones. This is collective.
@@ -215,12 +219,15 @@ class DataOrder:
         elif outcome is Outcome.EQUAL and self._pipeline.has_dataset:
             context.coordinator.note_data_order_checked()
 
-        is_exact = self._site.state["is_length_exact"]
-        # A length may be an estimate. Until an epoch has confirmed it, it counts only if no digest
-        # could be compared.
-        if is_exact is None:
-            is_exact = skipping.saves_position(self._iterable)
-        self._must_be_complete = is_exact
+        self._must_be_complete = self._trusts_length()
+
+    def _trusts_length(self) -> bool:
+        """Return whether a resumed epoch must yield ``len()`` items, which may be an estimate."""
+        if self._site.is_length_exact is not None:
+            return self._site.is_length_exact
+        # An iterable that loads its position skips no items whose digests could be compared, so
+        # its length is the only available check.
+        return skipping.saves_position(self._iterable)
 
     @contextmanager
     def protecting_workers(self) -> Iterator[None]:
@@ -238,7 +245,7 @@ class DataOrder:
         """
         if total is None or count == total or self.has_other_dataset:
             return
-        self._site.record_length(is_exact=False)
+        self._site.record_wrong_length()
         if self._must_be_complete and count < total:
             self._must_be_complete = False
             self._context.coordinator.report_difference(
@@ -249,16 +256,17 @@ class DataOrder:
 
     def end(self, count: int, total: int | None) -> None:
         """Record what the loop has left in the pipeline after ``count`` items."""
-        if count == total:
-            self._site.record_length(is_exact=True)
         at_start = {reading.variable: reading for reading in self._start_readings}
-        for reading in self._context.histories.observe(at_start):
-            self._site.record_end(at_start[reading.variable], reading, count)
+        at_end = self._context.histories.observe(at_start)
+        readings = [(at_start[reading.variable], reading) for reading in at_end]
+        self._site.end_loop(readings, count, total)
 
     def state_dict(self, consumed: int, *, ended: bool) -> SavedLoop:
         """Return the state after ``consumed`` items.
 
         A loop that has ``ended`` is not iterated again by a resume.
+
+        The result refers to the live states of the sites, so serialize it before a loop continues.
         """
         if ended:
             readings = self._context.histories.observe(self._pipeline.variables)
@@ -319,7 +327,7 @@ class DataOrder:
             "may have had another data order"
         )
 
-    def _record_start(self) -> None:
+    def _record_start(self, *, is_resumed: bool) -> None:
         """Read the variables that a resume returns to, and warn if another loop shares them."""
         context = self._context
         site = self._site
@@ -332,7 +340,7 @@ class DataOrder:
                 context.warn(self._iterable, _ONLY_WHILE_IN_USE)
             else:
                 context.coordinator.group.report_once(_SHARED_LOADER)
-        site.record_start(self._start_readings, self._dataset_lengths)
+        site.start_loop(self._start_readings, self._dataset_lengths, is_resumed=is_resumed)
 
     def _shares_unsaved_variables(self) -> bool:
         """Return whether a loop at another site has changed a variable that no item saves."""

@@ -97,7 +97,7 @@ class Frame(msgspec.Struct, kw_only=True):
             self.started -= 1
             self.encloses_loops = True
 
-    def count_in_samples(self, saved: Frame, *, resized: bool) -> None:
+    def convert_to_samples(self, saved: Frame, *, resized: bool) -> None:
         """After :meth:`continue_from`, convert the iterations to samples if the batches differ.
 
         For example, 10 iterations at a saved global batch size of 32 become ``samples_before=320``
@@ -108,11 +108,12 @@ class Frame(msgspec.Struct, kw_only=True):
             self.samples_before += self.started * saved.samples_per_step
             self.started = 0
 
-    def count_in_batches(self) -> None:
+    def convert_to_batches(self) -> None:
         """Convert ``samples_before`` to whole batches of the current size.
 
         At a global batch size of 48, 320 samples become ``started=6``, so 32 samples are repeated.
         """
+        assert self.is_redistributable
         self.started = self.samples_before // self.samples_per_step
         self.samples_before = 0
 

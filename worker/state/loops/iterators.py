@@ -1,4 +1,13 @@
-"""Creates the iterator of a ``state.loop()`` call, at its first item or at the saved position."""
+"""Creates the iterator of a ``state.loop()`` call, at its first item or at the saved position.
+
+The *iterable* is the argument of ``state.loop()``, and the *source* is the object from which this
+module reads the items. They are the same object, with two exceptions:
+
+* In ``state.loop(accelerator.prepare(loader))``, the iterable is Accelerate's wrapper, and the
+  source is the ``DataLoader`` inside it. If rank 0 *dispatches* the batches to all ranks, no inner
+  loader yields this rank's batches, so the wrapper remains the source.
+* After a change of the global batch size, the source may be a loader over the rest of the epoch.
+"""
 
 from __future__ import annotations
 
@@ -94,7 +103,7 @@ class LoopIterators:
     def start(self, loop: OpenLoop) -> None:
         """Give a loop an iterator that starts at the first item."""
         source = accelerate_loaders.source(loop.iterable)
-        loop.iterator = self._open(loop, source, _SavedIterator())
+        self._set_iterators(loop, source, _SavedIterator())
 
     def resume(self, loop: OpenLoop, depth: int, resume: LoopResume) -> object:
         """Give a loop an iterator that continues at the saved position.
@@ -105,21 +114,22 @@ class LoopIterators:
             The source of the items. If the epoch was redistributed, it is a shorter loader.
         """
         saved = resume.saved
-        target = resume.frames[depth]
+        saved_frame = resume.frames[depth]
         is_innermost = resume.is_innermost(depth)
-        loop.frame.continue_from(target, is_innermost=is_innermost)
-        self._transfer.require_saved_size(loop, target, saved)
+        loop.frame.continue_from(saved_frame, is_innermost=is_innermost)
+        self._transfer.require_saved_size(loop, saved_frame, saved)
 
-        comparing: AbstractContextManager[None] = nullcontext()
-        if is_innermost and not target.ended:
-            comparing = _check_data_on_all_ranks(loop, resume)
+        checks_data = is_innermost and not saved_frame.ended
+        if checks_data:
+            # This sets `loop.order.has_other_dataset`, which decides below what can be restored.
+            _check_lengths_on_all_ranks(loop, resume)
 
         source = accelerate_loaders.source(loop.iterable)
-        if loop.frame.is_redistributable and target.is_redistributable:
-            source = self._redistribute(loop, source, target, saved)
+        if loop.frame.is_redistributable and saved_frame.is_redistributable:
+            source = self._redistribute(loop, source, saved_frame, saved)
         elif saved.resized:
-            self._transfer.convert(loop, target, saved)
-        if target.ended and not isinstance(source, Sequence):
+            self._transfer.convert(loop, saved_frame, saved)
+        if saved_frame.ended and not isinstance(source, Sequence):
             # A finished loop keeps its empty iterator. A sequence is opened again, because the user
             # may have extended the run, for example from `range(10)` to `range(20)`.
             return source
@@ -127,12 +137,12 @@ class LoopIterators:
         position = None
         if is_innermost:
             position = self._transfer.position_to_load(
-                loop, target, resume.values, resized=saved.resized
+                loop, saved_frame, resume.values, resized=saved.resized
             )
         workers = _saved_workers(loop, depth, resume)
         prefetching = _saved_prefetching(loop, depth, resume)
-        with comparing:
-            loop.iterator = self._open(loop, source, _SavedIterator(position, workers, prefetching))
+        with _comparing_skipped_items(loop, resume) if checks_data else nullcontext():
+            self._set_iterators(loop, source, _SavedIterator(position, workers, prefetching))
         return source
 
     def fetch(self, loop: OpenLoop) -> Any:
@@ -158,39 +168,46 @@ class LoopIterators:
             self._warn(loop.iterable, _DRAWS_GLOBALLY)
         return item
 
-    def _redistribute(self, loop: OpenLoop, source: Any, target: Frame, saved: SavedState) -> Any:
+    def _redistribute(
+        self, loop: OpenLoop, source: Any, saved_frame: Frame, saved: SavedState
+    ) -> Any:
         """Convert the position to the current global batch size, and return the loader to use."""
         frame = loop.frame
-        frame.count_in_samples(target, resized=saved.resized)
+        frame.convert_to_samples(saved_frame, resized=saved.resized)
         if not frame.samples_before:
             return source
 
-        if saved.resized and not target.ended:
+        if saved.resized and not saved_frame.ended:
             self._transfer.check_wrapper(loop, saved)
         # A stream has no indices to divide, so it skips whole batches of the new size.
         if not skipping.is_indexed(source):
-            frame.count_in_batches()
+            frame.convert_to_batches()
             return source
         if accelerate_loaders.is_prepared(loop.iterable):
             return accelerate_loaders.rest_of_epoch(source, frame.samples_before)
         return skipping.rest_of_epoch(source, frame.samples_before)
 
-    def _open(self, loop: OpenLoop, source: Any, saved: _SavedIterator) -> Iterator[Any]:
-        """Return an iterator that has advanced past the iterations that have already started."""
+    def _set_iterators(self, loop: OpenLoop, source: Any, saved: _SavedIterator) -> None:
+        """Assign the iterators of ``loop``, advanced past the iterations that have started."""
         count = loop.frame.started
         if not accelerate_loaders.is_prepared(loop.iterable):
-            return self._open_source(loop, source, saved, count)
+            loop.iterator, loop.loader_iterator = self._open_source(loop, source, saved, count)
+            return
 
-        # `accelerate_loaders.source` does not unwrap a loader whose batches rank 0 dispatches.
-        is_dispatched = source is loop.iterable
-        base = loop.iterable.base_dataloader if is_dispatched else source
+        is_dispatched = accelerate_loaders.is_dispatched(loop.iterable)
+        # `AccelerateIterator` replaces this attribute while it calls `open_source`.
+        inner_loader = loop.iterable.base_dataloader
 
+        # Accelerate calls this only when it fetches its first batch.
         def open_source(skipped: int) -> Iterator[Any]:
-            with self._coordinator.sigterm.protecting_workers(base):
-                if is_dispatched:
-                    return loop.order.digest.observe_items(iter(base))
-                state = saved if skipped else _SavedIterator()
-                return self._open_source(loop, base, state, skipped)
+            if is_dispatched:
+                return self._open_dispatched(loop, inner_loader)
+            # A source that skips nothing must yield its first batch, for example for a replay.
+            # The saved state would move it past that batch.
+            state = saved if skipped else _SavedIterator()
+            with self._coordinator.sigterm.protecting_workers(source):
+                iterator, loop.loader_iterator = self._open_source(loop, source, state, skipped)
+            return iterator
 
         loop.accelerate_iterator = AccelerateIterator(loop.iterable, open_source, saved.prefetching)
         can_skip = not is_dispatched and not loop.replay and skipping.is_indexed(source)
@@ -198,58 +215,65 @@ class LoopIterators:
             loop.accelerate_iterator.skip(count)
         else:
             loop.accelerate_iterator.replay(count, self._group.report)
-        return loop.accelerate_iterator
+        loop.iterator = loop.accelerate_iterator
+
+    def _open_dispatched(self, loop: OpenLoop, inner_loader: Any) -> Iterator[Any]:
+        """Start the loader from which rank 0 reads the batches of all ranks."""
+        with self._coordinator.sigterm.protecting_workers(inner_loader):
+            return loop.order.digest.observe_items(iter(inner_loader))
 
     def _open_source(
-        self, loop: OpenLoop, iterable: Any, saved: _SavedIterator, count: int
-    ) -> Iterator[Any]:
-        """Return an iterator over ``iterable`` that has advanced past ``count`` items.
+        self, loop: OpenLoop, source: Any, saved: _SavedIterator, count: int
+    ) -> tuple[Iterator[Any], LoaderIterator | None]:
+        """Open ``source`` after ``count`` items, with the cheapest strategy that applies.
 
-        The strategies are tried from the cheapest to the most expensive one. If the iterable is a
-        loader whose workers can be saved, this also sets ``loop.loader_iterator``.
+        Returns:
+            The iterator, and the object that saves the states of its workers, if there is one.
         """
         if saved.position is not None:
-            return _open_at_own_position(iterable, saved.position)
+            return _open_at_own_position(source, saved.position), None
         if loop.replay:
-            return self._open_by_loading(loop, iterable, count)
+            return self._open_by_loading(loop, source, count, batches=None), None
 
-        loop.loader_iterator = self.worker_loaders.start_epoch(
-            iterable, saved.workers, loop.order.digest.observe_indices
+        batches = self.worker_loaders.start_epoch(
+            source, saved.workers, loop.order.digest.observe_indices
         )
-        if loop.loader_iterator is not None and saved.workers is not None:
-            return self._open_with_restored_workers(loop.loader_iterator, iterable, count)
-        if skipping.skips_without_loading(iterable):
-            return self._open_without_loading(loop, iterable, count)
-        return self._open_by_loading(loop, iterable, count)
+        if batches is not None and saved.workers is not None:
+            iterator = self._open_with_restored_workers(batches, source, count)
+        elif skipping.skips_without_loading(source):
+            iterator = self._open_without_loading(loop, source, count)
+        else:
+            iterator = self._open_by_loading(loop, source, count, batches)
+        return iterator, batches
 
     def _open_with_restored_workers(
-        self, batches: LoaderIterator, loader: object, count: int
+        self, batches: LoaderIterator, source: object, count: int
     ) -> Iterator[Any]:
         """Load only the few batches that followed the saved states of the workers."""
         skipping.advance(batches, count - batches.position)
         if batches.sampler_differs:
-            self._warn(loader, _SAMPLER_DIFFERS)
+            self._warn(source, _SAMPLER_DIFFERS)
         return batches
 
-    def _open_without_loading(self, loop: OpenLoop, iterable: Any, count: int) -> Iterator[Any]:
+    def _open_without_loading(self, loop: OpenLoop, source: Any, count: int) -> Iterator[Any]:
         """Advance only the sampler or the sequence."""
         digest = loop.order.digest
-        observe = (
-            digest.observe_indices if isinstance(iterable, DataLoader) else digest.observe_items
-        )
+        observe = digest.observe_indices if isinstance(source, DataLoader) else digest.observe_items
         before_first_item = functools.partial(self._restore_first_item_rng, loop)
-        return skipping.start_at(iterable, count, before_first_item, observe)
+        return skipping.start_at(source, count, before_first_item, observe)
 
-    def _open_by_loading(self, loop: OpenLoop, iterable: Any, count: int) -> Iterator[Any]:
-        """Load and discard the consumed items."""
+    def _open_by_loading(
+        self, loop: OpenLoop, source: Any, count: int, batches: LoaderIterator | None
+    ) -> Iterator[Any]:
+        """Load and discard the consumed items, from ``batches`` if that is already open."""
         if not count and skipping.saves_position(loop.iterable):
-            # A later resume calls `load_state_dict()` instead of loading these items again, so
-            # their digests would never be compared.
-            return iter(iterable)
+            # A later resume loads the position that the iterable has saved for its source, so
+            # the items' digests would never be compared.
+            return iter(source)
 
-        iterator: Iterator[Any] | None = loop.loader_iterator
+        iterator: Iterator[Any] | None = batches
         if iterator is None:
-            iterator = loop.order.digest.observe_items(iter(iterable))
+            iterator = loop.order.digest.observe_items(iter(source))
         self._restore_first_item_rng(loop)
         skipping.discard(iterator, count, self._group.report)
         return iterator
@@ -259,9 +283,9 @@ class LoopIterators:
             self._restore_random(loop.frame.at_first_item)
 
 
-def _open_at_own_position(iterable: Any, position: Any) -> Iterator[Any]:
-    iterable.load_state_dict(position)
-    return iter(iterable)
+def _open_at_own_position(source: Any, position: Any) -> Iterator[Any]:
+    source.load_state_dict(position)
+    return iter(source)
 
 
 def _is_replayed_in_this_process(iterable: object) -> bool:
@@ -270,27 +294,32 @@ def _is_replayed_in_this_process(iterable: object) -> bool:
     return not skipping.saves_position(iterable)
 
 
-def _check_data_on_all_ranks(loop: OpenLoop, resume: LoopResume) -> AbstractContextManager[None]:
-    """Check the innermost loop's datasets, and return a context that compares the skipped items.
-
-    This is collective.
-    """
+def _check_lengths_on_all_ranks(loop: OpenLoop, resume: LoopResume) -> None:
+    """Compare the innermost loop's dataset lengths with the saved ones. This is collective."""
     saved = resume.saved
-    target = resume.frames[-1]
     order = resume.values["orders"][-1]
     may_be_sharded = saved.resized and not loop.frame.is_redistributable
     loop.order.check_lengths(order, saved.step, may_depend_on_world_size=may_be_sharded)
-    if _has_other_batches(loop, target, saved):
+
+
+def _comparing_skipped_items(loop: OpenLoop, resume: LoopResume) -> AbstractContextManager[None]:
+    """Return a context that compares the innermost loop's skipped items with the consumed ones."""
+    saved_frame = resume.frames[-1]
+    if _has_other_batches(loop, saved_frame, resume.saved):
         return nullcontext()
-    return loop.order.comparing(order, target.started)
+    return loop.order.comparing(resume.values["orders"][-1], saved_frame.started)
 
 
 def _has_other_samples(loop: OpenLoop, saved: SavedState) -> bool:
     return saved.resized or loop.order.has_other_dataset
 
 
-def _has_other_batches(loop: OpenLoop, target: Frame, saved: SavedState) -> bool:
-    return _has_other_samples(loop, saved) or loop.frame.samples_per_step != target.samples_per_step
+def _has_other_batches(loop: OpenLoop, saved_frame: Frame, saved: SavedState) -> bool:
+    """Return whether the batches have changed. Converting the position does not affect this."""
+    return (
+        _has_other_samples(loop, saved)
+        or loop.frame.samples_per_step != saved_frame.samples_per_step
+    )
 
 
 def _saved_prefetching(loop: OpenLoop, depth: int, resume: LoopResume) -> PrefetchState | None:

@@ -149,7 +149,8 @@ class LoaderIterator:
     def finish_epoch(self) -> None:
         """Wait for the batches that were prefetched before a ``break``.
 
-        Loading them advances the generators of the workers.
+        Loading them advances the generators of the workers. A batch that raises returns no
+        generator state, so a resume misses its draws if it was the last one of its worker.
         """
         self._sampler.close()
         # If the round started at batch 8 and has 6 indices, the loader has requested 14 batches.
@@ -171,6 +172,8 @@ class LoaderIterator:
         for index in self._sampler.round_indices:
             packed = _pack(index)
             if packed is None:
+                # A resume draws the remaining indices from the sampler again, which is exact
+                # unless the sampler shares a generator with the training steps.
                 break
             indices.append(packed)
 

@@ -1,11 +1,11 @@
-"""Remembers what an inner loop leaves in its pipeline from one epoch to the next.
+"""Remembers the RNGs and counters of an inner loop's loader from one epoch to the next.
 
 A *site* is the first, second or a later inner loop in each iteration of an enclosing loop::
 
     for epoch in state.loop(range(10)):
-        for batch in state.loop(first_loader):  # Site 0 runs ten loops.
+        for batch in state.loop(first_loader):  # Site 0, with one loop in each epoch.
             ...
-        for batch in state.loop(second_loader):  # So does site 1.
+        for batch in state.loop(second_loader):  # Site 1, with one loop in each epoch.
             ...
 
 A site outlives its loops, so a snapshot at site 1 also includes the RNG of ``first_loader``.
@@ -29,7 +29,12 @@ DatasetLengths = dict[str, int | None]
 """The length of each map-style dataset, by the path of its loader."""
 
 BetweenLoops = Literal["kept", "reset", "changed"]
-"""Whether a loop finds the value that the previous one left, the initial value, or any other."""
+"""What happens to a variable between the end of one loop and the start of the next one.
+
+* ``kept``: It is unchanged, like a sampler's generator that only this loop uses.
+* ``reset``: It returns to its initial value, like a position that the script sets to 0.
+* ``changed``: It gets any other value, like a generator that an evaluation also draws from.
+"""
 
 
 class SiteState(TypedDict):
@@ -47,6 +52,15 @@ class SiteState(TypedDict):
 
 class Site:
     """The record of one site, which only its methods change.
+
+    Each loop at the site passes through these stages:
+
+    1. A loop that starts at its first item examines :attr:`end_values`. It calls
+       :meth:`observe_changes` if the site ``has_run``, and may otherwise :meth:`restore` them. A
+       resumed loop omits this stage, because the snapshot has its variables.
+    2. :meth:`start_loop` discards those values.
+    3. :meth:`record_wrong_length` is called if the iterator's length differs from ``len()``.
+    4. :meth:`end_loop` records the values for the next loop.
 
     Args:
         saved: The state from before a restart, if any.
@@ -67,6 +81,25 @@ class Site:
         # The variables that `restore` has set. The next loop verifies that decision.
         self._restored_paths: set[str] = set()
 
+    @property
+    def end_values(self) -> list[SavedVariable]:
+        """The variables that the previous loop has changed. It is empty while a loop runs."""
+        return self.state["at_end"]
+
+    @property
+    def is_length_exact(self) -> bool | None:
+        """Whether all complete loops have yielded ``len()`` items, or None before the first."""
+        return self.state["is_length_exact"]
+
+    @property
+    def must_check_length(self) -> bool:
+        """Whether the next epoch is the first new one after a restart, and ``len()`` is exact."""
+        return self._follows_restart and bool(self.is_length_exact)
+
+    def has_lengths(self, lengths: DatasetLengths) -> bool:
+        """Return whether the datasets of the latest loop had these lengths."""
+        return self.state["lengths"] == lengths
+
     def between_loops(self, variable: SavedVariable) -> BetweenLoops:
         """Return what is expected to happen to a variable before the next loop."""
         return self.state["between_loops"][variable["paths"][0]]
@@ -78,15 +111,6 @@ class Site:
     def has_used(self, reading: VariableReading) -> bool:
         """Return whether the latest loop at this site had the same variable."""
         return reading.history in self._histories
-
-    def start_epoch(self) -> bool:
-        """Record that a loop starts at its first item, and return whether to check its length.
-
-        Only the first such loop after a restart is checked, and only if ``len()`` has been exact.
-        """
-        checks_length = self._follows_restart and bool(self.state["is_length_exact"])
-        self._follows_restart = False
-        return checks_length
 
     def restore(self, current: VariableReading, saved: SavedVariable) -> None:
         """Give a variable the value with which the last loop before the restart ended."""
@@ -113,19 +137,38 @@ class Site:
         self._restored_paths.clear()
         return wrongly_restored
 
-    def record_start(self, readings: Iterable[VariableReading], lengths: DatasetLengths) -> None:
+    def start_loop(
+        self, readings: Iterable[VariableReading], lengths: DatasetLengths, *, is_resumed: bool
+    ) -> None:
         """Record that a loop starts or resumes with these variables and datasets."""
+        if not is_resumed:
+            self._follows_restart = False
         self.has_run = True
         self._histories = {reading.history for reading in readings}
         self.state["at_end"] = []
         self.state["lengths"] = lengths
 
-    def record_length(self, *, is_exact: bool) -> None:
-        """Record whether a complete loop has yielded ``len()`` items. A mismatch is permanent."""
-        if self.state["is_length_exact"] is not False:
-            self.state["is_length_exact"] = is_exact
+    def record_wrong_length(self) -> None:
+        """Record permanently that a complete loop has not yielded ``len()`` items."""
+        self.state["is_length_exact"] = False
 
-    def record_end(self, before: VariableReading, after: VariableReading, count: int) -> None:
+    def end_loop(
+        self,
+        readings: Iterable[tuple[VariableReading, VariableReading]],
+        count: int,
+        total: int | None,
+    ) -> None:
+        """Record that a loop has ended after ``count`` of its ``total`` items.
+
+        ``readings`` has each variable at the start and at the end of the loop. The history of a
+        variable is marked if a later loop would continue from its new value.
+        """
+        if count == total and self.is_length_exact is None:
+            self.state["is_length_exact"] = True
+        for before, after in readings:
+            self._record_change(before, after, count)
+
+    def _record_change(self, before: VariableReading, after: VariableReading, count: int) -> None:
         """Record how a loop over ``count`` items has changed a variable."""
         if after.digest == before.digest:
             return
@@ -135,11 +178,12 @@ class Site:
         path = after.variable.paths[0]
         is_integer = isinstance(after.variable, IntegerVariable)
         if is_integer and not _is_epoch_counter(after.value - before.value, count):
+            # This is a position within the epoch, which does not affect a later loop.
             self.state["between_loops"].setdefault(path, "reset")
             return
         self.state["between_loops"].setdefault(path, "kept")
         if count > 0:
-            after.history.changes_in_loop = True
+            after.history.mark_changed_by_loop()
 
 
 def _is_epoch_counter(increment: int, count: int) -> bool:

@@ -6,31 +6,28 @@ between steps.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from typing import Any
 
 import msgspec
 import torch
 
-from reknit._compat import torch_internals
-from reknit._utils import msgpack_codec
-from reknit._utils.errors import StateError, UsageError
-from reknit.events import Workload
+from reknit._utils.errors import UsageError
 from reknit.worker.state.changes import ScriptChanges
 from reknit.worker.state.coordinator import Coordinator
 from reknit.worker.state.declared import framework_checks, random_state
 from reknit.worker.state.declared.items import Items
-from reknit.worker.state.declared.random_state import RandomState
 from reknit.worker.state.options import Options
-from reknit.worker.state.saved import SavedState
 
 from . import accelerate_loaders, skipping, workload, wrapped_loaders
 from .data_order import DataOrder, OrderContext
-from .frames import NOT_REDISTRIBUTABLE, Frame, LoopPosition, Moment, OpenLoop
-from .iterators import END, LoopIterators
+from .frames import NOT_REDISTRIBUTABLE, Frame, Moment, OpenLoop
+from .iterators import END
 from .loop_stack import LoopStack
+from .loop_starter import LoopStarter
 from .pipeline_state import Histories
+from .position_capture import PositionCapture
 from .position_transfer import PositionTransfer
 from .resizability import Resizable, is_stateful_stream
 from .resume import LoopResume
@@ -46,12 +43,6 @@ _CONSECUTIVE_INNER_LOOPS = (
     "an iteration contains several state.loop() calls; after a restart in a later one, the code "
     "between them runs again with later weights, so if that code saves or evaluates the model, "
     "make the enclosing loop a plain loop"
-)
-
-_REPEATED_WITH_LATER_WEIGHTS = (
-    "the code after a finished inner state.loop() ran again with the restored weights, so any "
-    "model file or score that it wrote may be wrong; if it writes one, make the enclosing loop a "
-    "plain loop"
 )
 
 
@@ -71,9 +62,8 @@ class Loops:
         save_end(loop) or hold_end(loop)  # Only for the outermost loop.
         leave(loop)
 
-    After a restart, ``_resume`` is set while the script reenters the enclosing loops at their saved
-    iterations, and no step is counted. Entering the innermost saved loop restores the whole state
-    and clears ``_resume``.
+    ``LoopStarter`` returns the loops to their saved position after a restart, and no step is
+    counted until it has done so. ``PositionCapture`` reads the position for a snapshot.
 
     Args:
         coordinator: Takes the snapshots.
@@ -82,29 +72,29 @@ class Loops:
     def __init__(self, coordinator: Coordinator) -> None:
         self.coordinator = coordinator
         self._items = Items({})
-        self._options = Options()
         self._device: torch.device | None = None
-        # `None` once the saved position is reached.
-        self._resume: LoopResume | None = None
         self._stack = LoopStack()
-        self._open_loops = self._stack.loops
         # Whether a loop has raised an exception since the latest iteration started.
         self._has_raised = False
         self._histories = Histories()
-        self._position_transfer = PositionTransfer(coordinator, self._open_loops, self._warn)
-        self._iterators = LoopIterators(
-            coordinator, self._position_transfer, self._warn, self._restore_random
-        )
+        self._position_transfer = PositionTransfer(coordinator, self._stack.loops, self._warn)
 
         coordinator.set_resize_window(self._position_transfer.resize_window)
         self._group = coordinator.group
         self._guard = coordinator.guard
         self._changes = ScriptChanges(self._group.rank, self._group.report, coordinator.note_change)
         self.skipped_steps = SkippedSteps(coordinator)
+        self.starter = LoopStarter(
+            coordinator, self._stack, self._position_transfer, self._changes, self._warn
+        )
+        self._iterators = self.starter.iterators
+        self._position = PositionCapture(
+            coordinator, self._stack, self._iterators, self._position_transfer, self._changes
+        )
 
     def is_looping_over(self, items: Items) -> bool:
         """Return whether a loop of the ``State`` with these items is running."""
-        return bool(self._open_loops) and items is self._items
+        return bool(self._stack.loops) and items is self._items
 
     @property
     def is_skipped(self) -> bool:
@@ -116,7 +106,7 @@ class Loops:
 
         This is collective.
         """
-        if self._open_loops:
+        if self._stack.loops:
             raise UsageError(
                 "a Trainer or the loop of another State cannot start inside a running "
                 "state.loop() or Trainer",
@@ -128,15 +118,15 @@ class Loops:
 
         coordinator = self.coordinator
         self._items = items
-        self._options = options
         self._device = items.device()
         self._warn_about_missing_items()
 
         self.skipped_steps = SkippedSteps(coordinator)
-        self._resume = None
+        self.starter.discard_resume()
         saved = coordinator.start_training(items, options)
         if saved is not None:
-            self._start_resume(saved)
+            resume = LoopResume(saved, items, coordinator, options, self._device)
+            self.starter.start_resume(resume, self.skipped_steps)
 
     def _warn_about_missing_items(self) -> None:
         if self._items.lacks_optimizer():
@@ -153,28 +143,25 @@ class Loops:
     def end_training(self) -> None:
         """Release the objects of the training, so that the script can free their memory."""
         self._items = Items({})
-        self._options = Options()
-        self._resume = None
+        self.starter.discard_resume()
         self.coordinator.end_training()
 
     def run(
         self, iterable: Iterable[Any], *, replay: bool = False, resizable: Resizable = False
     ) -> Iterator[Any]:
         """Iterate over ``iterable``, from the saved position if there is one."""
-        depth = len(self._open_loops)
+        depth = len(self._stack.loops)
         is_outermost = depth == 0
         ordinal = self._stack.next_ordinal
         if ordinal > 0:
             self._group.report_once(_CONSECUTIVE_INNER_LOOPS)
-        # An inner loop that had finished before the snapshot yields nothing.
-        if self._resume is not None and ordinal < self._resume.frames[depth].ordinal:
-            self._stack.add_sibling(end=self._resume.skip_finished_loop(depth, ordinal))
-            self.coordinator.note_caveat(_REPEATED_WITH_LATER_WEIGHTS)
+        if self.starter.skip_if_finished(depth, ordinal):
             return
 
         wrapped = wrapped_loaders.find(iterable)
         loop = self.enter(iterable, wrapped, replay=replay, resizable=resizable)
         try:
+            # `was_left` means that the script had left this loop by `break` before the restart.
             if not self.is_skipped and not loop.frame.was_left:
                 yield from self._iterate(loop, depth)
             if is_outermost:
@@ -203,16 +190,13 @@ class Loops:
 
         If the saved state was taken in this loop, restore it.
         """
-        depth = len(self._open_loops)
+        depth = len(self._stack.loops)
         is_outermost = depth == 0
         ordinal = self._stack.next_ordinal
         context = OrderContext(self._items, self.coordinator, self._warn, self._histories)
-        enclosing_order = None if is_outermost else self._open_loops[-1].order
+        enclosing_order = None if is_outermost else self._stack.loops[-1].order
         order = DataOrder(context, iterable, enclosing_order, ordinal)
-        if self._resume is None:
-            order.start()
-        else:
-            self._resume.enter_loop(order, depth)
+        self.starter.prepare_order(order, depth)
         frame = self._create_frame(iterable, ordinal)
         loop = OpenLoop(iterable, frame, order, replay=replay, resizable=resizable)
 
@@ -228,11 +212,7 @@ class Loops:
                 self.coordinator.set_looping(looping=True)
             self._iterators.check_iterable(loop)
             with self.coordinator.sigterm.protecting_workers(iterable), order.protecting_workers():
-                if self._resume is None:
-                    self._iterators.start(loop)
-                    loop.frame.length = skipping.length(iterable)
-                else:
-                    self._reenter(loop, depth, self._resume)
+                self.starter.open(loop, depth)
             if wrapped is not None:
                 loop.frame.length = wrapped.length  # `enumerate` has no length.
         except BaseException:
@@ -256,10 +236,7 @@ class Loops:
             return END
 
         loop.frame.started += 1
-        if self._resume is not None:
-            self._resume.enter_iteration(loop, depth=self._open_loops.index(loop))
-        else:
-            self.coordinator.restored()
+        self.starter.start_iteration(loop)
 
         loop.iteration_start = self._capture_moment() if encloses_loops else None
         loop.inner_loop_ends = []
@@ -276,31 +253,23 @@ class Loops:
         """Record the generators with which the first item is about to be produced."""
         loop.frame.at_first_item = random_state.capture(self._device)
 
-    def mark_fetches_ahead(self, loop: OpenLoop) -> None:
-        """Record that a framework holds one item of a loop on which it has not trained yet."""
-        loop.frame.fetches_ahead = True
-
-    def set_workload(self, known: Workload) -> None:
-        """Report a framework's workload, instead of deriving one from the open loops."""
-        self.coordinator.milestones.workload = known
-
     def complete_step(self, *, irregular: bool, resumable: bool) -> None:
         """Count a step, and save the state if that is due.
 
         See :meth:`Coordinator.step_completed`.
         """
         self._changes.step_completed(self._items)
-        if self.coordinator.milestones.workload is None and self._open_loops:
-            positions = [(loop.iterable, loop.remaining) for loop in self._open_loops]
-            self.coordinator.milestones.workload = workload.of_loops(positions, self._group.size)
+        if not self.coordinator.has_workload and self._stack.loops:
+            positions = [(loop.iterable, loop.remaining) for loop in self._stack.loops]
+            self.coordinator.set_workload(workload.of_loops(positions, self._group.size))
 
-        if len(self._open_loops) > 1:
-            earlier_epochs = self._open_loops[-2].frame.started - 1
+        if len(self._stack.loops) > 1:
+            earlier_epochs = self._stack.loops[-2].frame.started - 1
         else:
             # Without an enclosing `state.loop()`, each epoch is a further outermost loop.
             earlier_epochs = len(self.coordinator.trainings.earlier)
         self.coordinator.step_completed(
-            self._capture_position,
+            self._drain_and_capture,
             irregular=irregular,
             resumable=resumable and self._can_save(),
             is_later_epoch=earlier_epochs > 0,
@@ -317,8 +286,8 @@ class Loops:
                     "--resume never"
                 ),
             )
-        self.coordinator.keep_best.discard()
-        if self._resume is None:
+        self.coordinator.discard_evaluation()
+        if not self.starter.is_resuming:
             self._guard.step_starts()
 
     def save_end(self, loop: OpenLoop, *, resumable: bool) -> None:
@@ -327,31 +296,27 @@ class Loops:
         See :meth:`Coordinator.loop_ended`.
         """
         loop.frame.ended = True
-        self.coordinator.loop_ended(self._capture_position, resumable=resumable)
+        self.coordinator.loop_ended(self._drain_and_capture, resumable=resumable)
 
     def hold_end(self, loop: OpenLoop, *, on_all_ranks: bool) -> None:
         """Copy the state with which an outermost loop is left.
 
         See :meth:`Coordinator.hold_final_state`.
         """
-        if self._resume is None and loop in self._open_loops:
+        if not self.starter.is_resuming and loop in self._stack.loops:
             self._stack.drop_abandoned(depth=0)
             loop.frame.ended = True
             loop.frame.was_left = True
             self.coordinator.hold_final_state(
-                lambda: self._capture_position(collective=False), on_all_ranks=on_all_ranks
+                lambda: self._drain_and_capture(collective=False), on_all_ranks=on_all_ranks
             )
-
-    def finish_saving(self) -> None:
-        """Wait for the latest snapshot to be replicated, and commit a pending checkpoint."""
-        self.coordinator.finish_saving()
 
     def leave(self, loop: OpenLoop) -> None:
         """Close a loop, and the loops inside it."""
-        if loop not in self._open_loops:
+        if loop not in self._stack.loops:
             return
 
-        depth = self._open_loops.index(loop)
+        depth = self._stack.loops.index(loop)
         is_outermost = depth == 0
         if not is_outermost:
             # If a device error is ending the loop, reading the device's generator raises that error
@@ -365,36 +330,13 @@ class Loops:
         if is_outermost:
             self.coordinator.set_looping(looping=False)
 
-    def restore_before_loops(self, names: Collection[str]) -> bool:
-        """Restore the named items before the first loop, and return whether the run resumes."""
-        if self._resume is None:
-            return False
-        self._resume.restore_before_loops(names)
-        return True
-
-    @property
-    def is_resized(self) -> bool:
-        """Whether the loops are returning to a position that was saved at another world size."""
-        return self._resume is not None and self._resume.saved.resized
-
-    def can_change_batch_size(self, iterable: object) -> bool:
-        """Return whether ``iterable`` can continue at the saved sample with another batch size."""
-        if self._resume is None:
-            return True
-        target = self._resume.frames[-1]
-        if not target.started:
-            return True
-        if not target.is_redistributable:
-            return False
-        return accelerate_loaders.samples_per_step(iterable) is not None
-
     def _can_resume_before_first_item(self, loop: OpenLoop) -> bool:
         return not is_stateful_stream(loop.iterable) and self._stack.can_reenter_enclosing_loops()
 
     def _can_save(self) -> bool:
         if not self._stack.can_reenter_enclosing_loops():
             return False
-        return self._position_transfer.can_save(self._open_loops[-1])
+        return self._position_transfer.can_save(self._stack.loops[-1])
 
     def _iterate(self, loop: OpenLoop, depth: int) -> Iterator[Any]:
         """Yield the items, and report each iteration as a step unless it had an inner loop."""
@@ -409,7 +351,7 @@ class Loops:
             self.start_step()
             self._has_raised = False
             skips_step = False
-            if self._resume is None:
+            if not self.starter.is_resuming:
                 skips_step = self.skipped_steps.try_skip(
                     iterations, loop.iterable, loop.frame.started
                 )
@@ -418,7 +360,7 @@ class Loops:
 
             self._check_still_open(loop)
             self._stack.drop_abandoned(depth)
-            self._check_resume_has_ended()
+            self.starter.check_resume_has_ended()
 
             if loop.inner_loop_ends:
                 self._complete_outer_iteration(loop)
@@ -430,44 +372,33 @@ class Loops:
             # The duration of a skipped step must not determine the next coordination point.
             is_irregular = skips_step
 
-        self._check_resume_has_ended()
+        self.starter.check_resume_has_ended()
 
     def _check_still_open(self, loop: OpenLoop) -> None:
-        if loop not in self._open_loops:
+        if loop not in self._stack.loops:
             raise UsageError(
                 "two state.loop() iterators are interleaved, but they must be nested or "
                 "consecutive",
                 hint="wrap only one of them, or combine them in one dataset",
             )
 
-    def _check_resume_has_ended(self) -> None:
-        """Raise ``StateError`` if the script has passed the saved position without entering it."""
-        if self._resume is not None:
-            raise StateError(
-                f"cannot resume at step {self._resume.saved.step}: the script did not return to "
-                "the loop that saved it",
-                hint=(
-                    "after a restart, the script must run the same loops with the same lengths; "
-                    "pass any variable that controls a loop to reknit.State"
-                ),
-            )
-
     def _complete_outer_iteration(self, loop: OpenLoop) -> None:
         resumable = not loop.is_last_iteration and self._stack.can_reenter_enclosing_loops()
-        self.coordinator.outer_iteration_completed(self._capture_position, resumable=resumable)
+        self.coordinator.outer_iteration_completed(self._drain_and_capture, resumable=resumable)
 
     def _coordinate_loop_start(self, loop: OpenLoop) -> Iterations:
-        """Return a loop's record, after the ranks have saved or stopped for a resize if it is due.
+        """Let the ranks save or stop before a loop's first item. This is collective.
 
-        This is collective.
+        Returns:
+            What ``SkippedSteps`` knows about earlier iterations at this place in the script.
         """
         coordinator = self.coordinator
-        if self._resume is None:
+        if not self.starter.is_resuming:
             coordinator.batches.loop_starts(
                 coordinator.step, is_inside_epoch=loop.frame.is_inside_epoch
             )
         iterations = self.skipped_steps.enter_loop(
-            [outer.frame.ordinal for outer in self._open_loops]
+            [outer.frame.ordinal for outer in self._stack.loops]
         )
 
         if loop.frame.started:
@@ -475,11 +406,11 @@ class Loops:
                 self.skipped_steps.warn_if_none_runs(loop.remaining)
             return iterations
 
-        if self._resume is None:
-            coordinator.offer_resize(self._capture_position, resumable=self._can_save())
+        if not self.starter.is_resuming:
+            coordinator.offer_resize(self._drain_and_capture, resumable=self._can_save())
         if iterations["has_steps"]:
             resumable = self._can_resume_before_first_item(loop)
-            coordinator.inner_loop_starts(self._capture_position, resumable=resumable)
+            coordinator.inner_loop_starts(self._drain_and_capture, resumable=resumable)
         return iterations
 
     def _complete_iteration(self, loop: OpenLoop, *, is_irregular: bool, skips_step: bool) -> None:
@@ -494,7 +425,8 @@ class Loops:
         )
 
         # The code after a loop may use the variables of its last iteration, so one iteration must
-        # remain after a resume.
+        # remain after a resume. A loop with a single iteration is exempt, because none of its
+        # steps could otherwise be saved.
         is_last_to_run = loop.is_last_iteration or self.skipped_steps.covers_rest(loop.remaining)
         resumable = not is_last_to_run or loop.total == 1
         self.complete_step(irregular=is_irregular or skips_step, resumable=resumable)
@@ -508,92 +440,18 @@ class Loops:
             samples_per_step=accelerate_loaders.samples_per_step(iterable) or NOT_REDISTRIBUTABLE,
         )
 
-    def _reenter(self, loop: OpenLoop, depth: int, resume: LoopResume) -> None:
-        """Move a loop to its saved position. The innermost one also restores the whole state."""
-        source = self._iterators.resume(loop, depth, resume)
-        if resume.is_innermost(depth):
-            self._finish_resume(resume)
-            if not resume.saved.resized:
-                # A declared list has just been restored.
-                loop.frame.fingerprint = skipping.fingerprint(loop.iterable)
-                resume.check_fingerprint(loop, depth)
-        loop.frame.length = skipping.length(source)
-
-    def _start_resume(self, saved: SavedState) -> None:
-        resume = LoopResume(saved, self._items, self.coordinator, self._options, self._device)
-        self._resume = resume
-        if not self.is_skipped:
-            self._changes.compare_sources(resume.values.get("script"))
-            self.skipped_steps.resume(resume.values.get("skips"))
-            self.coordinator.batches.resume(saved, resume.values.get("batches", {}))
-        resume.prepare_generators()
-        self._iterators.restore_idle_workers(resume)
-
-    def _finish_resume(self, resume: LoopResume) -> None:
-        """Restore the whole state, report what has changed, and call ``on_resize`` if needed."""
-        saved = resume.saved
-        not_iterated = resume.restore_all(self._open_loops)
-        self._resume = None
-        saved.close()
-
-        on_resize = self._options.on_resize if saved.resized else None
-        if not self.is_skipped:
-            if saved.resized:
-                items = {name: self._items.values.get(name) for name in not_iterated}
-                self._position_transfer.warn_about_items(items)
-            if on_resize is None:  # The callback may change the hyperparameters deliberately.
-                self._changes.optimizers_restored(self._items, resume.values.get("script"))
-
-        if saved.resized:
-            self._group.report(
-                f"the world size changed from {saved.world_size} to {self._group.size}"
-            )
-        if on_resize is not None:
-            on_resize(saved.world_size, self._group.size)
-
-    def _restore_random(self, state: RandomState) -> None:
-        if self._resume is not None:
-            self._resume.restore_random(state)
-
     def _capture_moment(self) -> Moment:
+        """Return the RNG state and the small items, from which a resume repeats outer code."""
         generators = msgspec.msgpack.encode(random_state.capture(self._device))
         return generators, self._items.small_values()
 
-    def _capture_position(self, *, collective: bool = True) -> tuple[bytes, LoopValues]:
-        """Return the encoded position of the open loops, and the ``values`` of a later resume."""
-        frames = [loop.frame for loop in self._open_loops]
-        generators = random_state.capture(self._device)
-        position = LoopPosition(frames, generators, torch_internals.has_rng_tracker())
-        active = [loop.active_loader_iterator for loop in self._open_loops]
-        values: LoopValues = {
-            "loaders": [_state_of(batches) for batches in active],
-            "prefetching": [_state_of(loop.accelerate_iterator) for loop in self._open_loops],
-            "orders": [
-                loop.order.state_dict(loop.frame.started, ended=loop.frame.ended)
-                for loop in self._open_loops
-            ],
-            "idle_loaders": self._iterators.worker_loaders.drain_and_save_idle_workers(active),
-            "iterations": [loop.iteration_start for loop in self._open_loops[:-1]],
-            "siblings": self._stack.sibling_ends(),
-            "script": self._changes.record(self._items),
-            "batches": self.coordinator.batches.state_dict(),
-            "skips": self.skipped_steps.state_dict(),
-            "buckets": self._save_bucket_orders(collective=collective),
-            **self._position_transfer.save(self._items.values, collective=collective),
-        }
-        return msgpack_codec.encode(position), values
-
-    def _save_bucket_orders(self, *, collective: bool) -> dict[str, tuple[str, str]]:
-        orders = self.coordinator.bucket_orders
-        if collective:
-            orders.rebuild_buckets()
-        return orders.read()
+    def _drain_and_capture(self, *, collective: bool = True) -> tuple[bytes, LoopValues]:
+        """Wait for idle loaders and return the position. By default, this is collective."""
+        return self._position.drain_and_capture(
+            self._items, self._device, self.skipped_steps, collective=collective
+        )
 
     def _warn(self, iterable: object, reason: str) -> None:
         self._group.report_once(
             f"warning: a loop over a {type(iterable).__name__} may not resume exactly: {reason}"
         )
-
-
-def _state_of(iterator: Any) -> Any:
-    return None if iterator is None else iterator.state_dict()

@@ -45,12 +45,18 @@ class VariableHistory:
     """What the loops of this process have observed about a variable."""
 
     # The digest of its first value.
-    initial: int
+    initial_digest: int
     # The first index list. A sampler that replaces the list does not shuffle it in place.
     indices: Any
+    # Whether a loop has left a value from which a later loop would continue.
     changes_in_loop: bool = False
     # The digest of the latest value that a resume or a skipped training has restored.
-    restored: int | None = None
+    # A restart skips each training that had finished, and restores only its final state.
+    restored_digest: int | None = None
+
+    def mark_changed_by_loop(self) -> None:
+        """Record that a loop has advanced the variable, so that sharing it causes a warning."""
+        self.changes_in_loop = True
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -65,14 +71,14 @@ class VariableReading:
     @property
     def is_initial(self) -> bool:
         """Whether this is the first value that a loop saw."""
-        return self.digest == self.history.initial
+        return self.digest == self.history.initial_digest
 
     def is_untouched(self, saved: SavedVariable) -> bool:
         """Return whether the restarted script has not changed the value.
 
         It is then the first value, or the one that a skipped training has restored.
         """
-        return self.digest in (saved["initial"], self.history.restored)
+        return self.digest in (saved["initial"], self.history.restored_digest)
 
     def was_loaded_by_owner(self, saved: SavedVariable) -> bool:
         """Return whether this is the integer that the owner's ``load_state_dict()`` would set."""
@@ -81,7 +87,10 @@ class VariableReading:
     def save(self, loaded: int | None = None) -> SavedVariable:
         """Return the reading in a form that ``State`` can serialize."""
         return SavedVariable(
-            paths=self.variable.paths, value=self.value, initial=self.history.initial, loaded=loaded
+            paths=self.variable.paths,
+            value=self.value,
+            initial=self.history.initial_digest,
+            loaded=loaded,
         )
 
 
@@ -114,7 +123,7 @@ class Histories:
         """Remove the unclaimed values that match one of these variables in path and first value."""
         used: set[tuple[str, int]] = set()
         for reading in readings:
-            used.update((path, reading.history.initial) for path in reading.variable.paths)
+            used.update((path, reading.history.initial_digest) for path in reading.variable.paths)
 
         def is_used(saved: SavedVariable) -> bool:
             return any((path, saved["initial"]) in used for path in saved["paths"])
@@ -142,7 +151,10 @@ class Histories:
     def match(
         self, pipeline: Pipeline, saved: Iterable[SavedVariable]
     ) -> list[tuple[VariableReading, SavedVariable]]:
-        """Pair each saved value with the current value of its variable, if that still exists."""
+        """Pair each saved value with the current value of its variable, if that still exists.
+
+        Like :meth:`observe`, this records the initial value of each new variable.
+        """
         pairs = []
         for entry in saved:
             variable = pipeline.find(entry["paths"])
@@ -213,5 +225,5 @@ def may_restore(current: VariableReading, saved: SavedVariable, *, rank_is_new: 
 def restore(current: VariableReading, saved: SavedVariable) -> None:
     """Restore a variable together with its history, which the next restart needs."""
     current.variable.write(saved["value"])
-    current.history.initial = saved["initial"]
-    current.history.restored = digest(saved["value"])
+    current.history.initial_digest = saved["initial"]
+    current.history.restored_digest = digest(saved["value"])

@@ -12,7 +12,7 @@ from torch import nn
 
 from reknit._utils.errors import UsageError
 from reknit.worker.state import restorable_sizes
-from reknit.worker.state.schedule import ResizeWindow
+from reknit.worker.state.measurements import ResizeWindow
 from reknit.worker.state.verification.step_digests import of_value
 
 from . import resizability, skipping
@@ -44,8 +44,8 @@ class PositionTransfer:
 
     During training, the loops call :meth:`before_fetch`, :meth:`can_save`, :meth:`save` and
     :meth:`loop_left`. A resume calls :meth:`require_saved_size`, then :meth:`check_wrapper` or
-    :meth:`convert` after a resize, and finally :meth:`position_to_load`. Their argument ``target``
-    is the saved frame of ``loop``.
+    :meth:`convert` after a resize, and finally :meth:`position_to_load`. Their argument
+    ``saved_frame`` is the saved frame of ``loop``.
 
     Args:
         coordinator: Reports the restriction.
@@ -116,13 +116,14 @@ class PositionTransfer:
             self._check_equal(loop, saved["iterable"])
         return saved
 
-    def require_saved_size(self, loop: OpenLoop, target: Frame, saved: SavedState) -> None:
+    def require_saved_size(self, loop: OpenLoop, saved_frame: Frame, saved: SavedState) -> None:
         """End this attempt if a saved loop cannot continue at the current world size.
 
         This is collective.
         """
         is_possible = (
-            not target.is_inside_epoch or _transfer_method(loop, target) is not TransferMethod.NONE
+            not saved_frame.is_inside_epoch
+            or _transfer_method(loop, saved_frame) is not TransferMethod.NONE
         )
         if not self._group.is_true_on_all(is_possible):
             self._restriction.require(saved.world_size)
@@ -140,7 +141,7 @@ class PositionTransfer:
         if is_inside_batch or loop.wrapped.may_reorder:
             self._warn(loop.iterable, _ESTIMATED_POSITION_WARNING)
 
-    def convert(self, loop: OpenLoop, target: Frame, saved: SavedState) -> None:
+    def convert(self, loop: OpenLoop, saved_frame: Frame, saved: SavedState) -> None:
         """After a resize, update ``loop.frame`` for a loop that is not redistributed.
 
         For example, a framework has fetched 11 of 100 batches (``started``), and has trained on 10
@@ -148,23 +149,23 @@ class PositionTransfer:
         size, ``started`` becomes 5. With ``TransferMethod.COUNT``, it becomes 10.
         """
         frame = loop.frame
-        if target.fetches_ahead:
-            frame.started = target.consumed
-        if not frame.started or target.ended:
+        if saved_frame.fetches_ahead:
+            frame.started = saved_frame.consumed
+        if not frame.started or saved_frame.ended:
             return
 
-        transfer = _transfer_method(loop, target)
+        transfer = _transfer_method(loop, saved_frame)
         length = skipping.length(loop.iterable)
         if transfer is TransferMethod.COUNT:
             # The end of the outermost range may change, because a resume can extend a run.
             is_extensible = loop is self._loops[0] and isinstance(loop.iterable, range)
-            has_other_length = target.length not in (None, length) and not is_extensible
-            is_changed = has_other_length or frame.fingerprint != target.fingerprint
+            has_other_length = saved_frame.length not in (None, length) and not is_extensible
+            is_changed = has_other_length or frame.fingerprint != saved_frame.fingerprint
             if is_changed or not resizability.is_enumeration(loop.iterable):
                 self._warn(loop.iterable, _KEPT_COUNT_WARNING)
             return
 
-        lengths = target.length, length
+        lengths = saved_frame.length, length
         world_sizes = saved.world_size, self._group.size
         frame.started = resizability.convert_count(
             frame.started, lengths=lengths, world_sizes=world_sizes
@@ -174,18 +175,21 @@ class PositionTransfer:
             self._warn(loop.iterable, _ESTIMATED_POSITION_WARNING)
 
     def position_to_load(
-        self, loop: OpenLoop, target: Frame, values: SavedIterable, *, resized: bool
+        self, loop: OpenLoop, saved_frame: Frame, saved_iterable: SavedIterable, *, resized: bool
     ) -> Any:
         """Return the argument for the ``load_state_dict()`` of the innermost iterable, if any.
 
         This is collective. All ranks take the same branch, because they must run the same loops
         with the same arguments, and have saved their frames after the same step.
         """
-        position = values["iterable"]
-        is_resized_inside_epoch = resized and target.is_inside_epoch
-        if is_resized_inside_epoch and _transfer_method(loop, target) is TransferMethod.STATE_DICT:
-            if target.fetches_ahead:
-                position = values.get("before_fetch")
+        position = saved_iterable["iterable"]
+        is_resized_inside_epoch = resized and saved_frame.is_inside_epoch
+        if (
+            is_resized_inside_epoch
+            and _transfer_method(loop, saved_frame) is TransferMethod.STATE_DICT
+        ):
+            if saved_frame.fetches_ahead:
+                position = saved_iterable.get("before_fetch")
             if position is None:
                 raise UsageError(
                     f"the saved state has no position of the {type(loop.iterable).__name__} that "
@@ -196,7 +200,7 @@ class PositionTransfer:
         elif resized:
             position = None
 
-        starts_new_epoch = position is None and not target.is_inside_epoch
+        starts_new_epoch = position is None and not saved_frame.is_inside_epoch
         if starts_new_epoch and resizability.is_stateful_stream(loop.iterable):
             self._group.report(
                 f"the {type(loop.iterable).__name__} starts a new epoch without "
@@ -241,9 +245,9 @@ class PositionTransfer:
             )
 
 
-def _transfer_method(loop: OpenLoop, saved: Frame) -> TransferMethod:
+def _transfer_method(loop: OpenLoop, saved_frame: Frame) -> TransferMethod:
     may_reorder = loop.wrapped is not None and loop.wrapped.may_reorder
-    has_batch_sizes = loop.frame.is_redistributable and saved.is_redistributable
+    has_batch_sizes = loop.frame.is_redistributable and saved_frame.is_redistributable
     return resizability.choose_transfer(
         loop.iterable,
         loop.resizable,

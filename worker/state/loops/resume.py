@@ -38,9 +38,13 @@ class LoopResume:
     precedes the inner loop again. The items are therefore restored before that code, which may read
     them, and again after it, because it may have changed them.
 
-    ``Loops`` first calls :meth:`prepare_generators`. It then calls :meth:`enter_loop` and
+    ``LoopStarter`` first calls :meth:`prepare_generators`. It then calls :meth:`enter_loop` and
     :meth:`enter_iteration` for each enclosing loop, and :meth:`enter_loop` and :meth:`restore_all`
     for the innermost one. All ranks must make these calls in the same order.
+
+    A Trainer calls :meth:`restore_before_loops` before its first loop. An inner loop that had ended
+    before the snapshot calls only :meth:`skip_finished_loop`. A *moment* consists of the global RNG
+    state and the small items, such as counters, at one point of the script.
 
     Args:
         saved: The snapshot or checkpoint.
@@ -63,9 +67,9 @@ class LoopResume:
         device: torch.device | None,
     ) -> None:
         self.saved = saved
-        self._items = items
+        self.items = items
         self._coordinator = coordinator
-        self._options = options
+        self.options = options
         self._device = device
         self._load_history = LoadHistory()
         self._shared_generators: set[str] = set()
@@ -87,7 +91,7 @@ class LoopResume:
 
     def restore_before_loops(self, names: Collection[str]) -> None:
         """Restore the named items before the first loop starts."""
-        self._items.check_saved(self.saved.description.items, names)
+        self.items.check_saved(self.saved.description.items, names)
         self._restorer().restore(names, is_final=False)
 
     def enter_loop(self, order: DataOrder, depth: int) -> None:
@@ -149,18 +153,18 @@ class LoopResume:
         restorer = self._restorer()
         restorer.restore(names, is_true_on_all=group.is_true_on_all)
         check_restored(
-            self._items, self.saved, not_iterated - self._options.skip_restore_check, group
+            self.items, self.saved, not_iterated - self.options.skip_restore_check, group
         )
         restorer.restore_generators(names)  # Reading an item back may have drawn from them.
         self.restore_random(self._position.random)
         coordinator.optimizer_steps.restored(
-            self._items, inside_accumulation=self.saved.header.inside_accumulation
+            self.items, inside_accumulation=self.saved.header.inside_accumulation
         )
 
         if self.saved.resized and not coordinator.trainings.is_skipped:
             has_same_iterations = innermost.frame.has_batch_size_of(self.frames[-1])
             prepared_schedulers.resize(
-                self._items, self.saved, group, has_same_iterations=has_same_iterations
+                self.items, self.saved, group, has_same_iterations=has_same_iterations
             )
         return not_iterated
 
@@ -188,19 +192,17 @@ class LoopResume:
         return self.saved.description.items.keys() - {LOOP_STATE_KEY}
 
     def _names_of(self, iterable: object) -> set[str]:
-        return {name for name, item in self._items.values.items() if item is iterable}
+        return {name for name, item in self.items.values.items() if item is iterable}
 
     def _restorer(self) -> Restorer:
-        return Restorer(
-            self._items, self.saved, self._options.skip_restore_check, self._load_history
-        )
+        return Restorer(self.items, self.saved, self.options.skip_restore_check, self._load_history)
 
     def _return_to(self, moment: Moment | None) -> None:
         if moment is None:
             return
         generators, small_values = moment
         self.restore_random(msgspec.msgpack.decode(generators, type=RandomState))
-        self._items.restore_small_values(small_values)
+        self.items.restore_small_values(small_values)
 
     def _restore_rng_tracker(self) -> None:
         """Keep DTensor's first random operator from broadcasting the generator of rank 0."""
@@ -208,7 +210,7 @@ class LoopResume:
         if self.saved.resized or not self._position.has_rng_tracker:
             return
 
-        sharded: list[Any] = list(filter(dtensors.is_dtensor, self._items.parameters()))
+        sharded: list[Any] = list(filter(dtensors.is_dtensor, self.items.parameters()))
         meshes = [
             tensor.device_mesh for tensor in sharded if tensor.device_mesh.device_type != "cpu"
         ]

@@ -19,17 +19,20 @@ from .resizability import Resizable, check_declaration
 class TrainerLoops:
     """Represents a framework's epochs and batches as two nested ``state.loop()`` calls.
 
-    The framework decides what a step is, so a step may consume several batches. All methods are
-    collective, except for :meth:`warn` and :meth:`close`. They are called in this order::
+    The framework decides what a step is, so a step may consume several batches. :meth:`warn`,
+    :meth:`end_epoch`, :meth:`close` and the ``mark_*`` methods do not communicate. All ranks must
+    call the other methods together. The order is::
 
+        optionally: restore_counters()
         start()
         for each epoch:
             start_epoch()
             batches = open_batches(loader)
+            optionally: mark_epoch_start(), mark_first_batch()
             before fetching the batches of a step, if another step has ended: step_completed()
             before training on them: start_step()
             end_epoch()
-        finish()
+        finish(), stop_early() or close()
 
     A resume returns to the point where ``step_completed`` or ``finish`` was called. The framework's
     own counters must be an item of the ``State``.
@@ -45,7 +48,7 @@ class TrainerLoops:
         self, loops: Loops, on_close: Callable[[], None], resizable: Resizable = False
     ) -> None:
         self._resizable = resizable
-        self.is_resized = loops.is_resized
+        self.is_resized = loops.starter.is_resized
         """Whether the training resumes from a state that was saved at another world size."""
         self._on_close = on_close
         self._is_closed = False
@@ -68,21 +71,22 @@ class TrainerLoops:
 
     def restore_counters(self, names: Collection[str]) -> bool:
         """Restore the named items before :meth:`start`, and return whether the run resumes."""
-        return self._loops.restore_before_loops(names)
+        return self._loops.starter.restore_before_loops(names)
 
     def start(self, counters: Collection[str]) -> bool:
         """Enter the loop over the epochs, and return whether the run resumes.
 
         A resume restores the items named in ``counters`` immediately.
         """
-        resumes = self._loops.restore_before_loops(counters)
+        resumes = self._loops.starter.restore_before_loops(counters)
         self._epochs = self._loops.enter(range(sys.maxsize))
         return resumes
 
     def start_epoch(self) -> None:
         """Start the next epoch, or the saved one.
 
-        In the latter case, restore all items that can be loaded yet.
+        In the latter case, restore the items. Any that fail to load, such as an optimizer that
+        still lacks a parameter group, are left to :meth:`open_batches`.
         """
         assert self._epochs is not None
         self._loops.advance(self._epochs, encloses_loops=True)
@@ -118,7 +122,7 @@ class TrainerLoops:
         check_declaration(loader, self._resizable)
         # After a resize, the loop itself transfers the position or requests the previous size.
         must_redistribute = has_other_batch_size and not self.is_resized
-        if must_redistribute and not self._loops.can_change_batch_size(loader):
+        if must_redistribute and not self._loops.starter.can_change_batch_size(loader):
             raise UsageError(
                 "the batch size has changed, but the order of this loader's samples may depend on "
                 "it, so training cannot continue at the right sample",
@@ -127,7 +131,7 @@ class TrainerLoops:
 
         self._batches = self._loops.enter(loader, replay=replay, resizable=self._resizable)
         if fetches_ahead:
-            self._loops.mark_fetches_ahead(self._batches)
+            self._batches.frame.fetches_ahead = True
         return _until_end(
             functools.partial(self._loops.advance, self._batches, encloses_loops=False)
         )
@@ -144,7 +148,7 @@ class TrainerLoops:
         """
         assert self._batches is not None
         # A step has the same global batch at every world size.
-        self._loops.set_workload(Workload(1.0, remaining_steps))
+        self._loops.coordinator.set_workload(Workload(1.0, remaining_steps))
         self._loops.complete_step(irregular=irregular, resumable=True)
 
     def start_step(self) -> None:
@@ -186,7 +190,7 @@ class TrainerLoops:
             self.start(counters=())
         assert self._epochs is not None
         self.end_epoch()
-        self._loops.finish_saving()
+        self._loops.coordinator.finish_saving()
         self._loops.hold_end(self._epochs, on_all_ranks=True)
         self.close()
 

@@ -1,44 +1,30 @@
-"""Records digests of steps, compares them after a restart, and runs ``--test-resume``."""
+"""Compares the steps that are repeated after a restart or in ``--test-resume``."""
 
 from __future__ import annotations
 
 import dataclasses
 import enum
 import socket
-import time
-from contextlib import suppress
 from typing import NoReturn
 
 import msgspec
 import torch
 
-from reknit._utils.errors import StateError
 from reknit.config.child_process_env import RunContext
-from reknit.events import ResumeChecked
 from reknit.worker.process import agent_channel
 from reknit.worker.state.declared.items import Items
 from reknit.worker.state.group import Group
 from reknit.worker.state.saved import SavedState
 from reknit.worker.state.snapshots.parts import StepDigests
 
-from . import conditions, step_digests
+from . import conditions
 from . import verdict as verification
 from .resume_test_schedule import ResumeTestSchedule
 from .verdict import Comparison, Condition, Trace
+from .verdict_publisher import VerdictPublisher
 
 TESTED_STEPS = 24
 """Steps that a resume test repeats. Code that runs every ten steps runs at least twice in them."""
-
-_NO_BATCH = 0
-"""The batch digest of a step that has fetched no batch."""
-
-_VERDICT_PREFIXES = {
-    "verified": "resume verified",
-    "differs": "warning: resume differs",
-    "nondeterministic": "resume is nondeterministic",
-    "inconclusive": "resume check is inconclusive",
-    "not compared": "resume partly checked",
-}
 
 
 class Conclusion(enum.Enum):
@@ -49,7 +35,17 @@ class Conclusion(enum.Enum):
 
 
 class _Phase(enum.Enum):
-    """What the check does with the current steps. A restart precedes each of the two replays."""
+    """What the check does with the current steps.
+
+    The transitions are::
+
+        IDLE            start, with a saved state                COMPARING
+        IDLE            start_test                               RECORDING_TEST
+        RECORDING_TEST  conclude, restart, start                 FIRST_REPLAY
+        FIRST_REPLAY    conclude (not verified), restart, start  SECOND_REPLAY
+        any test phase  start_test, after a further snapshot     RECORDING_TEST
+        any phase       conclude, if it returns CONTINUE         IDLE
+    """
 
     IDLE = enum.auto()
     COMPARING = enum.auto()  # After an ordinary resume.
@@ -58,10 +54,38 @@ class _Phase(enum.Enum):
     SECOND_REPLAY = enum.auto()  # Only if the first replay was not verified.
 
 
-@dataclasses.dataclass(slots=True)
-class _Traces:
-    """The digests from each execution of the compared steps."""
+@dataclasses.dataclass(frozen=True, slots=True)
+class _ResumedState:
+    """The state from which this attempt has started. The defaults describe a new run."""
 
+    step: int = 0
+    is_resized: bool = False
+    conditions: dict[str, str] = dataclasses.field(default_factory=dict)
+    # Whether any rank has recorded a step after this state.
+    has_record: bool = False
+
+
+@dataclasses.dataclass(slots=True)
+class _Notes:
+    """What other components have observed about the resume during this attempt."""
+
+    is_data_order_checked: bool = False
+    accepted_changes: set[Condition] = dataclasses.field(default_factory=set)
+    caveat: str | None = None
+    # A difference that awaits the next verdict.
+    reported_difference: str | None = None
+
+
+@dataclasses.dataclass(slots=True)
+class _ComparedSteps:
+    """The state of one comparison. Each change of the phase creates a new instance."""
+
+    phase: _Phase
+    # This is None only in the phase `IDLE`.
+    last_step: int | None = None
+    # This is None only in the phases `IDLE` and `COMPARING`.
+    test: agent_channel.ResumeTest | None = None
+    # The digests from the first execution of the steps.
     original: Trace = dataclasses.field(default_factory=dict)
     # This exists only during a test's second replay.
     first_replay: Trace | None = None
@@ -82,11 +106,15 @@ class ResumeCheck:
     replay differs, it restarts them once more, to find out whether the script is deterministic at
     all. The agents keep the records between the attempts.
 
-    The methods :meth:`start`, :meth:`conclude` and :meth:`restart` are collective.
+    The calls have this order, in which ``start``, ``conclude`` and ``restart`` are collective::
 
-    Attributes:
-        digest_seconds: The time that the latest recorded step spent on its digests.
-        last_step: The step after which :meth:`conclude` is due, or None while the check is idle.
+        start()
+        after each step:
+            add_digests(), if needs_digests()
+            step_completed()
+            conclude(), at last_step or if any rank has_mismatch()
+            restart(), if the conclusion is NEEDS_REPLAY
+            start_test(), after a snapshot, if is_test_due()
     """
 
     def __init__(
@@ -99,66 +127,56 @@ class ResumeCheck:
     ) -> None:
         self._items = items
         self._group = group
-        self._agent = agent
-        self._attached = attached
-        self._run = context.run
-        self._command_conditions = conditions.of_command(context.job) if group.rank == 0 else {}
-        self._saved_conditions: dict[str, str] = {}
-        self._resumed_step = 0
-        self._is_resized = False
-        # Whether any rank has recorded a step after the resumed state.
-        self._has_record = False
-        self._phase = _Phase.IDLE
-        self._traces = _Traces()
-        # The digest of the current step's batch.
-        self._batch_digest = _NO_BATCH
-        self._batch_seconds = 0.0
-        self._reported_difference: str | None = None
-        self._has_differed = False
+        self._has_tests = attached.test_resume or attached.test_resume_at is not None
         self._schedule = ResumeTestSchedule(group, agent, attached)
-        # The test whose steps are running.
-        self._test: agent_channel.ResumeTest | None = None
+        self._publisher = VerdictPublisher(group, agent, attached, context.run)
+        self._command_conditions = conditions.of_command(context.job) if group.rank == 0 else {}
+
+        self._resumed = _ResumedState()
         # The test that has caused this attempt.
         self._restarted_for: agent_channel.ResumeTest | None = None
+        self._notes = _Notes()
+        self._steps = _ComparedSteps(_Phase.IDLE)
+        # Whether the latest verdict was "differs".
+        self._has_differed = False
 
-        self._is_data_order_checked = False
-        self._accepted_changes: set[Condition] = set()
-        self._caveat: str | None = None
-        self.digest_seconds = 0.0
-        self.last_step: int | None = None
+    @property
+    def last_step(self) -> int | None:
+        """The step after which :meth:`conclude` is due, or None while the check is idle."""
+        return self._steps.last_step
 
     @property
     def is_testing(self) -> bool:
         """Whether a resume test is running, during which its snapshot must remain the latest."""
-        return self._test is not None
+        return self._steps.test is not None
 
     @property
     def awaits_verdict(self) -> bool:
         """Whether this attempt has resumed outside a test, and has no verdict yet."""
-        return self._phase is _Phase.COMPARING
+        return self._steps.phase is _Phase.COMPARING
 
     def ends_with_loop(self, step: int) -> bool:
         """Return whether :meth:`conclude` is due because a loop has ended after ``step``."""
-        belongs_to_next_loop = self._has_record and step == self._resumed_step
-        return self._phase is not _Phase.IDLE and not belongs_to_next_loop
+        belongs_to_next_loop = self._resumed.has_record and step == self._resumed.step
+        return self._steps.phase is not _Phase.IDLE and not belongs_to_next_loop
 
     def note_change(self, condition: Condition) -> None:
         """Record a condition that the user has changed since the state was saved."""
-        self._accepted_changes.add(condition)
+        self._notes.accepted_changes.add(condition)
 
     def note_caveat(self, caveat: str) -> None:
         """Record a possible effect of this resume that the digests cannot show."""
-        self._caveat = caveat
+        self._notes.caveat = caveat
 
     def note_data_order_checked(self) -> None:
         """Record that the samples that this rank has skipped are those that it had consumed."""
-        self._is_data_order_checked = True
+        self._notes.is_data_order_checked = True
 
     def conditions(self) -> dict[str, str]:
         """Return the value of ``Description.conditions`` for this rank."""
         return self._command_conditions | conditions.of_platform(self._items.device())
 
-    def use(self, items: Items) -> None:
+    def set_items(self, items: Items) -> None:
         """Continue with the items of another training. This is not collective."""
         self._items = items
 
@@ -170,22 +188,26 @@ class ResumeCheck:
             original: The steps that this rank has recorded after that state.
         """
         if saved is not None:
-            self._phase = _Phase.COMPARING
-            self._resumed_step = saved.step
-            self._is_resized = saved.resized
-            self._saved_conditions = saved.description.conditions
-            self._traces.original = {} if saved.resized else original
-            (last_recorded,) = self._group.maximum([max(self._traces.original, default=saved.step)])
-            self._has_record = last_recorded > saved.step
-            # Without a record, the verdict follows the first step, when the loops have run their
-            # checks.
-            self.last_step = max(int(last_recorded), saved.step + 1)
-        if self._attached.test_resume or self._attached.test_resume_at is not None:
+            self._start_comparison(saved, {} if saved.resized else original)
+        if self._has_tests:
             self._continue_tests()
+
+    def _start_comparison(self, saved: SavedState, original: Trace) -> None:
+        (last_recorded,) = self._group.maximum([max(original, default=saved.step)])
+        self._resumed = _ResumedState(
+            step=saved.step,
+            is_resized=saved.resized,
+            conditions=saved.description.conditions,
+            has_record=last_recorded > saved.step,
+        )
+        # Without a record, the verdict follows the first step, when the loops have run their
+        # checks.
+        last_step = max(int(last_recorded), saved.step + 1)
+        self._steps = _ComparedSteps(_Phase.COMPARING, last_step, original=original)
 
     def _continue_tests(self) -> None:
         """Agree on the plan of the tests, and replay the test that has caused this restart."""
-        test = self._schedule.resume(self._resumed_step, is_resized=self._is_resized)
+        test = self._schedule.resume(self._resumed.step, is_resized=self._resumed.is_resized)
         if test is None:
             return
 
@@ -193,70 +215,59 @@ class ResumeCheck:
             {step: StepDigests(*digests) for step, digests in trace.items()}
             for trace in test.traces
         ]
-        self._test = test
+        original = traces[0]
+        first_replay = traces[1] if len(traces) > 1 else None
+        phase = _Phase.FIRST_REPLAY if first_replay is None else _Phase.SECOND_REPLAY
         self._restarted_for = test
-        self._traces.original = traces[0]
-        if len(traces) == 1:
-            self._phase = _Phase.FIRST_REPLAY
-        else:
-            self._phase = _Phase.SECOND_REPLAY
-            self._traces.first_replay = traces[1]
-        self.last_step = max(self._traces.original)
+        self._steps = _ComparedSteps(
+            phase, last_step=max(original), test=test, original=original, first_replay=first_replay
+        )
 
     def step_completed(self, step: int, *, is_later_epoch: bool) -> None:
-        """Advance the plan of the resume tests. All ranks must pass the same arguments."""
+        """Advance the plan of the resume tests. All ranks must pass the same arguments.
+
+        If the next test is already due, this shortens the running one so that it ends at ``step``.
+        A short script could otherwise end before its next test.
+        """
         self._schedule.step_completed(step, is_later_epoch=is_later_epoch)
-        if self._test is not None and self._schedule.plan.after_test(self._test.step).is_due(step):
-            self.last_step = step  # A short script could otherwise end before its next test.
+        test = self._steps.test
+        if test is not None and self._schedule.is_next_test_due(test, step):
+            self._steps.last_step = step
 
     def is_test_due(self, step: int) -> bool:
         """Return whether the ranks should take the snapshot of a resume test."""
-        return self._phase is _Phase.IDLE and self._schedule.plan.is_due(step)
+        return self._steps.phase is _Phase.IDLE and self._schedule.plan.is_due(step)
 
     def start_test(self, step: int) -> None:
         """Start to record the steps of a resume test.
 
         The ranks have just taken a snapshot after ``step``.
         """
-        self._end_comparison()
-        self._phase = _Phase.RECORDING_TEST
-        self._test = self._schedule.create_test(step)
-        self.last_step = step + TESTED_STEPS
+        test = self._schedule.create_test(step)
+        self._steps = _ComparedSteps(_Phase.RECORDING_TEST, step + TESTED_STEPS, test)
 
-    def needs(self, step: int) -> bool:
+    def needs_digests(self, step: int) -> bool:
         """Return whether the comparison needs the digests of a step."""
-        return self.is_testing or step in self._traces.original
+        return self.is_testing or step in self._steps.original
 
-    def record_batch(self, batch: object) -> None:
-        """Compute the digest of a step's batch, before the script can modify it."""
-        start_time = time.monotonic()
-        self._batch_digest = step_digests.of_value(batch)
-        self._batch_seconds = time.monotonic() - start_time
-
-    def record_step(self, step: int) -> StepDigests:
-        """Compute and return the digests of the step that has just ended."""
-        start_time = time.monotonic()
-        digests = step_digests.of_step(self._items, self._batch_digest)
-        # A step that fetches no batch must not depend on which earlier steps were recorded.
-        self._batch_digest = _NO_BATCH
-        self.digest_seconds = time.monotonic() - start_time + self._batch_seconds
-        if self.needs(step):
-            self._traces.current[step] = digests
-        return digests
+    def add_digests(self, step: int, digests: StepDigests) -> None:
+        """Keep the digests of the step that has just ended, if the comparison needs them."""
+        if self.needs_digests(step):
+            self._steps.current[step] = digests
 
     def report_difference(self, reason: str) -> None:
         """Add a difference that the digests may not show to the next verdict.
 
         Only the first one is published.
         """
-        if self._reported_difference is None and not self._has_differed:
-            self._reported_difference = reason
+        if self._notes.reported_difference is None and not self._has_differed:
+            self._notes.reported_difference = reason
 
     def has_mismatch(self) -> bool:
         """Return whether this rank already knows that the resume differs."""
-        if self._reported_difference is not None:
+        if self._notes.reported_difference is not None:
             return True
-        if self.is_testing or not self._traces.current:
+        if self.is_testing or not self._steps.current:
             return False
         return verification.is_conclusive(
             self._compare(), deterministic_kernels=self._has_deterministic_kernels()
@@ -268,90 +279,53 @@ class ResumeCheck:
         Raises:
             StateError: If the resume differs, and the job must stop for that reason.
         """
-        test = self._test
+        test = self._steps.test
         comparisons: list[Comparison] = self._group.all_gather(self._compare(), Comparison)
         # A test need not allow for nondeterministic kernels, because its second replay detects
         # them.
         is_deterministic = test is not None or self._has_deterministic_kernels()
         verdict = verification.verdict(
-            comparisons, deterministic_kernels=is_deterministic, resized=self._is_resized
+            comparisons, deterministic_kernels=is_deterministic, resized=self._resumed.is_resized
         )
 
         has_report = any(comparison.reported_difference is not None for comparison in comparisons)
         if test is not None and not has_report:
             # The loop has ended after the snapshot, so the next loop starts the test again.
-            if not self._traces.current:
-                self._end_comparison()
+            if not self._steps.current:
+                self._steps = _ComparedSteps(_Phase.IDLE)
                 return Conclusion.CONTINUE
-            if self._phase is _Phase.RECORDING_TEST:
+            if self._steps.phase is _Phase.RECORDING_TEST:
                 return Conclusion.NEEDS_REPLAY
-            if self._phase is _Phase.FIRST_REPLAY and verdict.outcome != "verified":
+            if self._steps.phase is _Phase.FIRST_REPLAY and verdict.outcome != "verified":
                 return Conclusion.NEEDS_REPLAY
             self._schedule.test_completed(test)
 
-        self._end_comparison()
-        self._reported_difference = None
+        self._steps = _ComparedSteps(_Phase.IDLE)
+        self._notes.reported_difference = None
         self._has_differed = verdict.outcome == "differs"
         compared_steps = max(comparison.compared for comparison in comparisons)
-        self._publish(verification.with_caveat(verdict, self._caveat), compared_steps)
+        self._publisher.publish(
+            verification.with_caveat(verdict, self._notes.caveat),
+            resumed_step=self._resumed.step,
+            compared_steps=compared_steps,
+            test=self._restarted_for,
+        )
         return Conclusion.CONTINUE
 
     def restart(self) -> NoReturn:
         """Pass the records of a test to the agent, which kills this rank as a failure would."""
-        assert self._test is not None
-        traces = [dict(trace) for trace in (self._traces.original, self._traces.current) if trace]
-        test = msgspec.structs.replace(self._test, traces=traces)
-        self._group.report(
-            f"resume test: restarting the ranks to repeat the steps after step {test.step}"
-        )
-        self._group.exit_barrier()
-        agent_channel.send(self._agent, agent_channel.ResumeTestProgress(self._schedule.plan, test))
-        while True:
-            agent_channel.receive(self._agent)
+        assert self._steps.test is not None
+        self._schedule.restart(self._steps.test, [self._steps.original, self._steps.current])
 
     def _compare(self) -> Comparison:
-        comparison = self._traces.compare()
-        changed = verification.changed_conditions(self._saved_conditions, self.conditions())
+        comparison = self._steps.compare()
+        changed = verification.changed_conditions(self._resumed.conditions, self.conditions())
         return msgspec.structs.replace(
             comparison,
-            reported_difference=self._reported_difference,
-            is_data_order_checked=self._is_data_order_checked,
-            changed=changed | self._accepted_changes,
+            reported_difference=self._notes.reported_difference,
+            is_data_order_checked=self._notes.is_data_order_checked,
+            changed=changed | self._notes.accepted_changes,
         )
-
-    def _end_comparison(self) -> None:
-        self._phase = _Phase.IDLE
-        self._traces = _Traces()
-        self._test = None
-        self.last_step = None
-
-    def _publish(self, verdict: verification.ExplainedVerdict, compared_steps: int) -> None:
-        """Announce a verdict, and raise ``StateError`` if it must stop the job."""
-        test = self._restarted_for
-        self._group.report(f"{_VERDICT_PREFIXES[verdict.outcome]}: {verdict.detail}")
-        if self._group.rank == 0:
-            event = ResumeChecked(
-                run=self._run,
-                generation=self._attached.generation,
-                step=self._resumed_step,
-                verdict=verdict.outcome,
-                detail=verdict.detail,
-                test=test is not None,
-                compared_steps=compared_steps,
-                tests_later_epoch=test is not None and test.is_later_epoch,
-            )
-            with suppress(OSError):
-                agent_channel.send(self._agent, agent_channel.ResumeCompared(event))
-
-        is_mismatch_fatal = test is not None or self._attached.on_resume_mismatch == "stop"
-        if verdict.outcome == "differs" and is_mismatch_fatal:
-            self._group.exit_barrier()  # Rank 0 must have sent the event before another rank exits.
-            cause = "--on-resume-mismatch stop" if test is None else "a resume test"
-            raise StateError(
-                f"the resume after step {self._resumed_step} differs, and {cause} stops the job "
-                "in that case",
-                hint="declare the missing state, and check the result with --test-resume",
-            )
 
     def _has_deterministic_kernels(self) -> bool:
         if self._items.device() is None:

@@ -3,11 +3,17 @@
 from __future__ import annotations
 
 import socket
+from collections.abc import Sequence
 from contextlib import suppress
+from typing import NoReturn
+
+import msgspec
 
 from reknit.job.run.resume_test_plan import ResumeTestPlan, most_advanced
 from reknit.worker.process import agent_channel
 from reknit.worker.state.group import Group
+
+from .verdict import Trace
 
 
 class ResumeTestSchedule:
@@ -61,6 +67,21 @@ class ResumeTestSchedule:
     def create_test(self, step: int) -> agent_channel.ResumeTest:
         """Return the empty record of a test whose snapshot was taken after ``step``."""
         return agent_channel.ResumeTest(step, self._is_later_epoch)
+
+    def is_next_test_due(self, running: agent_channel.ResumeTest, step: int) -> bool:
+        """Return whether the test that follows the running one is already due after ``step``."""
+        return self.plan.after_test(running.step).is_due(step)
+
+    def restart(self, test: agent_channel.ResumeTest, traces: Sequence[Trace]) -> NoReturn:
+        """Pass the nonempty traces to the agent, which kills this rank. This is collective."""
+        test = msgspec.structs.replace(test, traces=[dict(trace) for trace in traces if trace])
+        self._group.report(
+            f"resume test: restarting the ranks to repeat the steps after step {test.step}"
+        )
+        self._group.exit_barrier()
+        agent_channel.send(self._agent, agent_channel.ResumeTestProgress(self.plan, test))
+        while True:
+            agent_channel.receive(self._agent)
 
     def test_completed(self, test: agent_channel.ResumeTest) -> None:
         """Remove a test that has a verdict from the plan."""

@@ -5,14 +5,19 @@ from __future__ import annotations
 import time
 
 from reknit._utils import log
+from reknit.worker.state.declared.items import Items
 from reknit.worker.state.snapshots.parts import StepDigests
 from reknit.worker.state.snapshots.replicated import ReplicatedSnapshots
 from reknit.worker.state.tensors.device_queue import DeviceQueue
 
+from . import step_digests
 from .checkpoint_record import CheckpointRecord
 from .resume_check import ResumeCheck
 
 _log = log.get("state")
+
+_NO_BATCH = 0
+"""The batch digest of a step that has fetched no batch."""
 
 
 class StepRecorder:
@@ -30,13 +35,23 @@ class StepRecorder:
         self._memory = memory
         self._queue = queue
         self._rank = rank
+        self._items = Items({})
+        # The digest of the current step's batch, and the time that it took.
+        self._batch_digest = _NO_BATCH
+        self._batch_seconds = 0.0
+        # The time that the latest recorded step spent on all its digests.
+        self._digest_seconds = 0.0
         # The accelerator is idle between a recorded step and the next step.
         self._idle_since: float | None = None
         self._idle_seconds = 0.0
         self._interval = 1
         self._snapshot_step = 0
-        self._has_accelerator = False
+        self._any_rank_has_accelerator = False
         self._checkpoint_record: CheckpointRecord | None = None
+
+    def set_items(self, items: Items) -> None:
+        """Continue with the items of another training."""
+        self._items = items
 
     def configure(self, interval: int, *, has_accelerator: bool) -> None:
         """Adopt the values on which the ranks have agreed at a coordination point.
@@ -46,7 +61,7 @@ class StepRecorder:
             has_accelerator: Whether any rank has an accelerator.
         """
         self._interval = interval
-        self._has_accelerator = has_accelerator
+        self._any_rank_has_accelerator = has_accelerator
 
     def on_snapshot(self, step: int) -> None:
         """Count the interval from a state that was saved or resumed after ``step``."""
@@ -68,7 +83,7 @@ class StepRecorder:
     @property
     def seconds(self) -> float:
         """The training time that the latest recorded step has cost."""
-        return max(self._check.digest_seconds, self._idle_seconds)
+        return max(self._digest_seconds, self._idle_seconds)
 
     def end_idle_period(self, step: int) -> None:
         """Record that the script continues to train after ``step``."""
@@ -79,22 +94,29 @@ class StepRecorder:
 
     def record_batch(self, step: int, batch: object) -> None:
         """Compute the digest of a batch, if its step will be recorded."""
-        if self._is_recorded(step):
+        if self._should_record(step):
             # Earlier steps must not count as the cost of reading a batch from the device.
             self._queue.wait()
-            self._check.record_batch(batch)
+            start_time = time.monotonic()
+            self._batch_digest = step_digests.of_value(batch)
+            self._batch_seconds = time.monotonic() - start_time
 
     def record_step(self, step: int) -> StepDigests | None:
-        """Return the digests of the step that has just ended, or None if they are not needed."""
-        if not self._is_recorded(step):
+        """Return the digests of the step that has just ended, or None if they are not needed.
+
+        If all ranks train on CPUs, this also stores the digests with the latest snapshot.
+        Otherwise, :meth:`store_confirmed` does so.
+        """
+        if not self._should_record(step):
             return None
 
         self._queue.wait()
         if self._queue.device is not None:
             self._idle_since = time.monotonic()
             _log.debug("step recorded", step=step, rank=self._rank)
-        digests = self._check.record_step(step)
-        if not self._has_accelerator:
+        digests = self._compute_digests()
+        self._check.add_digests(step, digests)
+        if not self._any_rank_has_accelerator:
             self._memory.record(step, digests)
         return digests
 
@@ -105,25 +127,35 @@ class StepRecorder:
         second process group. The digests would then describe corrupt weights, and a correct resume
         would be reported as different.
         """
+        # Unlike `_should_record`, this is equal on all ranks, as the collective requires.
         if not self._is_due(step):
             return False
-        return self._has_accelerator or self._incomplete_record() is not None
+        return self._any_rank_has_accelerator or self._incomplete_record() is not None
 
     def store_confirmed(self, step: int, digests: StepDigests) -> None:
         """Store the digests of a step that all ranks have completed. This is collective."""
-        if self._has_accelerator:
+        if self._any_rank_has_accelerator:
             self._memory.record(step, digests)
         record = self._incomplete_record()
         if record is not None:
             record.add(step, digests)
+
+    def _compute_digests(self) -> StepDigests:
+        start_time = time.monotonic()
+        digests = step_digests.of_step(self._items, self._batch_digest)
+        self._digest_seconds = time.monotonic() - start_time + self._batch_seconds
+        # A step that fetches no batch must not depend on which earlier steps were recorded.
+        self._batch_digest = _NO_BATCH
+        self._batch_seconds = 0.0
+        return digests
 
     def _incomplete_record(self) -> CheckpointRecord | None:
         if self._checkpoint_record is None or self._checkpoint_record.is_complete:
             return None
         return self._checkpoint_record
 
-    def _is_recorded(self, step: int) -> bool:
-        return self._is_due(step) or self._check.needs(step)
+    def _should_record(self, step: int) -> bool:
+        return self._is_due(step) or self._check.needs_digests(step)
 
     def _is_due(self, step: int) -> bool:
         # The first step after a snapshot is always due, because every resume that repeats a step

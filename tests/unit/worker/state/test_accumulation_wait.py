@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import fields, replace
+from dataclasses import replace
 
 import pytest
 
@@ -13,10 +13,11 @@ from reknit.worker.state.accumulation_wait import (
     AccumulationWait,
     NonFiniteWait,
 )
-from reknit.worker.state.schedule import Intervals, Measurements, plan
+from reknit.worker.state.measurements import Measurements
+from reknit.worker.state.schedule import Intervals, plan
 
 NEVER = 10**9
-IDLE = Measurements(*(0.0 for _ in fields(Measurements)))
+IDLE = Measurements()
 
 
 def saved_steps(
@@ -28,7 +29,7 @@ def saved_steps(
     for step in steps:
         measured = Measurements(
             step=step,
-            negated_step=-step,
+            lowest_step=step,
             writing=0,
             step_seconds=seconds,
             snapshot_seconds=1.0,
@@ -38,7 +39,7 @@ def saved_steps(
             accumulating=step % accumulation != 0,
             update_step=step - step % accumulation,
             update_interval=accumulation if step >= 2 * accumulation else 1,
-            **{"postpone": 0, "stop_requested": 0} | flags,
+            **flags,
         )
         if not wait.advance(measured, is_due=True):
             saved.append(step)
@@ -64,9 +65,7 @@ def test_wait_ends_at_timeout() -> None:
 def test_stop_leaves_time_for_its_checkpoint() -> None:
     def stopped_step(checkpoint_seconds: float) -> int:
         timeout = accumulation_timeout(30.0, checkpoint_seconds)
-        return saved_steps(
-            8, range(1, 20), seconds=1.0, stop_requested=1, negated_stop_timeout=-timeout
-        )[0]
+        return saved_steps(8, range(1, 20), seconds=1.0, stop_requested=1, stop_timeout=timeout)[0]
 
     assert [stopped_step(seconds) for seconds in (1.0, 15.0, 25.0)] == [8, 4, 1]
 
@@ -96,7 +95,7 @@ def test_evaluated_state_is_saved_without_waiting() -> None:
 
 
 def test_position_that_cannot_be_restored_is_never_saved() -> None:
-    assert saved_steps(NEVER, range(1, 100), postpone=1) == []
+    assert saved_steps(NEVER, range(1, 100), must_postpone_save=1) == []
 
 
 def test_wait_has_no_timeout_when_job_may_be_resized() -> None:

@@ -7,9 +7,9 @@ import dataclasses
 import pytest
 
 from reknit.checkpoint.policy import SNAPSHOT_SHARE, CheckpointSchedule
+from reknit.worker.state.measurements import Measurements, ResizeWindow, pack, unpack
 from reknit.worker.state.schedule import (
     Intervals,
-    Measurements,
     Wait,
     keeps_waiting,
     plan,
@@ -19,8 +19,8 @@ from reknit.worker.state.snapshots.parts import Part, PartCopy, choose, complete
 
 MEASURED = Measurements(
     step=7,
-    negated_step=-7,
-    postpone=0,
+    lowest_step=7,
+    must_postpone_save=0,
     stop_requested=0,
     writing=0,
     step_seconds=0.01,
@@ -61,8 +61,19 @@ def test_ranks_coordinate_at_multiples_of_the_intervals() -> None:
 def test_stop_saves_but_not_after_the_last_iteration_of_a_loop() -> None:
     stop = planned(Intervals(), stop_requested=1)
     assert (stop.snapshot, stop.checkpoint, stop.stop) == (True, True, True)
-    postponed = planned(Intervals(), stop_requested=1, postpone=1)
+    postponed = planned(Intervals(), stop_requested=1, must_postpone_save=1)
     assert (postponed.snapshot, postponed.stop, postponed.next_coordination) == (False, False, 8)
+
+
+def test_evaluation_does_not_save_an_incomplete_update() -> None:
+    assert not planned(Intervals(), evaluated=True, incomplete_update=True).snapshot
+
+
+def test_one_maximum_combines_the_measurements_of_the_ranks() -> None:
+    first = Measurements(step=3, lowest_step=3, stop_timeout=2.5, evaluated_on_all=True)
+    second = Measurements(step=4, lowest_step=4, stop_timeout=9, resize_window=ResizeWindow.NOW)
+    combined = unpack(list(map(max, pack(first), pack(second))))
+    assert combined == dataclasses.replace(second, lowest_step=3, stop_timeout=2.5)
 
 
 def copies(number: int, step: int, *, ranks=(0, 1), digests=None, **fields) -> list[PartCopy]:
@@ -108,9 +119,9 @@ def test_choice_of_snapshot(
 
 def test_resume_test_suspends_snapshots_but_not_a_stop() -> None:
     assert not planned(
-        Intervals(snapshot_steps=1, checkpoints=CheckpointSchedule(1)), keeps_snapshot=1
+        Intervals(snapshot_steps=1, checkpoints=CheckpointSchedule(1)), is_snapshot_pinned=1
     ).snapshot
-    assert planned(Intervals(), keeps_snapshot=1, signaled=1).checkpoint
+    assert planned(Intervals(), is_snapshot_pinned=1, signaled=1).checkpoint
 
 
 @pytest.mark.parametrize(("digest_seconds", "interval"), [(0.0, 1), (0.00001, 1), (0.001, 34)])

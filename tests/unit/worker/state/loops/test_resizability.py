@@ -12,7 +12,8 @@ from tqdm import tqdm
 import reknit
 from reknit._utils.errors import UsageError
 from reknit.worker.state.loops.resizability import TransferMethod, choose_transfer, convert_count
-from reknit.worker.state.schedule import Measurements, ResizeWindow, allows_deferred_resize
+from reknit.worker.state.measurements import Measurements, ResizeWindow
+from reknit.worker.state.schedule import allows_deferred_resize
 
 
 def transfer(iterable: object, resizable: Any = False, **facts: bool) -> TransferMethod:
@@ -65,13 +66,13 @@ def test_invalid_declaration_is_rejected_without_the_launcher(resizable: Any) ->
     [
         {"resize_window": ResizeWindow.LATER},
         {"accumulating": 1},
-        {"postpone": 1},
+        {"must_postpone_save": 1},
         {"resize_deferred": 0},
     ],
 )
 def test_deferred_resize_waits_for_a_transferable_state(obstacle: dict[str, float]) -> None:
     boundary = dataclasses.replace(
-        Measurements(*[0.0] * 10), resize_window=ResizeWindow.NOW, resize_deferred=1
+        Measurements(), resize_window=ResizeWindow.NOW, resize_deferred=1
     )
     assert allows_deferred_resize(boundary)
     assert not allows_deferred_resize(dataclasses.replace(boundary, **obstacle))
