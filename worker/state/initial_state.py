@@ -112,7 +112,9 @@ def initialize(
     if source.checkpoint is not None:
         for name, item in items.values.items():
             if isinstance(item, torch.optim.Optimizer):
-                notes.append(_load_optimizer(name, item, source.checkpoint, source.groups, pairs))
+                notes.append(
+                    _load_optimizer(name, item, source.checkpoint, source.state_dicts, pairs)
+                )
         notes.append("learning rates, schedulers and plain values start as the script has set them")
     return "; ".join(notes)
 
@@ -120,13 +122,14 @@ def initialize(
 class _Source:
     """The state dicts of the models in a file.
 
-    For a reknit checkpoint, their tensors are placeholders.
+    For a reknit checkpoint, their tensors are *placeholders*, which have a shape and a dtype but
+    no data. ``state_dicts`` keeps them alive, so their IDs identify the saved weights.
     """
 
     def __init__(self, files: WeightFiles) -> None:
         self.checkpoint: LazyCheckpoint | None = None
         if files.form != "reknit":
-            self.groups = read_weights(files)
+            self.state_dicts = read_weights(files)
             return
 
         self.checkpoint = LazyCheckpoint(files.path)
@@ -143,8 +146,8 @@ class _Source:
             for name, (kind, *_) in self.checkpoint.description.items.items()
             if kind == "module"
         }
-        self.groups = dict(find_groups(state_dicts))
-        if not self.groups:
+        self.state_dicts = dict(find_groups(state_dicts))
+        if not self.state_dicts:
             raise UsageError(f"{files.path} contains no module with weights")
 
     def read(self, tensor: torch.Tensor) -> torch.Tensor:
@@ -190,13 +193,13 @@ def _match_models(
     pairs: _Pairs = {}
     for name, model in models.items():
         _check_writable(name, model, tensors[name])
-        matches = _match_groups(tensors[name], source.groups)
+        matches = _match_state_dicts(tensors[name], source.state_dicts)
         is_main_model = name == "model" or len(models) == 1
-        group = _find_state_dict(path, name, matches, is_main_model=is_main_model)
-        if group is None:
+        saved_name = _find_state_dict(path, name, matches, is_main_model=is_main_model)
+        if saved_name is None:
             continue
-        saved = source.groups[group]
-        values = {key: saved[saved_key] for key, saved_key in matches[group].taken.items()}
+        saved = source.state_dicts[saved_name]
+        values = {key: saved[saved_key] for key, saved_key in matches[saved_name].taken.items()}
         pairs |= _pair(name, tensors[name], values, source)
         loaded.append(name)
     if loaded:
@@ -215,14 +218,16 @@ def _match_models(
     )
 
 
-def _match_groups(tensors: Tensors, groups: Mapping[str, Tensors]) -> dict[str, Match]:
+def _match_state_dicts(tensors: Tensors, state_dicts: Mapping[str, Tensors]) -> dict[str, Match]:
     """Return how well each state dict in a file matches the tensors of a model."""
     tensor_ids = {key: id(tensor) for key, tensor in tensors.items()}
-    matches = {group: match(saved, tensor_ids) for group, saved in groups.items()}
+    matches = {saved_name: match(saved, tensor_ids) for saved_name, saved in state_dicts.items()}
 
     # Prefer the model's own weights to a moving average in the same file.
     without_averages = {
-        group: matches[group] for group in groups if AVERAGED_MODEL_BUFFER not in groups[group]
+        saved_name: matches[saved_name]
+        for saved_name in state_dicts
+        if AVERAGED_MODEL_BUFFER not in state_dicts[saved_name]
     }
     if any(candidate.is_complete for candidate in without_averages.values()):
         return without_averages
@@ -250,14 +255,16 @@ def _find_state_dict(
     """Return the name of the state dict in a weights file that matches a model, if there is one.
 
     Raises:
-        UsageError: If several groups match, or if the model's group does not match its parameters.
+        UsageError: If several state dicts match, or if the one with the model's name does not.
     """
-    same_name = [matches[group] for group in matches if group.rpartition(".")[2] == name]
+    same_name = [
+        matches[saved_name] for saved_name in matches if saved_name.rpartition(".")[2] == name
+    ]
     if same_name and not any(candidate.is_complete for candidate in same_name):
         raise _mismatch_error(path, name, same_name)
 
     try:
-        group = choose(matches, name, alone=is_main_model)
+        saved_name = choose(matches, name, alone=is_main_model)
     except LookupError as error:
         raise UsageError(
             f"{path} contains several sets of weights that match {name}: "
@@ -268,8 +275,8 @@ def _find_state_dict(
             ),
         ) from error
 
-    if group is not None:
-        return group
+    if saved_name is not None:
+        return saved_name
     if same_name:
         raise _mismatch_error(path, name, same_name)
     if is_main_model:
@@ -358,7 +365,7 @@ def _load_optimizer(
     name: str,
     optimizer: torch.optim.Optimizer,
     checkpoint: LazyCheckpoint,
-    groups: Mapping[str, Tensors],
+    state_dicts: Mapping[str, Tensors],
     pairs: _Pairs,
 ) -> str:
     """Load the saved state of each parameter that has received weights, and describe the result."""
@@ -380,7 +387,7 @@ def _load_optimizer(
         candidates = [name]
     saved: dict[int, Mapping[str, Any]] = {}
     for candidate in candidates:
-        saved |= _states_by_weight(checkpoint, candidate, groups)
+        saved |= _states_by_weight(checkpoint, candidate, state_dicts)
 
     state_dict = optimizer.state_dict()
     parameters = list(optimizers.numbered_parameters(optimizer, state_dict))
@@ -402,12 +409,12 @@ def _load_optimizer(
 
 
 def _states_by_weight(
-    checkpoint: LazyCheckpoint, name: str, model_states: Mapping[str, Tensors]
+    checkpoint: LazyCheckpoint, name: str, state_dicts: Mapping[str, Tensors]
 ) -> dict[int, Any]:
     """Return a saved optimizer's state for each parameter, by the ID of its placeholder."""
     weights = {
         strip_wrappers(f"{root}.{key}"): placeholder
-        for root, model_state in model_states.items()
+        for root, model_state in state_dicts.items()
         for key, placeholder in model_state.items()
     }
     state_dict = checkpoint.state_dict(name)

@@ -120,7 +120,8 @@ class LossWatcher:
     def _send(self, spikes: Sequence[LossSpike], *, after: Future[None] | None) -> None:
         if after is not None:
             wait([after])
-        located = tuple(self._locate(self._with_found_checkpoint(spike)) for spike in spikes)
+        with_earlier_results = [self._with_found_checkpoint(spike) for spike in spikes]
+        located = tuple(self._locate(spike) for spike in with_earlier_results)
         self._found_checkpoints = {
             spike.step: spike.good_step for spike in located if spike.has_checkpoint
         }

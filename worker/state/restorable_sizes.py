@@ -11,6 +11,11 @@ from .group import Group
 from .saved import SavedState
 from .snapshots.contents import PartContents
 
+# A source names a restriction, so that a later report can replace or lift it.
+_RESUME_SOURCE = "resume"
+_ACCUMULATION_SOURCE = "accumulation"
+_PARTITIONS_SOURCE = "partitions"
+
 _NOT_RESHARDABLE = (
     "parameters or optimizer states differ between ranks and are not shards of one DTensor; to "
     "resize the job, keep them equal on all ranks, or shard them with DTensor (for example, "
@@ -22,7 +27,7 @@ _INSIDE_ACCUMULATION = (
 )
 
 
-def require(world_size: int, reason: str, group: Group, *, source: str = "resume") -> None:
+def require(world_size: int, reason: str, group: Group, *, source: str = _RESUME_SOURCE) -> None:
     """Restrict the job to one world size.
 
     If the group has another size, this function ends the attempt.
@@ -30,13 +35,13 @@ def require(world_size: int, reason: str, group: Group, *, source: str = "resume
     usable_sizes.report(source, UsableSizes((world_size,), reason), world_size=group.size)
 
 
-def report_saved(saved: SavedState, items: Items, group: Group) -> None:
+def enforce_saved(saved: SavedState, items: Items, group: Group) -> None:
     """Report the restrictions of a state to restore, and end an attempt that violates them."""
-    _report_partitions(items, saved.world_size, group, is_reshardable=saved.is_reshardable)
+    _enforce_partitions(items, saved.world_size, group, is_reshardable=saved.is_reshardable)
     if not saved.header.inside_accumulation:
         return
     if not saved.header.is_result:
-        require(saved.world_size, _INSIDE_ACCUMULATION, group, source="accumulation")
+        require(saved.world_size, _INSIDE_ACCUMULATION, group, source=_ACCUMULATION_SOURCE)
     elif saved.resized:
         # Scripts usually discard these gradients, and no later snapshot could lift a restriction.
         group.report_once(
@@ -50,17 +55,21 @@ def report_snapshot(contents: PartContents, items: Items, group: Group) -> None:
     """Report the restrictions of a snapshot that is about to be written. This is collective."""
     part = contents.part
     is_reshardable = group.are_equal_on_all([part.replicated_digest, part.first_shard_digest])
-    _report_partitions(items, group.size, group, is_reshardable=is_reshardable)
+    _enforce_partitions(items, group.size, group, is_reshardable=is_reshardable)
     if part.inside_accumulation and not part.is_result:
-        require(group.size, _INSIDE_ACCUMULATION, group, source="accumulation")
+        require(group.size, _INSIDE_ACCUMULATION, group, source=_ACCUMULATION_SOURCE)
     else:
-        usable_sizes.report("accumulation", None, world_size=group.size)
+        _lift(_ACCUMULATION_SOURCE, group)
 
 
-def _report_partitions(
+def _lift(source: str, group: Group) -> None:
+    usable_sizes.report(source, usable=None, world_size=group.size)
+
+
+def _enforce_partitions(
     items: Items, world_size: int, group: Group, *, is_reshardable: bool
 ) -> None:
-    """Report a state that cannot be resharded.
+    """Require ``world_size`` if the state cannot be resharded.
 
     The restriction stays, since a restart loads finished trainings too.
     """
@@ -72,4 +81,4 @@ def _report_partitions(
         reason = _NOT_RESHARDABLE
     else:
         return
-    require(world_size, reason, group, source="partitions")
+    require(world_size, reason, group, source=_PARTITIONS_SOURCE)

@@ -105,7 +105,9 @@ class StateSearch:
         _, header = opened
         return header
 
-    def find(self, items: Items, *, fixed_interval: bool, is_rollback: bool) -> FoundState | None:
+    def find_or_skip_training(
+        self, items: Items, *, fixed_interval: bool, is_rollback: bool
+    ) -> FoundState | None:
         """Return the state of the current training, if it has one.
 
         If a later training has a saved state, this also marks the current one as skipped. The
@@ -167,7 +169,9 @@ class StateSearch:
                     continue
             if part.training < self._trainings.number:
                 continue
-            if part.previous in complete and self._is_unsaved_result(part):
+            # All ranks have gathered the same headers, so all or none enter the collective.
+            can_repeat_end = part.is_resumable_result and part.previous in complete
+            if can_repeat_end and not self._is_saved_on_any_rank(min_step=part.step):
                 # A Trainer that resumed after its last step would not write the final checkpoint
                 # again.
                 continue
@@ -178,12 +182,6 @@ class StateSearch:
 
     def _report_skipped(self, part: Part, problem: str) -> None:
         self._group.report(f"warning: skipped the snapshot of step {part.step}: {problem}")
-
-    def _is_unsaved_result(self, part: Part) -> bool:
-        """Return whether resuming from a snapshot would skip an uncommitted final checkpoint."""
-        if not (part.is_result and part.planned):
-            return False
-        return not self._is_saved_on_any_rank(min_step=part.step)
 
     def _is_saved_on_any_rank(self, *, min_step: int) -> bool:
         """Return whether the storage or the event log has such a checkpoint. This is collective."""

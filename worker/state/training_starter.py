@@ -53,7 +53,7 @@ class TrainingStarter:
 
         This is collective.
         """
-        result = self.search.find(
+        result = self.search.find_or_skip_training(
             items,
             fixed_interval=self.snapshotter.intervals.snapshot_steps is not None,
             is_rollback=self.guard.replay is not None,
@@ -62,7 +62,7 @@ class TrainingStarter:
             self._start_from_beginning(items)
             return None
 
-        restorable_sizes.report_saved(result.saved, items, self.group)
+        restorable_sizes.enforce_saved(result.saved, items, self.group)
         match result:
             case FromFinishedTraining(saved):
                 self.losses.restore(saved.losses)

@@ -129,7 +129,7 @@ class Restorer:
         self._load_all(without_tensors + generators, ignore_errors=ignore_errors)
 
         self._reader.drop_offers()
-        self._history.names.update(names)
+        self._history.record_names(names)
 
     def restore_generators(self, names: Collection[str]) -> None:
         """Load those of the named items that are random number generators."""

@@ -177,7 +177,11 @@ class Pipeline:
         return max(candidates, key=overlap, default=None)
 
     def _visit(self, node: _Node) -> Iterator[_Node]:
-        """Record the variables that an object holds directly, and yield the members to search."""
+        """Record the variables that an object holds directly, and yield the members to search.
+
+        A loader is classified before its members are visited, so its samplers and its dataset are
+        known by then.
+        """
         members = _members(node.value)
         self._classify(node, members.values())
         is_container = _has_type(node.value, *_CONTAINER_TYPES, types.GeneratorType)
@@ -237,6 +241,7 @@ class Pipeline:
         # inputs.
         if id(owner) not in self._sampler_ids:
             return None
+        # A list that was reached by another path need not be examined again.
         if (id(owner), name) in self._variables or _is_index_list(value):
             return IndexListVariable(owner, name, value)
         return None

@@ -179,6 +179,9 @@ class PositionTransfer:
     ) -> Any:
         """Return the argument for the ``load_state_dict()`` of the innermost iterable, if any.
 
+        At the same world size, this is the saved position. After a resize, it is ``None``, unless
+        the loop is inside an epoch and its position is valid at any world size.
+
         This is collective. All ranks take the same branch, because they must run the same loops
         with the same arguments, and have saved their frames after the same step.
         """

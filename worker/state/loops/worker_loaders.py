@@ -121,11 +121,7 @@ class WorkerLoaders:
         self, loader: DataLoader[Any], saved: LoaderState | None, observe: Observe
     ) -> LoaderIterator:
         """Start persistent workers from their saved state, if any, and give them to the loader."""
-        dataset = loader.dataset
-        key = (
-            f"{type(dataset).__qualname__} {skipping.length(dataset)} {loader.batch_size} "
-            f"{loader.num_workers}"
-        )
+        key = _key_of(loader)
         if key in self._latest:
             self._ambiguous.add(key)
             if self._latest[key].was_saved:
@@ -149,3 +145,12 @@ class WorkerLoaders:
             loader, iterator, next_epoch_outside, iterator.torch_iterator
         )
         return iterator
+
+
+def _key_of(loader: DataLoader[Any]) -> str:
+    """Return the key that identifies a loader after a restart. Checkpoints store it."""
+    dataset = loader.dataset
+    return (
+        f"{type(dataset).__qualname__} {skipping.length(dataset)} {loader.batch_size} "
+        f"{loader.num_workers}"
+    )

@@ -74,6 +74,16 @@ class Part(StoredPart, frozen=True, kw_only=True):
     batch_plans: dict[int, BatchPlan] = msgspec.field(default_factory=dict)
 
     @property
+    def repeats_last_iteration(self) -> bool:
+        """Whether the kind is ``RESULT_NEEDING_LAST_STEP``."""
+        return self.loop_ended
+
+    @property
+    def is_resumable_result(self) -> bool:
+        """Whether the kind is ``RESULT``, from which a resume continues after the loop."""
+        return self.is_result and self.planned
+
+    @property
     def training(self) -> int:
         """The number of the snapshot's training, starting at 1. Valid in the part of rank 0."""
         return len(self.final_checkpoints) + 1
@@ -207,7 +217,7 @@ def choose(
     has_same_size = previous.world_size == part.world_size == world_size
     if part.planned or not has_same_size:
         return part.snapshot
-    if part.loop_ended:
+    if part.repeats_last_iteration:
         return previous.snapshot
 
     is_verifiable = any(copy.has_digests for copy in latest)

@@ -187,19 +187,20 @@ class ReplicatedSnapshots:
         number = self._file_pair.next_number()
         older = self._file_pair.headers().get(number)
         if older is None:  # The pair is not full yet, as in the first two writes of an attempt.
-            self._retire_inherited()
+            # `latest` is still the snapshot before the one that is being written.
+            self._retire_inherited(keep=self.latest)
             self._create_file(number)
         elif older.snapshot in in_use:
             self._create_file(number)  # The checkpoint writer keeps the old pages alive.
         return number
 
-    def _retire_inherited(self) -> None:
+    def _retire_inherited(self, *, keep: SnapshotId | None) -> None:
         """Free the memory of obsolete inherited files for a new file.
 
         The first write keeps the resumed snapshot. The second one releases it too, and removes the
         spares from the agent's :attr:`addresses`, because no saver needs their copies anymore.
         """
-        self.inherited.release(keep=self.latest)
+        self.inherited.release(keep=keep)
         if self._has_spares:
             agent_channel.send(self._agent, agent_channel.Peers(self._generation, self.addresses))
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 
 import torch
 
@@ -24,6 +24,10 @@ class LoadHistory:
         self.names: set[str] = set()
         self._checksums: dict[tuple[StoredTensor, Block], int] = {}
 
+    def record_names(self, names: Iterable[str]) -> None:
+        """Record that a restore has tried to load these items."""
+        self.names.update(names)
+
     def record(self, tensors: Mapping[StoredTensor, torch.Tensor]) -> None:
         """Record the checksums of tensors that were just read.
 
@@ -33,9 +37,9 @@ class LoadHistory:
         for stored, tensor in tensors.items():
             block = dtensors.own_block(tensor)
             # The states of ring mode have no checksums of single tensors.
-            matches_checksum = stored.checksum != 0
+            has_checksum = stored.checksum != 0
             has_same_algorithm = stored.device_checksum or tensor.is_cpu
-            if matches_checksum and has_same_algorithm and block == Block.of(stored):
+            if has_checksum and has_same_algorithm and block == Block.of(stored):
                 self._checksums[stored, block] = stored.checksum
             elif (stored, block) not in self._checksums:
                 unknown[stored] = tensor

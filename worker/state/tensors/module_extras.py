@@ -79,7 +79,7 @@ def _read_gradients(module: nn.Module) -> dict[str, Any]:
         else:
             dense[name] = gradient
         # DDP divides a gradient in a bucket by the world size, but multiplies any other by the
-        # reciprocal.
+        # reciprocal. The rounding differs, so an exact resume must restore the view.
         if parameter in views:
             in_buckets.append(name)
     return {"grad": dense, "in_buckets": in_buckets, "sparse_grad": sparse}
@@ -127,7 +127,7 @@ def load_buffers(
         if saved is not None and id(saved) not in targets:
             targets[id(saved)] = restore(saved, buffers.get(attribute))
 
-        target = targets.get(id(saved))
+        target = None if saved is None else targets[id(saved)]
         if attribute in buffers:
             buffers[attribute] = target
         else:
