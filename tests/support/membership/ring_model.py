@@ -115,7 +115,7 @@ class Workers(FakeCluster):
                 process.stopping = True
                 self._leave(process)
             case CheckpointCommitted():
-                process.saving.committed(event.step)
+                process.saving.record_commit(event.step)
 
     def _leave(self, process: Process) -> None:
         """Handle a leave request, like `Run.leave`."""
@@ -173,7 +173,7 @@ class Workers(FakeCluster):
             return
         checkpoint = f"{process.run}-{len(self.disk)}"
         self.disk.append((process.run, checkpoint, copy.step))
-        process.saving.committed(copy.step)
+        process.saving.record_commit(copy.step)
         committed = CheckpointCommitted(
             checkpoint=checkpoint, step=copy.step, path="", bytes=1, seconds=0.0
         )
@@ -275,7 +275,7 @@ class Workers(FakeCluster):
             kept = leader.has_state and leader.step >= max(1, restorable)
             if not kept:
                 leader.step = max(restorable, 0)
-                leader.saving.restored(self.now, leader.step, is_saved=True)
+                leader.saving.record_restore(self.now, leader.step, is_saved=True)
             leader.has_state, leader.owners = True, ()
             leader.synced = leader.step > 0
             if leader.step or world.generation > 1:

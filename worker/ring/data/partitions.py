@@ -220,6 +220,8 @@ class WorkerInfoProbe:
 class Partitioner:
     """Splits an iterable dataset into partitions.
 
+    The constructor may read a few samples to probe the dataset, which reseeds the generators.
+
     Args:
         dataset: The iterable dataset. Each partition uses a shallow copy of it.
         parts: The requested number of partitions.
@@ -263,22 +265,26 @@ class Partitioner:
         Raises:
             UsageError: If ``worker_init_fn`` splits the dataset without reading ``num_workers``.
         """
-        parts = max(2, self.parts)
+        parts = max(2, self.parts)  # `_check_worker_init_fn` always needs two probes.
         first = self._probe(0, parts)
         second = self._probe(1, parts)
         if not first.is_comparable or first.digest == second.digest:
             return False
 
+        self._check_worker_init_fn(first, second)
+        if self.parts == 1 or not first.read_num_workers:
+            return False
+        last = self._probe(self.parts - 1, self.parts)
+        return last.is_comparable
+
+    def _check_worker_init_fn(self, first: _ProbeResult, second: _ProbeResult) -> None:
+        """Validate ``worker_init_fn``, given the probes of two partitions that differ."""
         if self._worker_init_fn is not None and second.is_comparable and not first.read_num_workers:
             raise UnsupportedInRingMode(
                 "worker_init_fn splits the dataset without reading the number of loader workers, "
                 "so some samples would be skipped",
                 hint="use torch.utils.data.get_worker_info().num_workers in worker_init_fn",
             )
-        if self.parts == 1 or not first.read_num_workers:
-            return False
-        last = self._probe(self.parts - 1, self.parts)
-        return last.is_comparable
 
     def _probe(self, part: int, parts: int) -> _ProbeResult:
         """Read the first samples of a partition, to find out whether the dataset shards itself."""

@@ -1,8 +1,9 @@
 """Builds micro-batches from an iterable dataset.
 
-The dataset is split into one partition per micro-batch of a step (see ``partitions``). A *lane* is
-the index of a partition. A *resume point* is a saved state of the dataset, from which a worker can
-open a partition without rereading it.
+The dataset is split into one partition per slot (see ``partitions``). A *lane* is the index of a
+partition. If the dataset cannot be split, all slots share lane 0. A *resume point* is a saved state
+of the dataset, from which a worker can open a partition without rereading it. A *note* reports the
+progress of a lane to the other workers.
 
 The random seed for each sample depends only on the sample's position, so the result does not depend
 on which worker read the preceding samples.
@@ -403,8 +404,8 @@ class StreamBatches(Batches):
     def _locate(self, step: int, slot: int) -> BatchPosition:
         position = self._position_at(step)
         # Without a limit on the steps, the number of epochs ends the run.
-        is_limited_by_epochs = self.schedule.endless
-        is_last_epoch = is_limited_by_epochs and position.epoch + 1 >= self.schedule.epochs
+        has_no_step_limit = self.schedule.endless
+        is_last_epoch = has_no_step_limit and position.epoch + 1 >= self.schedule.epochs
         return BatchPosition(
             epoch=position.epoch,
             step_in_epoch=step - position.epoch_start_step,

@@ -32,8 +32,13 @@ from .slot_gradients import add_gradients, check_finite, copy_gradients
 class GradientBuffer:
     """A flat buffer, and the memory on the model's device in which its gradients are added.
 
-    On the CPU, `gradients` is a view of `host`. On an accelerator, it has separate memory until it
-    is downloaded. If the transport reduces on the device, only the trailer of `host` is used.
+    The fields depend on where the gradients reside:
+
+        residency                  host              gradients       views
+        on the CPU                 whole buffer      view of `host`  set
+        before the download        None              device memory   set
+        downloaded                 whole buffer      view of `host`  empty
+        reduced on the device      only the trailer  device memory   set
     """
 
     host: Buffer | None  # None until it is needed, if the gradients have their own memory.
@@ -123,23 +128,16 @@ class SlotSums:
         sums = self._sums
         slots = range(slot, slot + 1)
         # A recovery can add earlier slots.
-        index = bisect.bisect(sums, slot, key=lambda item: item.slots.start)
+        insertion = bisect.bisect(sums, slot, key=lambda item: item.slots.start)
         may_merge = into is None  # Otherwise the all-reduce may already be reading the buffer.
-        if may_merge and self._continues_previous(index, slots, blocks):
-            index -= 1
-            target = sums[index]
-            assert not target.buffer.is_downloaded
-            add_gradients(layout, target.buffer.views, scale)
-            target.slots = range(target.slots.start, slots.stop)
+        if may_merge and self._continues_previous(insertion, slots, blocks):
+            index = insertion - 1
+            self._extend_sum(sums[index], slots, scale)
         else:
-            # Download the complete sums first, so that their device memory can be freed.
-            for item in sums:
-                if not blocks.can_grow(item.slots):
-                    self._move_to_host(item, shape)
-            buffer = self.allocate(shape) if into is None else into
-            target = _Sum(slots, buffer)
-            sums.insert(index, target)
-            copy_gradients(layout, buffer.views, scale, copied)
+            index = insertion
+            sums.insert(index, self._start_sum(slots, blocks, shape, into))
+            copy_gradients(layout, sums[index].buffer.views, scale, copied)
+        target = sums[index]
 
         is_finite = check_finite(layout, target.buffer.gradients, self._downloads)
         self._flat.drop_gradients()
@@ -147,6 +145,20 @@ class SlotSums:
         if may_merge and self._continues_previous(index, target.slots, blocks):
             self._merge_into_previous(index)
         return is_finite
+
+    def _extend_sum(self, target: _Sum, slots: range, scale: float) -> None:
+        assert not target.buffer.is_downloaded
+        add_gradients(self._flat.gradient_layout, target.buffer.views, scale)
+        target.slots = range(target.slots.start, slots.stop)
+
+    def _start_sum(
+        self, slots: range, blocks: Blocks, shape: Shape, into: GradientBuffer | None
+    ) -> _Sum:
+        # Download the complete sums first, so that their device memory can be freed.
+        for item in sums:
+            if not blocks.can_grow(item.slots):
+                self._move_to_host(item, shape)
+        return _Sum(slots, self.allocate(shape) if into is None else into)
 
     def _continues_previous(self, index: int, slots: range, blocks: Blocks) -> bool:
         """Return whether ``slots`` may be added to the sum before position ``index``."""

@@ -38,7 +38,7 @@ class CheckpointRequests:
     def __init__(self, schedule: CheckpointSchedule | None, grace: float, now: float) -> None:
         self.grace = grace
         # The number of steps in the latest checkpoint that is known to be committed.
-        self.saved = 0
+        self.saved_steps = 0
 
         self._schedule = schedule
         # The number of steps in the latest checkpoint that was started.
@@ -58,23 +58,23 @@ class CheckpointRequests:
         """Make a checkpoint due unless one with at least `num_steps` steps has been started."""
         self._requested_steps = max(self._requested_steps, num_steps)
 
-    def committed(self, num_steps: int) -> None:
+    def record_commit(self, num_steps: int) -> None:
         """Record that a checkpoint of `num_steps` steps is durable."""
-        self.saved = max(self.saved, num_steps)
+        self.saved_steps = max(self.saved_steps, num_steps)
 
-    def restored(self, now: float, num_steps: int, *, is_saved: bool) -> None:
+    def record_restore(self, now: float, num_steps: int, *, is_saved: bool) -> None:
         """Record that the run continues after `num_steps` steps."""
         self._in_progress = None
         self._taken_steps = num_steps
         self._taken_at = now
         if is_saved:
-            self.saved = num_steps
+            self.saved_steps = num_steps
 
     def _reset_if_rolled_back(self, now: float, step: int) -> None:
         """Forget all checkpoints if a peer has restored a state that precedes the latest one."""
-        if max(self.saved, self._taken_steps) > step:
+        if max(self.saved_steps, self._taken_steps) > step:
             # Only that peer knows the correct counts. `follow` raises them from 0 again.
-            self.restored(now, num_steps=0, is_saved=True)
+            self.record_restore(now, num_steps=0, is_saved=True)
 
     def begin_step(
         self, now: float, step: int, activity: SaveActivity, *, training_step: int | None
@@ -101,7 +101,7 @@ class CheckpointRequests:
             awaited = self._leave.num_steps
         return SaveStatus(
             taken=self._taken_steps,
-            saved=self.saved,
+            saved=self.saved_steps,
             awaited=awaited,
             is_due=is_due,
             activity=activity,
@@ -117,7 +117,7 @@ class CheckpointRequests:
     def follow(self, now: float, commit: Committed) -> None:
         """Record what the ring has reported and decided in a step."""
         decision = commit.decision
-        self.committed(decision.saving.saved)
+        self.record_commit(decision.saving.saved)
         if self._in_progress is not None and decision.saving.activity is SaveActivity.IDLE:
             self._conclude(self._in_progress, commit)
 
@@ -138,7 +138,7 @@ class CheckpointRequests:
         """
         self._in_progress = None
         num_steps = start.step + 1
-        if self.saved >= num_steps:
+        if self.saved_steps >= num_steps:
             return
         if _writers(start) != _writers(end):
             self.request(num_steps + 1)  # Any later checkpoint replaces the failed one.
@@ -154,13 +154,13 @@ class CheckpointRequests:
         """Return whether this leaving worker waits for a ring that can save `num_steps` steps."""
         if self._leave is None or self._has_failed:
             return False
-        return self.saved < num_steps and not self.is_urgent(now)
+        return self.saved_steps < num_steps and not self.is_urgent(now)
 
     def waits_for_commit(self, now: float) -> bool:
         """Return whether this leaving worker waits for a commit, in case too few nodes remain."""
         if self._leave is None or self._has_failed:
             return False
-        return self.saved < self._leave.num_steps and self.remaining_grace(now) > 0
+        return self.saved_steps < self._leave.num_steps and self.remaining_grace(now) > 0
 
     def is_urgent(self, now: float) -> bool:
         """Return whether too little of the grace period remains to wait for other workers."""

@@ -69,8 +69,8 @@ class Finishing:
         return op.GatherFinalDigests(
             rank=membership.rank,
             size=len(membership.ring),
-            weights=digest,
-            state=self._weights.optimizer_digest,
+            weights_digest=digest,
+            optimizer_digest=self._weights.optimizer_digest,
         )
 
     def on_final_digests_received(self, event: ev.FinalDigestsReceived) -> None:

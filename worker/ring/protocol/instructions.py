@@ -110,8 +110,8 @@ class GatherFinalDigests(msgspec.Struct, frozen=True):
 
     rank: int
     size: int
-    weights: int
-    state: int
+    weights_digest: int
+    optimizer_digest: int
 
 
 class SendGoodbye(msgspec.Struct, frozen=True):

@@ -40,8 +40,9 @@ class Leaving:
       training loop.
 
     These are independent facts and not phases: for example, the run can end at any point. A `break`
-    in the script sets `left_loop` instead of `reason`. If the whole run is `stopping`, a commit
-    drains no worker. Other classes only read these attributes.
+    in the script sets only `has_left_loop`. It sets `reason` later, once the worker is drained.
+    If the whole run is `stopping`, a commit drains no worker. Other classes only read these
+    attributes.
     """
 
     def __init__(
@@ -56,7 +57,7 @@ class Leaving:
         self.drained = False  # It has handed over its slots, and has reported that it is idle.
         self.stopping = False  # The whole run was asked to stop.
         self.exit_reason: str | None = None  # Why it has permanently left the run.
-        self.left_loop = False  # The script has left the training loop before the last step.
+        self.has_left_loop = False  # The script has left the training loop before the last step.
         self._loop_start = 0  # The step at which the script has entered the loop.
         self._output = output
         self._membership = membership
@@ -76,7 +77,7 @@ class Leaving:
 
     def loop_status(self) -> LoopStatus:
         """Return whether and how this worker's script has left its training loop."""
-        if not self.left_loop:
+        if not self.has_left_loop:
             return LoopStatus(runs_since=self._loop_start)
         if not self._log.own_slots():
             return LoopStatus()  # The step lacks nothing.
@@ -153,7 +154,7 @@ class Leaving:
 
     def leave_loop(self) -> None:
         """Record that the script has left the training loop."""
-        self.left_loop = True
+        self.has_left_loop = True
 
     def set_leavers(self, workers: Iterable[str]) -> None:
         """Record the members that have reported in the handshake that they are leaving."""
@@ -173,7 +174,7 @@ class Leaving:
         if decision.stop or self.stopping:
             return
 
-        if self.left_loop and self._is_idle_after(committed):
+        if self.has_left_loop and self._is_idle_after(committed):
             self._report_drained()
         if self.is_leaving and self._is_released_by(committed):
             self._report_drained()

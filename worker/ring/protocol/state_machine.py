@@ -273,7 +273,7 @@ class RingProtocol:
             ev.CopyFinished: self.source.on_copy_finished,
             ev.CopyFailed: self.source.on_copy_failed,
             ev.CheckpointDue: lambda event: self.checkpoints.request(event.step),
-            ev.Saved: lambda event: self.checkpoints.committed(event.step),
+            ev.Saved: lambda event: self.checkpoints.record_commit(event.step),
             ev.PeerLeaving: self.leaving.on_peer_leaving,
             ev.LeaveRequested: self.leaving.on_leave_requested,
             ev.RunStopRequested: self.leaving.on_stop_requested,
@@ -364,7 +364,7 @@ class RingProtocol:
 
     def _on_state_restored(self, event: ev.StateRestored) -> None:
         if self.joining.accept_restored(event):
-            self.checkpoints.restored(self.output.now, event.step, is_saved=event.saved)
+            self.checkpoints.record_restore(self.output.now, event.step, is_saved=event.saved)
 
     def _on_copy_started(self, event: ev.CopyStarted) -> None:
         self.source.on_copy_started(event)
@@ -373,7 +373,7 @@ class RingProtocol:
     def _on_catch_up_result_received(self, event: ev.CatchUpResultReceived) -> None:
         try:
             # After a `break`, the worker leaves when it sees a further result.
-            if not self.leaving.left_loop:
+            if not self.leaving.has_left_loop:
                 self.log.check_can_reach(event.result.commit.step + 1)
         except StaleGeneration as error:
             self.output.fail(error)

@@ -19,6 +19,11 @@ class ProtocolStatus:
 
     The protocol changes under `RingDriver.lock`. Any thread may read a single value without that
     lock, but must hold it to obtain several consistent values or to iterate over a mapping.
+
+    A request to leave sets `leave_reason`, and also `stopping` if it concerns the whole run. The
+    worker trains on until it has left (`exit_reason`), or until the ring ends the run early
+    (`run_interrupted`) and agrees on the final state (`finished`). `closed` follows in both cases.
+    In contrast, `interrupted` concerns only the current ring, which a recovery may replace.
     """
 
     __slots__ = ("_protocol",)
@@ -197,7 +202,7 @@ class ProtocolStatus:
     @property
     def saved_step(self) -> int:
         """The number of steps in the latest checkpoint that is known to be on disk."""
-        return self._protocol.checkpoints.saved
+        return self._protocol.checkpoints.saved_steps
 
     @property
     def can_serve_catch_up(self) -> bool:

@@ -31,6 +31,8 @@ class SendProgress(Protocol):
 class Result:
     """The all-reduce result of one committed step.
 
+    The buffer may be reused once the result is `released` and no longer `sending`.
+
     Attributes:
         buffer: The sum over all slots, not yet divided.
         link: This link reads the buffer until `link.done >= ticket`.

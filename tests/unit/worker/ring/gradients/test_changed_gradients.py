@@ -146,3 +146,20 @@ def test_change_before_any_chunk_is_taken_does_not_break_ring():
     assert harness.broken == []
     assert harness.shared.partial_slot.invalidated is None
     assert not harness.overlap.enabled
+
+
+def test_repeating_an_abandoned_slot_retracts_its_chunks():
+    harness = OverlapHarness(tower())
+    for _ in range(WARMUP_SLOTS):
+        harness.begin()
+        harness.slot(plain)
+    harness.begin()
+    harness.flat.begin_slot()
+    harness.overlap.begin(harness.step, 0, full=True, last=True)
+    plain(harness.model, harness.step)
+    assert harness.ready_chunks() > 0
+    harness.overlap.cancel()
+    assert harness.broken == []
+
+    harness.slot(plain)
+    assert harness.broken == [7]
