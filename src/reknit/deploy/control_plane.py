@@ -48,9 +48,8 @@ from .service_health import (
     ServiceMonitor,
     ping_services,
 )
-
-# The monitor service writes the dashboard's port to this file, or the reason why it has none.
-DASHBOARD_PORT_FILE = "monitor.port"
+from .dashboard_reader import DASHBOARD_PORT_FILE, DashboardMessage, DashboardReader
+from .hosted_broker import BrokerAddress, HostedBroker
 
 # Seconds between checks of the broker while the connection to it is down.
 _DISCONNECTED_CHECK_INTERVAL = 0.25
@@ -58,8 +57,6 @@ _DISCONNECTED_CHECK_INTERVAL = 0.25
 # because it uses the disconnect of an unresponsive client as evidence of a failure.
 _RESTART_MODE_BROKER_PING_INTERVAL = 5
 
-# Seconds to wait for the lock on the broker's directory.
-_LOCK_TIMEOUT = 0.3
 # Seconds for stopping the broker, copying its last events and releasing its lock.
 _STOP_TIMEOUT = 30.0
 # Seconds to wait for a broker that another process runs.
@@ -74,35 +71,24 @@ _TRACE_DIR_VARIABLE = "REKNIT_TRACE_DIR"
 _TOKEN_FILE_VARIABLE = "REKNIT_MONITOR_TOKEN_FILE"  # noqa: S105 - a variable name
 
 
-class DashboardMessage(NamedTuple):
-    """A message with the dashboard's URL, or with the reason why it is unavailable."""
+class _PeerBroker(NamedTuple):
+    """A broker that another launcher of the job runs and supervises, with its services."""
 
-    text: str
-    is_available: bool
+    endpoint: Endpoint
 
 
-class _Role(enum.Enum):
-    """The responsibility of this process for the broker and the services."""
+class _ExternalBroker(NamedTuple):
+    """A broker that no launcher runs. This process only warns of unresponsive services."""
 
-    # This process runs them, and restarts them when they fail.
-    HOST = enum.auto()
-    # Another launcher of the job runs them, so this process supervises nothing.
-    PEER_CLIENT = enum.auto()
-    # They are independent of the launchers. This process only warns of unresponsive services.
-    EXTERNAL_CLIENT = enum.auto()
+    endpoint: Endpoint
 
 
 class ControlPlane:
     """The broker and the services of a job, supervised for the lifetime of the launcher.
 
-    First select the broker, which determines the role of this process:
-
-    * `use_external_broker` makes it an `EXTERNAL_CLIENT`.
-    * `try_start_broker` and `start_or_join` make it the `HOST` if they start the broker. Otherwise,
-      it remains a `PEER_CLIENT`. In a rendezvous, call `set_broker_address` first.
-
-    Then, in any role, call `serve`, run `watch` as a task, and finally call `stop`. Call all
-    methods on the main thread.
+    First select the broker with `use_external_broker`, `use_peer_broker`, `try_start_broker` or
+    `start_or_join`. Then call `serve`, run `watch` as a task, and finally call `stop`, whichever
+    process runs the broker. Call all methods on the main thread.
 
     Args:
         directory: The directory with the broker's store, or None for an external broker.
@@ -122,45 +108,38 @@ class ControlPlane:
         restart_mode_only: bool = False,
     ) -> None:
         self.directory = directory
-        self._role = _Role.PEER_CLIENT
         self._log_directory = logs
         self._supervisor = supervisor
         self._notify = notify
-        self._endpoint: Endpoint | None = None
-
-        # The broker that this process may start.
-        self._broker: Broker | None = None
-        # Holds the lock on `directory` while the broker runs.
-        self._directory_lock = contextlib.ExitStack()
-        self._host = loopback()
-        self._port = 0
-        self._credentials: BrokerCredentials | None = None
         self._broker_ping_interval = _RESTART_MODE_BROKER_PING_INTERVAL if restart_mode_only else 1
-        self._watchdog: BrokerWatchdog | None = None
+        self._dashboard = DashboardReader(logs)
+        # None until a broker is selected.
+        self._selected: HostedBroker | _PeerBroker | _ExternalBroker | None = None
 
-        self._dashboard: DashboardMessage | None = None
-        self._dashboard_read: Future[None] | None = None
+    @property
+    def _hosted(self) -> HostedBroker | None:
+        return self._selected if isinstance(self._selected, HostedBroker) else None
 
     @property
     def hosts_broker(self) -> bool:
         """Whether this process runs the broker."""
-        return self._role is _Role.HOST
+        return self._hosted is not None
 
     @property
     def storage_problem(self) -> str | None:
         """Why the local broker cannot store events, if `watch` has found that it cannot."""
-        return self._watchdog.storage_problem if self._watchdog else None
+        return self._hosted.storage_problem if self._hosted else None
 
     @property
     def endpoint(self) -> Endpoint:
         """The broker's URL and credentials. A broker must have been selected or started."""
-        assert self._endpoint is not None
-        return self._endpoint
+        assert self._selected is not None
+        return self._selected.endpoint
 
     @property
     def process_ids(self) -> tuple[ProcessId, ...]:
         """The broker's process, or an empty tuple if another process runs the broker."""
-        pid = self._broker.pid if self._broker else None
+        pid = self._hosted.broker.pid if self._hosted else None
         return (ProcessId.of(pid, "broker"),) if pid else ()
 
     @property
@@ -172,61 +151,28 @@ class ControlPlane:
 
         Each call refreshes the message in the background.
         """
-        is_reading = self._dashboard_read is not None and not self._dashboard_read.done()
-        if self.hosts_broker and not is_reading:
-            self._dashboard_read = state_files.writer.call(self._read_dashboard)
-        return self._dashboard
-
-    def _read_dashboard(self) -> None:
-        self._dashboard = read_dashboard_message(self._log_directory, self.endpoint)
+        return self._dashboard.poll(self.endpoint) if self.hosts_broker else None
 
     def use_external_broker(self, endpoint: Endpoint) -> None:
         """Select an existing NATS broker instead of starting one."""
-        self._role = _Role.EXTERNAL_CLIENT
-        self._endpoint = endpoint
+        self._selected = _ExternalBroker(endpoint)
 
-    def set_broker_address(
-        self, endpoint: Endpoint, host: str, port: int, credentials: BrokerCredentials
-    ) -> None:
-        """Fix the broker's address and credentials, so that any node can start it."""
-        self._endpoint = endpoint
-        self._host = host
-        self._port = port
-        self._credentials = credentials
+    def use_peer_broker(self, endpoint: Endpoint) -> None:
+        """Select the broker that another launcher of the job runs."""
+        self._selected = _PeerBroker(endpoint)
 
-    def try_start_broker(self, holder: str, *, host: str = "", port: int = 0) -> bool:
+    def try_start_broker(self, holder: str, address: BrokerAddress) -> bool:
         """Start the local NATS broker. Return False if another process already runs it.
 
+        `holder` is the command, such as `run`, that is recorded in the lock on the directory.
         Call this on the main thread, because the kernel kills the broker when the thread that
         started it exits.
         """
         assert self.directory is not None
-        if host:
-            self._host = host
-        timeout = _LOCK_TIMEOUT
-        if self.directory.holder().startswith(broker_lookup.READ_ONLY_HOLDER):
-            # A read-only command releases the lock quickly, so wait for it.
-            timeout = broker_lookup.READER_TIMEOUT
-        if not self._directory_lock.enter_context(self.directory.control(holder, wait=timeout)):
-            self._directory_lock.close()
+        hosted = HostedBroker.try_start(self.directory, holder, address, self._broker_ping_interval)
+        if hosted is None:
             return False
-
-        try:
-            self._broker = broker_lookup.start_broker(
-                self.directory,
-                host=self._host,
-                port=port or self._port,
-                any_port=self._endpoint is None,
-                credentials=self._credentials,
-                ping_interval=self._broker_ping_interval,
-            )
-        except BaseException:
-            self._directory_lock.close()
-            raise
-
-        self._role = _Role.HOST
-        if self._credentials is None:  # Otherwise, `set_broker_address` has set the endpoint.
-            self._endpoint = self._broker.endpoint
+        self._selected = hosted
         self.directory.save_endpoint(self.endpoint)
         return True
 
@@ -234,13 +180,13 @@ class ControlPlane:
         """Start the local broker, or use it if another process on this machine runs it."""
         assert self.directory is not None
         deadline = time.monotonic() + _JOIN_TIMEOUT
-        while not self.try_start_broker(holder, host=host, port=port):
+        while not self.try_start_broker(holder, BrokerAddress(host, port)):
             endpoint = self.directory.endpoint()
             if endpoint is not None:
                 with contextlib.suppress(ControlPlaneUnreachable):
                     bus = await Bus.connect(endpoint, source="launcher-look", timeout=1.0)
                     await bus.close()
-                    self._endpoint = endpoint
+                    self.use_peer_broker(endpoint)
                     return
             if time.monotonic() > deadline:
                 raise ControlPlaneUnreachable(
@@ -317,20 +263,16 @@ class ControlPlane:
 
         `on_broker_restart` is called each time a new broker process starts.
         """
-        if self._role is _Role.EXTERNAL_CLIENT:
+        if isinstance(self._selected, _ExternalBroker):
             await self._supervise(bus, ServiceMonitor(supervisor=None, notify=self._notify))
-        elif self._role is _Role.HOST:
-            assert self._broker is not None
-            assert self.directory is not None
-            self._watchdog = BrokerWatchdog(
-                self._broker, self.directory, self._notify, on_broker_restart
-            )
+        elif self._hosted is not None:
+            watchdog = self._hosted.attach_watchdog(self._notify, on_broker_restart)
             async with Tasks() as tasks:
                 if self.endpoint.key:
-                    tasks.start(self._watchdog.reload_certificates_forever())
-                await self._supervise(bus, ServiceMonitor(self._supervisor, self._notify))
+                    tasks.start(watchdog.reload_certificates_forever())
+                await self._supervise(bus, ServiceMonitor(self._supervisor, self._notify), watchdog)
 
-    async def _supervise(self, bus: Bus, services: ServiceMonitor) -> None:
+    async def _supervise(self, bus: Bus, services: ServiceMonitor, watchdog: BrokerWatchdog | None = None) -> None:
         """Poll the local broker and the services until the supervisor stops."""
         # A broker that exits breaks the connection, so a disconnect triggers an immediate check.
         disconnected = asyncio.Event()
@@ -344,14 +286,17 @@ class ControlPlane:
             if self._supervisor.stopping():
                 return
 
-            if self._watchdog is not None:
-                await self._watchdog.poll()
+            if watchdog is not None:
+                await watchdog.poll()
             await services.poll(bus)
 
     def stop(self) -> None:
         """Stop the broker gracefully and release the lock on its data directory."""
+        hosted = self._hosted
+        if hosted is None:
+            return
         try:
-            BackgroundWriter("broker-stop").call(self._stop).result(_STOP_TIMEOUT)
+            BackgroundWriter("broker-stop").call(lambda: hosted.stop(self._notify)).result(_STOP_TIMEOUT)
         except TimeoutError:
             self._notify(
                 f"failed to stop the broker: the state directory {self._log_directory.home} is not "
@@ -359,37 +304,10 @@ class ControlPlane:
                 warning=True,
             )
 
-    def _stop(self) -> None:
-        if self._broker is not None:
-            warning = self._broker.stop()
-            if warning is not None:
-                self._notify(warning, warning=True)
-        self._directory_lock.close()
-
     def kill(self) -> None:
         """Kill the broker immediately."""
-        if self._broker is not None:
-            self._broker.kill()
-
-
-def read_dashboard_message(
-    directory: ControlDirectory, endpoint: Endpoint | None
-) -> DashboardMessage | None:
-    """Return the message about the dashboard, or None until the monitor service has started."""
-    try:
-        content = (directory.path / DASHBOARD_PORT_FILE).read_text().strip()
-    except OSError:
-        return None
-    if not content.isdecimal():
-        return DashboardMessage(f"dashboard unavailable: {content}", is_available=False)
-
-    url = with_token(
-        f"http://{join(loopback(), int(content))}/",
-        read_token(directory.path / TOKEN_FILE),
-        on_terminal=output.is_terminal(sys.stderr),
-        secured=endpoint is None or bool(endpoint.key),
-    )
-    return DashboardMessage(f"dashboard: {url}", is_available=True)
+        if self._hosted is not None:
+            self._hosted.broker.kill()
 
 
 @contextlib.contextmanager

@@ -26,6 +26,7 @@ from pathlib import Path
 
 import msgspec
 
+from .hosted_broker import BrokerAddress, BrokerIdentity
 from reknit._utils import output
 from reknit._utils.errors import RendezvousTimeout, Unauthorized, UsageError
 from reknit.bus.bus import Bus
@@ -197,9 +198,10 @@ async def connect(role: RendezvousRole, plane: ControlPlane, source: str) -> Bus
     # host itself.
     everywhere = "::" if ":" in role.address else "0.0.0.0"  # noqa: S104
     interface = rendezvous.host if is_loopback(rendezvous.host) else everywhere
-    plane.set_broker_address(endpoint, interface, rendezvous.port, credentials)
+    plane.use_peer_broker(endpoint)
     if role.may_host:
-        await _start_broker(role, plane)
+        address = BrokerAddress(interface, rendezvous.port, BrokerIdentity(endpoint, credentials))
+        await _start_broker(role, plane, address)
 
     greeting = None if plane.hosts_broker else await _read_greeting(rendezvous)
     if greeting is not None:
@@ -207,7 +209,7 @@ async def connect(role: RendezvousRole, plane: ControlPlane, source: str) -> Bus
         # has lost the race for the port, or hosted an earlier run. Add the real broker's name to
         # the endpoint, so that commands such as `reknit status` do not read the local store.
         endpoint = msgspec.structs.replace(endpoint, store=greeting.server_name)
-        plane.set_broker_address(endpoint, interface, rendezvous.port, credentials)
+        plane.use_peer_broker(endpoint)
 
     try:
         return await Bus.connect(endpoint, source=source, timeout=rendezvous.timeout)
@@ -218,12 +220,12 @@ async def connect(role: RendezvousRole, plane: ControlPlane, source: str) -> Bus
         ) from None
 
 
-async def _start_broker(role: RendezvousRole, plane: ControlPlane) -> None:
+async def _start_broker(role: RendezvousRole, plane: ControlPlane, address: BrokerAddress) -> None:
     """Start the job's broker, or wait until another launcher on this host has started it."""
     rendezvous = role.rendezvous
     deadline = time.monotonic() + _LOCAL_TIMEOUT
     try:
-        while not plane.try_start_broker("run"):
+        while not plane.try_start_broker("run", address):
             if await _is_served(role):
                 return
             if time.monotonic() > deadline:

@@ -23,7 +23,9 @@ from reknit.events import AnyHeartbeat, ServerHeartbeat
 from reknit.telemetry import environment
 
 from . import broker_lookup, process_supervisor
-from .control_plane import DASHBOARD_PORT_FILE, ControlPlane, read_dashboard_message
+from .control_plane import ControlPlane
+from .dashboard_reader import DASHBOARD_PORT_FILE, read_dashboard_message
+from .hosted_broker import BrokerAddress
 from .local_addresses import check_host
 from .service_health import SERVICES
 
@@ -152,7 +154,7 @@ class _Supervisor:
         process_supervisor.become_supervisor(self._on_signal)
         bus = None
         try:
-            if not self._plane.try_start_broker("up", host=self._host, port=self._port):
+            if not self._plane.try_start_broker("up", BrokerAddress(self._host, self._port)):
                 raise UsageError(
                     f"another process already runs the broker: {self._directory.holder()}"
                 )

@@ -58,6 +58,12 @@ class CheckpointRestored(Event, frozen=True, tag="checkpoint.restored"):
     # The number of steps, from step 0 on, whose sample use the checkpoint records as verified.
     verified_steps: int = 0
 
+    @property
+    def original_step(self) -> int:
+        """The checkpoint's step count in the numbering of the run that wrote it."""
+        return self.counted if self.counted >= 0 else self.step
+
+
 
 class CheckpointDeleted(Event, frozen=True, tag="checkpoint.deleted"):
     """The retention policy deleted one of the job's checkpoints."""

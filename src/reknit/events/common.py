@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import enum
 from typing import Literal, TypeAlias
 
 import msgspec
@@ -43,19 +44,27 @@ class DatasetFingerprint(Part, frozen=True):
     sums: dict[str, tuple[int, ...]] = {}
 
 
-Order = Literal["shuffled", "in order", "drawn", "draws", "stream"]
-"""How the sample order of an epoch is determined.
+class Order(enum.StrEnum):
+    """How the sample order of an epoch is determined. Logs and checkpoints store the values."""
 
-* `shuffled`: by reknit's seeded permutation.
-* `in order`: by ascending sample index.
-* `drawn`: by the script's own sampler.
-* `draws`: there is no dataset, and the script generates its batches itself.
-* `stream`: by an iterable dataset, whose samples have no indices.
-"""
+    # By reknit's seeded permutation.
+    SHUFFLED = "shuffled"
+    # By ascending sample index.
+    SEQUENTIAL = "in order"
+    # By the script's own sampler.
+    CUSTOM_SAMPLER = "drawn"
+    # There is no dataset, and the script generates its batches itself.
+    GENERATED = "draws"
+    # By an iterable dataset, whose samples have no indices.
+    STREAM = "stream"
 
 
-MAX_ACCUMULATION_KEY = -1
-"""The key of `Terms.accumulate` that is no step. Its value limits adaptive accumulation."""
+def encode_adaptive_accumulation(max_accumulation: int) -> dict[int, int]:
+    """Return the stored form of an accumulation that adapts to the gradient noise, up to a limit.
+
+    Its key is not a valid step, so it never equals a fixed schedule.
+    """
+    return {-1: max_accumulation}
 
 
 class Terms(Part, frozen=True):
@@ -69,6 +78,7 @@ class Terms(Part, frozen=True):
     slots: int
     # Samples per micro-batch.
     micro_batch: int
+    # Length of the dataset, or 1 for a stream.
     samples: int
     epochs: int
     seed: int
@@ -88,10 +98,10 @@ class Terms(Part, frozen=True):
     content: DatasetFingerprint = DatasetFingerprint()
     # Maps the user's source files to their digests. The script comes first.
     code: dict[str, str] = {}
-    order: Order = "shuffled"
+    order: Order = Order.SHUFFLED
     # Number of samples dropped from each epoch by the loader's `drop_last`.
     dropped_samples: int = msgspec.field(default=0, name="left_out")
-    # Micro-batches per epoch drawn by the script's sampler, or 0 without a sampler.
+    # Micro-batches per epoch of a custom sampler or a stream, or else 0.
     batches: int = 0
     # Maximum number of steps in the run, or 0 for no limit.
     max_steps: int = msgspec.field(default=0, name="most")
@@ -100,9 +110,9 @@ class Terms(Part, frozen=True):
     # Number of micro-batches per block of the gradient sum, which determines its rounding.
     block_size: int = 1
     gradient_dtype: GradientDtype = "fp32"
-    # The gradient accumulation schedule, or empty if gradients are not accumulated. Each key is a
-    # training step, and its value is the number of steps per optimizer update from then on. For
-    # example, `{0: 1, 500: 4}` accumulates 4 steps from step 500 on. See `MAX_ACCUMULATION_KEY`.
+    # Identifies the gradient accumulation, and is only compared for equality. It is empty without
+    # accumulation, the result of `encode_adaptive_accumulation`, or a fixed schedule. For example,
+    # the schedule `{0: 1, 500: 4}` accumulates 4 steps per optimizer update from step 500 on.
     accumulate: dict[int, int] = {}
 
 

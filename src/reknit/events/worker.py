@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
+import enum
 from typing import Literal
+
+import msgspec
 
 from .common import Event, RankError, Terms
 from .heartbeats import Stall
 
 _HANG_SIGNATURE_PREFIX = "hang "
+# Kernel states of a process that is not stuck: running, sleeping and idle.
+_RUNNABLE_STATES = ("R", "S", "I")
 
 
 class WorkerStarted(Event, frozen=True, tag="worker.started"):
@@ -31,7 +36,7 @@ class WorkerRegistered(Event, frozen=True, tag="worker.registered"):
     address: str
     terms: Terms
     # The step whose weights the worker already holds if it rejoins after an eviction, or -1.
-    has_state_of: int = -1
+    state_step: int = msgspec.field(default=-1, name="has_state_of")
     # NATS client ID of the worker's connection.
     client_id: int = 0
 
@@ -90,6 +95,19 @@ class WorkerExited(Event, frozen=True, tag="worker.exited"):
     stall: Stall | None = None
 
 
+class FailureCause(enum.Enum):
+    """Why an attempt failed in restart mode."""
+
+    # The script raised an exception or crashed.
+    SCRIPT_ERROR = enum.auto()
+    # The ranks stopped making progress.
+    HANG = enum.auto()
+    # The cause was outside the script.
+    EXTERNAL = enum.auto()
+
+
+# This is one of the `STABLE_EVENTS`, whose fields cannot be nested, renamed or given another type.
+# Use its properties instead of interpreting `rank` and `signature`.
 class WorkerFailed(Event, frozen=True, tag="worker.failed"):
     """A worker failed, typically because the user's script raised an exception."""
 
@@ -130,18 +148,22 @@ class WorkerFailed(Event, frozen=True, tag="worker.failed"):
         return self.rank >= 0
 
     @property
-    def is_hang(self) -> bool:
-        """Whether the attempt failed because its ranks stopped making progress."""
-        return self.signature.startswith(_HANG_SIGNATURE_PREFIX)
+    def cause(self) -> FailureCause:
+        """Restart mode: why the attempt failed."""
+        if not self.signature:
+            return FailureCause.EXTERNAL
+        if self.signature.startswith(_HANG_SIGNATURE_PREFIX):
+            return FailureCause.HANG
+        return FailureCause.SCRIPT_ERROR
 
     @property
     def is_script_failure(self) -> bool:
-        """Restart mode: whether the cause was in the script, and not external."""
-        return bool(self.signature)
+        """Restart mode: whether the script failed or hung."""
+        return self.cause is not FailureCause.EXTERNAL
 
 
 class WorkerLeasing(Event, frozen=True, tag="worker.leasing"):
-    """Reports that a worker has started to process the work items of a `reknit.lease` loop.
+    """A worker has entered or left its loop over the work items of `reknit.lease`.
 
     The first such event in a run defines the set of work items.
     """
@@ -157,7 +179,8 @@ class WorkerLeasing(Event, frozen=True, tag="worker.leasing"):
     items: int = 0  # Total number of items in the source.
     source: str = ""  # Digest of the items and their order, or empty if they cannot be hashed.
     tries: int = 3  # Number of failed attempts after which a shard is marked failed.
-    over: bool = False  # True once the worker's loop over the shards has ended.
+    # False when the worker enters the loop, and True when it leaves the loop.
+    has_ended: bool = msgspec.field(default=False, name="over")
 
 
 class WorkerLeaving(Event, frozen=True, tag="worker.leaving"):
@@ -205,17 +228,25 @@ class WorkerFinished(Event, frozen=True, tag="worker.finished"):
 
 
 class WorkerStuck(Event, frozen=True, tag="worker.stuck"):
-    """The agent found that a worker process is stopped or in uninterruptible sleep."""
+    """The agent found that a worker process has become stuck in the kernel, or has resumed."""
 
     worker: str
     incarnation: int
     node: str
+    # The kernel's state letter and its meaning, such as `T stopped` or `R running`.
     state: str
-    """The kernel process state: `T stopped` or `D uninterruptible`.
-
-    `R running` means that the worker has resumed.
-    """
+    # For how long the process has been, or was, stuck.
     seconds: float = 0.0
+
+    @property
+    def is_stuck(self) -> bool:
+        """Whether the process cannot run, because it is stopped or in uninterruptible sleep."""
+        return not self.state.startswith(_RUNNABLE_STATES)
+
+    @property
+    def is_stopped(self) -> bool:
+        """Whether a signal has stopped the process."""
+        return self.state.startswith("T")
 
 
 class WorkerDiverged(Event, frozen=True, tag="worker.diverged"):
@@ -237,16 +268,16 @@ class WorkerDiverged(Event, frozen=True, tag="worker.diverged"):
     # * `state`: the state after the last step.
     # * `data`: the samples at the same dataset indices.
     # * `gradient`: the gradient for the same samples and weights.
-    what: Literal["result", "weights", "state", "data", "gradient"]
+    quantity: Literal["result", "weights", "state", "data", "gradient"] = msgspec.field(name="what")
     digest: int
     # The digest that the other workers have.
-    right: int
+    expected_digest: int = msgspec.field(name="right")
     # How the divergence was attributed to this worker.
     # * `majority`: more than half of the other workers agree with each other.
     # * `own`: a result changed while it was in this worker's memory.
     # * `script`: the other workers agree, and so many weights differ that the script must be the
     #   cause.
-    by: Literal["majority", "own", "script"] = "majority"
+    attribution: Literal["majority", "own", "script"] = msgspec.field(default="majority", name="by")
     # The worker that reported the divergence.
     observer: str = ""
 

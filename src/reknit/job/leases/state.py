@@ -121,8 +121,8 @@ def apply_event(state: Leases, event: Event) -> Leases:  # noqa: C901, PLR0911, 
         case WorkerStarted():
             # A new incarnation proves that all earlier ones have exited.
             return _release_dead_worker(state, event.worker, event.incarnation - 1)
-        case WorkerStuck() if event.state.startswith(("T", "R")):  # Stopped, or running again.
-            is_stopped = event.state.startswith("T")
+        case WorkerStuck() if event.is_stopped or not event.is_stuck:
+            is_stopped = event.is_stopped
             return _set_reassignable_in_all_leases(
                 state, lambda holder: holder.worker == event.worker, is_reassignable=is_stopped
             )

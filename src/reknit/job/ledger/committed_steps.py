@@ -1,7 +1,7 @@
 """Stores a run's committed training steps, and detects conflicting reports of the same step.
 
 Workers report committed steps in `shards.committed` events, which this module calls records. The
-`exactly_once` module describes how records are combined.
+`run_histories` module describes how records are combined.
 """
 
 from __future__ import annotations
@@ -154,7 +154,7 @@ class StepHistory:
     affected steps are then added to `missing_hash_ranges`, and the caller must rebuild the history
     from the event log, passing those steps as `protected_ranges`.
 
-    `exactly_once.Ledger` builds the history in log order. It calls `configure` when a worker
+    `run_histories.Ledger` builds the history in log order. It calls `configure` when a worker
     registers, calls `inherit` if the run resumes an earlier one, and then calls `commit` for each
     record and `restore` for each restore. Invalid records are added to `problems` permanently,
     whereas a later rollback can remove an entry from `contradictions`.

@@ -1,24 +1,15 @@
-"""The sample ledger, which verifies that each sample was used exactly once per epoch.
+"""Verifies that a run used each sample exactly once per epoch.
 
 Example::
 
     proof = verify(await bus.backlog(job=job))
     print(proof.text())
 
-Each run has one history of committed steps, which is built from `shards.committed` events
-(*records*):
+The input is the run's history of committed steps, which `run_histories` builds from
+`shards.committed` events (*records*). The history must have no gaps or contradictions, and the
+sample order of each epoch must not repeat a sample, unless a custom sampler does so.
 
-* A `checkpoint.restored` event rolls the history back. Later steps from earlier generations are
-  discarded, even if their records arrive afterward.
-* Identical records are deduplicated. They occur when a worker dies before its record is
-  acknowledged.
-* If two records of a step have equal rolling hashes but different workers and generations, the step
-  was recomputed with a bitwise identical result, and the newer record is used.
-* Any other overlap is a contradiction.
-* Steps that a restored checkpoint records as verified need no record, so a run can resume without
-  its event log.
-
-Use `read` for an event log that does not fit in memory.
+If the event log does not fit in memory, use `run_histories.read` and `prove` instead of `verify`.
 """
 
 from __future__ import annotations
@@ -48,6 +39,8 @@ from reknit.job.sampling.sample_order import SampleSchedule
 from .committed_steps import StepHistory
 from .report import EpochProof, Proof
 from .spans import StepSpan
+from .run_histories import Ledger
+from .report import Method
 
 # Further problems are only counted.
 MAX_PROBLEMS = 20
@@ -56,167 +49,6 @@ MAX_PROBLEMS = 20
 MAX_COUNTED = 1 << 25
 # Indices per batch, chosen to fit in a CPU core's cache.
 _INDICES_PER_BATCH = 1 << 15
-# Number of recent `StepsCommitted` events that `read` keeps in full, to compare them with late
-# duplicates.
-UNMERGED_SPANS = 2048
-# The event categories that `Ledger.add` uses.
-LEDGER_AREAS = ("checkpoint", "job", "shards", "worker", "world")
-
-
-class Ledger:
-    """Builds the history of committed steps for each run in an event log.
-
-    With a finite `unmerged_spans`, memory use does not grow with the length of a run. See
-    `StepHistory` for details.
-    """
-
-    def __init__(
-        self, unmerged_spans: int = sys.maxsize, protected_ranges: Iterable[tuple[int, int]] = ()
-    ) -> None:
-        self.histories: dict[str, StepHistory] = {}
-        self._terms: dict[tuple[str, int], Terms] = {}
-        self._unmerged_spans = unmerged_spans
-        self._protected_ranges = tuple(protected_ranges)
-
-    @property
-    def missing_hash_ranges(self) -> set[tuple[int, int]]:
-        """The step ranges whose hashes were needed, but had been discarded to save memory.
-
-        If there are any, read the event log again and pass them as `protected_ranges`.
-        """
-        return {
-            steps for history in self.histories.values() for steps in history.missing_hash_ranges
-        }
-
-    def history(self, run: str = "") -> StepHistory | None:
-        """Return the history of a run, by default the latest, or None if the event log has no runs.
-
-        Raises:
-            UsageError: If the event log has no run with the given ID.
-        """
-        if run and run not in self.histories:
-            raise UsageError(
-                f"the event log has no run {run!r}",
-                hint=f"available runs: {', '.join(self.histories) or 'none'}",
-            )
-        if run:
-            return self.histories[run]
-        return next(reversed(self.histories.values()), None)
-
-    def add(self, event: Event, seq: int) -> None:
-        """Apply the next event of the log. Unrelated events are ignored."""
-        match event:
-            case JobSubmitted(run=run):
-                self._history_for(run).is_restart_mode = event.mode != "ring"
-            case WorkerRegistered():
-                self._terms[event.worker, event.incarnation] = event.terms
-                history = self._history_for(event.run)
-                if history.schedule is None:
-                    history.configure(event.terms)
-            case WorldChanged(mode="ring", run=run, status="running", members=members):
-                self._set_schedule_from_members(
-                    self._history_for(run),
-                    [(member.worker, member.incarnation) for member in members],
-                )
-            case StepsCommitted():
-                self._history_for(event.run).commit(event, seq)
-            case CheckpointRestored():
-                self._restore(event, seq)
-            case JobFinished():
-                self._history_for(event.run).finished = event
-            case _:
-                pass
-
-    def _history_for(self, run: str) -> StepHistory:
-        if run not in self.histories:
-            self.histories[run] = StepHistory(run, self._unmerged_spans, self._protected_ranges)
-        return self.histories[run]
-
-    def _set_schedule_from_members(
-        self, history: StepHistory, members: list[tuple[str, int]]
-    ) -> None:
-        # The first worker to register may have been rejected, so use the configuration of an
-        # admitted worker.
-        if history.has_had_steps:
-            return
-        for member in members:
-            if member in self._terms:
-                history.configure(self._terms[member])
-                return
-
-    def _restore(self, event: CheckpointRestored, seq: int) -> None:
-        """Apply a restore. A run's first restore also determines the origin of earlier steps."""
-        history = self._history_for(event.run)
-        if event.step > 0 and not event.memory and not history.has_had_steps:
-            resumed = self._find_resumed_run(history, event)
-            if resumed is not None:
-                history.inherit(resumed, event.step, _original_step(event))
-            elif not event.checkpoint:
-                history.script_loaded_steps = event.step
-        history.restore(event, seq)
-
-    def _find_resumed_run(
-        self, history: StepHistory, event: CheckpointRestored
-    ) -> StepHistory | None:
-        """Return the latest run that can have written the restored checkpoint.
-
-        A run with the checkpoint's rolling hash is preferred. Otherwise, a run with a compatible
-        sample order is returned, so that the different hash is reported as a problem.
-        """
-        earlier = [other for other in reversed(self.histories.values()) if other is not history]
-        before = _original_step(event)
-        compatible = [
-            other
-            for other in earlier
-            if _is_continuation(history.schedule, other.schedule, event)
-            and other.request_hash_before(before)
-        ]
-        for other in compatible:
-            if other.request_hash_before(before) == event.chain:
-                return other
-        return compatible[0] if compatible else None
-
-
-def _original_step(event: CheckpointRestored) -> int:
-    """Return the checkpoint's step count in the numbering of the run that wrote it."""
-    is_renumbered = event.counted >= 0
-    return event.counted if is_renumbered else event.step
-
-
-def _is_continuation(
-    schedule: SampleSchedule | None, earlier: SampleSchedule | None, event: CheckpointRestored
-) -> bool:
-    """Return whether a resumed run starts with the first sample after its checkpoint.
-
-    Changing the number of epochs or the batch size does not change the sample order.
-    """
-    if schedule is None or earlier is None:
-        return False
-    try:
-        return schedule.resume_step(earlier, _original_step(event)) == event.step
-    except UsageError:
-        return False
-
-
-async def read(
-    log: Callable[[Callable[[Logged], None]], Awaitable[object]],
-    unmerged_spans: int = UNMERGED_SPANS,
-) -> Ledger:
-    """Build the ledger from an event log of any length, in bounded memory.
-
-    `log(sink)` must pass all events to `sink` in order. In rare cases it is called more than once.
-    """
-    protected_ranges: set[tuple[int, int]] = set()
-    while True:
-        ledger = Ledger(unmerged_spans, protected_ranges)
-
-        def add_logged(logged: Logged, ledger: Ledger = ledger) -> None:
-            ledger.add(logged.event, logged.seq)
-
-        await log(add_logged)
-        if ledger.missing_hash_ranges <= protected_ranges:
-            return ledger
-        protected_ranges |= ledger.missing_hash_ranges
 
 
 def verify(
@@ -257,15 +89,12 @@ def prove(history: StepHistory | None, max_counted: int = MAX_COUNTED) -> Proof:
     if schedule is not None:
         if not schedule.open_ended:
             total_steps = schedule.steps
-        if schedule.order == "drawn":  # The script's sampler determines the order.
-            epochs = _verify_drawn_epochs(history, schedule)
-        elif schedule.order != "stream" and not schedule.endless:
-            # Otherwise the sample count is unknown.
-            epochs = _verify_epochs(schedule, spans, max_counted)
-            repeats = [
-                proof.epoch for proof in epochs if proof.steps == proof.of and not proof.once
-            ]
-            problems += [f"epoch {epoch + 1}: the order repeats a sample" for epoch in repeats]
+        epochs = _verify_epochs(history, schedule, max_counted)
+        problems += [
+            f"epoch {proof.epoch + 1}: the order repeats a sample"
+            for proof in epochs
+            if proof.has_faulty_order
+        ]
         completion_problems, missing = _check_completion(history, schedule)
         problems += completion_problems
     if history.script_loaded_steps:
@@ -319,7 +148,7 @@ def _proven_spans(history: StepHistory) -> list[StepSpan]:
     return [stored, *later]
 
 
-# The keys are values of `events.common.Order` for data without sample indices.
+# The claims for data without sample indices.
 _CLAIMS = {
     "draws": "every generated micro-batch",
     "stream": "every micro-batch of each stream partition",
@@ -333,9 +162,9 @@ def _claim(
     if schedule is None:
         return "every sample"
     if schedule.order == "drawn":
-        if any(epoch.how != "drawn" for epoch in epochs):
+        if any(epoch.method != Method.SAMPLER_DISTINCT for epoch in epochs):
             return "every micro-batch from the sampler"
-        uses_all = all(drawn.samples == schedule.samples for drawn in history.orders.values())
+        uses_all = all(reported.samples == schedule.samples for reported in history.orders.values())
         return "every sample" if uses_all else "every sample from the sampler"
     if schedule.order in _CLAIMS:
         return _CLAIMS[schedule.order]
@@ -392,7 +221,18 @@ def _by_epoch(
 
 
 def _verify_epochs(
-    schedule: SampleSchedule, spans: Sequence[StepSpan], max_counted: int
+    history: StepHistory, schedule: SampleSchedule, max_counted: int
+) -> tuple[EpochProof, ...]:
+    """Verify each epoch with the method that the run's sample order permits."""
+    if schedule.order == Order.CUSTOM_SAMPLER:
+        return _verify_sampler_epochs(history, schedule)
+    if isinstance(schedule, IndexedSchedule) and not schedule.endless:
+        return _verify_indexed_epochs(schedule, _proven_spans(history), max_counted)
+    return ()  # The number of samples per epoch is unknown.
+
+
+def _verify_indexed_epochs(
+    schedule: IndexedSchedule, spans: Sequence[StepSpan], max_counted: int
 ) -> tuple[EpochProof, ...]:
     """Verify the epochs of a run whose sample order reknit determines.
 
@@ -410,38 +250,38 @@ def _verify_epochs(
         )
         complete = steps == steps_per_epoch and samples == schedule.samples_per_epoch
         counted = schedule.samples <= budget
-        once = complete
+        is_exactly_once = complete
         if complete and counted:
             budget -= schedule.samples
-            once = _all_distinct(schedule, epoch)
-        method = "counted" if counted else "order"
-        proofs.append(EpochProof(epoch, steps, steps_per_epoch, samples, once, method))
+            is_exactly_once = _all_distinct(schedule, epoch)
+        method = Method.COUNTED if counted else Method.BY_CONSTRUCTION
+        proofs.append(EpochProof(epoch, steps, steps_per_epoch, samples, is_exactly_once, method))
     return tuple(proofs)
 
 
-def _verify_drawn_epochs(history: StepHistory, schedule: SampleSchedule) -> tuple[EpochProof, ...]:
+def _verify_sampler_epochs(history: StepHistory, schedule: SampleSchedule) -> tuple[EpochProof, ...]:
     """Verify the epochs of a custom sampler, using the sample counts that workers reported."""
     steps_per_epoch = schedule.steps_per_epoch
     proofs = []
     for epoch, segments in _by_epoch(_proven_spans(history), steps_per_epoch):
         steps = sum(end - first for first, end in segments)
-        drawn = history.orders.get(epoch)
-        if drawn is None:
+        reported = history.orders.get(epoch)
+        if reported is None:
             proofs.append(
-                EpochProof(epoch, steps, steps_per_epoch, samples=0, once=False, how="unreported")
+                EpochProof(epoch, steps, steps_per_epoch, samples=0, is_exactly_once=False, method=Method.SAMPLER_UNREPORTED)
             )
             continue
 
         is_complete = steps == steps_per_epoch
-        is_distinct = drawn.samples == drawn.distinct
-        once = is_complete and is_distinct
-        samples = drawn.samples if is_complete else 0
-        method = "drawn" if is_distinct else "repeated"
-        proofs.append(EpochProof(epoch, steps, steps_per_epoch, samples, once, method))
+        is_distinct = reported.samples == reported.distinct
+        is_exactly_once = is_complete and is_distinct
+        samples = reported.samples if is_complete else 0
+        method = Method.SAMPLER_DISTINCT if is_distinct else Method.SAMPLER_REPEATS
+        proofs.append(EpochProof(epoch, steps, steps_per_epoch, samples, is_exactly_once, method))
     return tuple(proofs)
 
 
-def _all_distinct(schedule: SampleSchedule, epoch: int) -> bool:
+def _all_distinct(schedule: IndexedSchedule, epoch: int) -> bool:
     """Regenerate an epoch's sample indices, and return whether they are all distinct."""
     if schedule.order != "shuffled":
         return True
@@ -478,8 +318,7 @@ def _check_completion(history: StepHistory, schedule: SampleSchedule) -> tuple[l
         return [], f"{rest} are not committed yet"
     if finished.outcome != "completed":
         return [], f"{rest} were never run: the run {finished.outcome}"
-    last_step = schedule.steps - 1
-    has_ended_early = 0 < finished.step < last_step
-    if has_ended_early and count >= finished.step:
+    # `finished.step` is the number of steps that the script ran, or 0 if it is unknown.
+    if 0 < finished.step <= count:
         return [], f"{rest} were never run: the script left the loop early"
     return [f"the run completed, but there is no record of {rest}"], ""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import enum
 from typing import Any
 
 from reknit._utils.formatting import format_count
@@ -10,30 +11,56 @@ from reknit._utils.formatting import format_count
 _MAX_LISTED_EPOCHS = 5  # More verified epochs are summarized in one line.
 
 
+class Method(enum.StrEnum):
+    """How an epoch was verified. The values appear in the JSON output."""
+
+    # Every sample index was regenerated and counted.
+    COUNTED = "counted"
+    # The dataset is too large to count, but the order is a permutation by construction.
+    BY_CONSTRUCTION = "order"
+    # The workers counted that the script's sampler yielded each sample once.
+    SAMPLER_DISTINCT = "drawn"
+    # The script's sampler yielded some samples more than once, which is allowed.
+    SAMPLER_REPEATS = "repeated"
+    # No worker reported the sampler's order.
+    SAMPLER_UNREPORTED = "unreported"
 @dataclasses.dataclass(frozen=True, slots=True)
 class EpochProof:
-    """The result of checking that one epoch used each sample exactly once.
-
-    The field names of this class and of `Proof` are keys of the command's JSON output.
-    """
+    """The result of checking that one epoch used each sample exactly once."""
 
     # Zero-based epoch number.
     epoch: int
     # Number of committed steps in this epoch, after rollbacks.
     steps: int
     # Total number of steps in the epoch.
-    of: int
+    total_steps: int
     # Number of samples in the committed steps.
     samples: int
     # True if the epoch is complete and used each sample exactly once.
-    once: bool
-    # How the epoch was verified:
-    # * `counted`: every sample index was regenerated and counted.
-    # * `order`: the dataset is too large to count, but the order is a permutation by construction.
-    # * `drawn`: the workers counted that the script's sampler yielded each sample once.
-    # * `repeated`: the script's sampler yielded some samples more than once, which is allowed.
-    # * `unreported`: no worker reported the sampler's order.
-    how: str = "counted"
+    is_exactly_once: bool
+    method: Method = Method.COUNTED
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether all steps of the epoch are committed."""
+        return self.steps == self.total_steps
+
+    @property
+    def has_faulty_order(self) -> bool:
+        """Whether the order repeats a sample, although no custom sampler determines it."""
+        is_indexed = self.method in (Method.COUNTED, Method.BY_CONSTRUCTION)
+        return is_indexed and self.is_complete and not self.is_exactly_once
+
+    def to_dict(self) -> dict[str, Any]:
+        """Return the epoch's entry in the JSON output."""
+        return {
+            "epoch": self.epoch,
+            "steps": self.steps,
+            "of": self.total_steps,
+            "samples": self.samples,
+            "once": self.is_exactly_once,
+            "how": self.method.value,
+        }
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -82,7 +109,7 @@ class Proof:
         """Return the result as a JSON-serializable dict, including `ok`."""
         plain: dict[str, Any] = {"ok": self.ok}
         plain.update(dataclasses.asdict(self))
-        plain["epochs"] = [dataclasses.asdict(epoch) for epoch in self.epochs]
+        plain["epochs"] = [epoch.to_dict() for epoch in self.epochs]
         plain["problems"] = list(self.problems)
         return plain
 
@@ -132,7 +159,7 @@ class Proof:
         method = f"(checked by index; contents {contents})"
 
         has_all_steps = 0 < self.steps == self.steps_in_all
-        if has_all_steps and all(epoch.steps == epoch.of for epoch in self.epochs):
+        if has_all_steps and all(epoch.is_complete for epoch in self.epochs):
             return f"{self.claim} was used in exactly one committed step per epoch {method}"
         if not self.steps_in_all and self.outcome == "completed":  # A stream that has ended.
             return f"{self.claim} was used in exactly one committed step {method}"
@@ -140,24 +167,24 @@ class Proof:
 
 
 _METHOD_DESCRIPTIONS = {
-    "counted": "each sample exactly once",
-    "order": "each sample exactly once (by construction)",
-    "drawn": "each sample exactly once (counted by the workers)",
-    "repeated": "each micro-batch once (the sampler repeats some samples)",
-    "unreported": "each micro-batch once (the sampler's order was not reported)",
+    Method.COUNTED: "each sample exactly once",
+    Method.BY_CONSTRUCTION: "each sample exactly once (by construction)",
+    Method.SAMPLER_DISTINCT: "each sample exactly once (counted by the workers)",
+    Method.SAMPLER_REPEATS: "each micro-batch once (the sampler repeats some samples)",
+    Method.SAMPLER_UNREPORTED: "each micro-batch once (the sampler's order was not reported)",
 }
 
 
 def _describe_epoch(epoch: EpochProof) -> str:
-    if not epoch.once and epoch.steps != epoch.of:
+    if not epoch.is_complete:
         return "not complete"
-    if not epoch.once and epoch.how in ("counted", "order"):
+    if epoch.has_faulty_order:
         return "the order repeats a sample"
-    return _METHOD_DESCRIPTIONS[epoch.how]
+    return _METHOD_DESCRIPTIONS[epoch.method]
 
 
 def _epoch_lines(epochs: tuple[EpochProof, ...]) -> list[str]:
-    verified = [epoch for epoch in epochs if epoch.once]
+    verified = [epoch for epoch in epochs if epoch.is_exactly_once]
     lines = []
     if len(verified) > _MAX_LISTED_EPOCHS:
         first = verified[0]
@@ -166,11 +193,11 @@ def _epoch_lines(epochs: tuple[EpochProof, ...]) -> list[str]:
             f"epochs {first.epoch + 1}..{last.epoch + 1}: {len(verified)} verified, "
             f"{first.samples} samples each"
         )
-        epochs = tuple(epoch for epoch in epochs if not epoch.once)
+        epochs = tuple(epoch for epoch in epochs if not epoch.is_exactly_once)
     for epoch in epochs:
         state = _describe_epoch(epoch)
         lines.append(
-            f"epoch {epoch.epoch + 1}: {epoch.steps} of {epoch.of} steps, {epoch.samples} "
+            f"epoch {epoch.epoch + 1}: {epoch.steps} of {epoch.total_steps} steps, {epoch.samples} "
             f"samples, {state}"
         )
     return lines

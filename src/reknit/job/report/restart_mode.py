@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import dataclasses
 
+from reknit.events.worker import FailureCause
 from reknit.events import (
     CheckpointCommitted,
     Event,
@@ -217,7 +218,7 @@ def _apply_root_cause(
 ) -> Timeline:
     """Label the open incident as a hang, a lost node or a failure, and name its node."""
     node = "" if event.unattributed else attempt.nodes[event.rank]
-    if event.is_hang:
+    if event.cause is FailureCause.HANG:
         return timeline.amend(kind="hang", cause=event.error, node=node)
     # The root cause of any other failure is published when no rank is left. A lost node reports no
     # exits, so a rank that still appears to be running was lost with its node.

@@ -8,12 +8,14 @@ micro-batches as possible. Batch normalization cannot train on a single sample, 
 remaining sample is either paired with a sample from the previous step or added to another
 micro-batch.
 
-If the script uses a custom sampler or a stream, the schedule contains only the number of
-micro-batches, not the sample indices. `SampleSchedule.has_sample_indices` distinguishes the cases.
+An `IndexedSchedule` selects the samples in this way. If a custom sampler or a stream selects them,
+a `CountedSchedule` only counts the micro-batches.
 """
 
 from __future__ import annotations
 
+import abc
+from typing import Any, Self
 import dataclasses
 from typing import TYPE_CHECKING
 
@@ -28,7 +30,7 @@ if TYPE_CHECKING:
     import numpy.typing as npt
 
 ENDLESS = 1 << 40
-"""Placeholder for the number of steps in an epoch of unknown length, such as that of a stream."""
+"""A number of steps that no run reaches, which bounds an epoch of unknown length."""
 UNBOUNDED_EPOCHS = 1_000_000
 """A run with at least this many epochs is treated as one that trains until its script stops it."""
 
@@ -37,15 +39,19 @@ def _ceil_div(dividend: int, divisor: int) -> int:
     return (dividend + divisor - 1) // divisor
 
 
+def _require_positive_steps(steps: int) -> None:
+    if steps < 1:
+        raise UsageError(
+            f"steps must be at least 1, but got {steps}", hint="set steps to a positive integer"
+        )
+
+
 @dataclasses.dataclass(frozen=True, slots=True)
-class SampleSchedule:
-    """Maps the steps and micro-batches of a run to positions in its dataset.
+class SampleSchedule(abc.ABC):
+    """Divides a run into epochs, steps and micro-batches."""
 
-    Each field has the name of the field of `Terms` from which `schedule_of` copies it.
-    """
-
-    # Length of the dataset, at least 1. A stream has no length, and uses 1.
-    samples: int
+    # Length of the dataset, or None for a stream.
+    samples: int | None
     # Samples per micro-batch.
     micro_batch: int
     # Micro-batches per step.
@@ -56,50 +62,41 @@ class SampleSchedule:
     order: Order = "shuffled"
     # Samples dropped from each epoch by `drop_last`.
     dropped_samples: int = 0
-    # Micro-batches per epoch of a custom sampler or a stream, or else 0.
-    batches: int = 0
-    # Maximum number of steps in the run, or 0 for no limit.
-    max_steps: int = 0
+    # Maximum number of steps in the run, or None for no limit.
+    max_steps: int | None = None
 
     def __post_init__(self) -> None:
         for name in ("samples", "micro_batch", "slots", "epochs"):
-            if getattr(self, name) < 1:
+            value = getattr(self, name)
+            if value is not None and value < 1:
                 subject = {"samples": "the dataset is empty: the number of samples"}.get(name, name)
                 raise UsageError(
-                    f"{subject} must be at least 1, but got {getattr(self, name)}",
+                    f"{subject} must be at least 1, but got {value}",
                     hint=f"make sure that {name} is positive",
                 )
-        if self.dropped_samples >= self.samples:
+        if self.samples is not None and self.dropped_samples >= self.samples:
             raise UsageError(
                 f"drop_last drops all samples: the dataset has {self.samples}, fewer than one "
                 f"micro-batch of {self.micro_batch}",
                 hint="use a smaller batch_size, or set drop_last=False",
             )
 
-    @classmethod
-    def of_stream(
-        cls, micro_batch: int, slots: int, epochs: int, seed: int, *, steps: int | None = None
-    ) -> SampleSchedule:
-        """Create the schedule of a stream, which lasts `steps` steps or else `epochs` epochs."""
-        if steps is not None and steps < 1:
-            raise UsageError(
-                f"steps must be at least 1, but got {steps}", hint="set steps to a positive integer"
-            )
-        if steps is None:
-            steps = ENDLESS
-        else:
-            epochs = 1
-        return cls(1, micro_batch, slots, epochs, seed, order="stream", batches=steps * slots)
-
     @property
-    def has_sample_indices(self) -> bool:
-        """Whether the schedule selects the samples, instead of only counting micro-batches."""
-        return self.batches == 0
+    @abc.abstractmethod
+    def steps_per_epoch(self) -> int:
+        """Number of steps per epoch, including a partial last step."""
 
-    @property
-    def uses_custom_sampler(self) -> bool:
-        """Whether the script's sampler determines the sample order."""
-        return self.order == "drawn"
+    @abc.abstractmethod
+    def used_slots(self, step: int) -> int:
+        """Return the number of micro-batches in a step. An epoch's last step may have fewer."""
+
+    @abc.abstractmethod
+    def sample_count(self, step: int) -> int:
+        """Return the number of samples that are scheduled for a step."""
+
+    @abc.abstractmethod
+    def _has_same_batching(self, earlier: SampleSchedule) -> bool:
+        """Return whether the batching permits resuming within an epoch of `earlier`."""
 
     @property
     def generates_batches(self) -> bool:
@@ -114,27 +111,12 @@ class SampleSchedule:
     @property
     def open_ended(self) -> bool:
         """Whether the dataset or the script ends the run, so that its last step is unknown."""
-        return self.endless or self.epochs >= UNBOUNDED_EPOCHS
+        return self.endless or (self.max_steps is None and self.epochs >= UNBOUNDED_EPOCHS)
 
     @property
-    def batch(self) -> int:
-        """The global batch size, which is the number of samples in a full step."""
+    def global_batch_size(self) -> int:
+        """Number of samples in a full step."""
         return self.slots * self.micro_batch
-
-    @property
-    def steps_per_epoch(self) -> int:
-        """Number of steps per epoch, including a partial last step."""
-        if self.has_sample_indices:
-            return _ceil_div(self.samples_per_epoch, self.batch)
-        return _ceil_div(self.batches, self.slots)
-
-    @property
-    def samples_per_epoch(self) -> int:
-        """Number of samples used per epoch, after `drop_last`.
-
-        Not valid if the script uses a custom sampler.
-        """
-        return self.samples - self.dropped_samples
 
     @property
     def steps(self) -> int:
@@ -142,12 +124,9 @@ class SampleSchedule:
         total = self.steps_per_epoch * self.epochs
         return min(total, self.max_steps) if self.max_steps else total
 
-    def of_steps(self, steps: int) -> SampleSchedule:
+    def of_steps(self, steps: int) -> Self:
         """Return a copy that runs for `steps` steps, with as many epochs as that requires."""
-        if steps < 1:
-            raise UsageError(
-                f"steps must be at least 1, but got {steps}", hint="set steps to a positive integer"
-            )
+        _require_positive_steps(steps)
         return dataclasses.replace(
             self, epochs=_ceil_div(steps, self.steps_per_epoch), max_steps=steps
         )
@@ -155,6 +134,11 @@ class SampleSchedule:
     def epoch_of(self, step: int) -> int:
         """Return the zero-based epoch that a step belongs to."""
         return step // self.steps_per_epoch
+
+    def micro_batch_span(self, step: int) -> tuple[int, int]:
+        """Return the range `[first, end)` of the epoch's micro-batches that a step uses."""
+        first = (step % self.steps_per_epoch) * self.slots
+        return first, first + self.used_slots(step)
 
     def resume_step(self, earlier: SampleSchedule, step: int) -> int:
         """Return the step at which this schedule continues after `step` steps of `earlier`.
@@ -174,7 +158,8 @@ class SampleSchedule:
             steps = step
         else:
             epoch, steps = divmod(step, earlier.steps_per_epoch)
-        if steps and not self._has_same_batching(earlier):
+        same_samples = self.order == earlier.order and self.dropped_samples == earlier.dropped_samples
+        if steps and not (same_samples and self._has_same_batching(earlier)):
             raise UsageError(
                 "the data loader samples or batches differently than in the earlier run, which "
                 f"stopped in the middle of epoch {epoch + 1}",
@@ -183,39 +168,16 @@ class SampleSchedule:
                     "checkpoint at the end of an epoch"
                 ),
             )
-        if self.has_sample_indices and earlier.has_sample_indices:
+        if isinstance(self, IndexedSchedule) and isinstance(earlier, IndexedSchedule):
             steps = self._convert_steps(earlier, epoch, steps)
         return epoch * self.steps_per_epoch + steps
 
-    def _convert_steps(self, earlier: SampleSchedule, epoch: int, steps: int) -> int:
-        """Return how many steps use the same samples as the first `steps` steps of `earlier`.
-
-        For example, 6 steps of 32 samples are 3 steps of 64. For 5 steps, this raises an error.
-        """
-        consumed = steps * earlier.batch
-        # Whether a single last sample borrows one from the previous step depends on the batch size.
-        is_boundary = consumed % self.batch == 0
-        if is_boundary and steps and not self.generates_batches:
-            first, _ = self.span(consumed // self.batch)
-            earlier_first, _ = earlier.span(steps)
-            is_boundary = first == earlier_first
-        if not is_boundary:
-            raise UsageError(
-                f"the global batch size is {self.batch} ({self.slots} × {self.micro_batch}), but "
-                f"was {earlier.batch} ({earlier.slots} × {earlier.micro_batch}) in the earlier "
-                f"run. The run cannot resume after sample {consumed} of epoch {epoch + 1}, which "
-                "is no longer a step boundary",
-                hint=(
-                    f"use slots × micro_batch = {earlier.batch}, or another number that divides "
-                    f"{consumed}"
-                ),
-            )
-        return consumed // self.batch
-
     def _check_same_order(self, earlier: SampleSchedule, *, may_change_length: bool) -> None:
-        if self.samples != earlier.samples and not may_change_length:
+        samples = _stored_length(self)
+        earlier_samples = _stored_length(earlier)
+        if samples != earlier_samples and not may_change_length:
             raise UsageError(
-                f"the dataset has {self.samples} samples, but had {earlier.samples} in the "
+                f"the dataset has {samples} samples, but had {earlier_samples} in the "
                 "earlier run, which changes the sample order",
                 hint=(
                     "resume with the same dataset, or load the weights into a new job with "
@@ -229,27 +191,58 @@ class SampleSchedule:
                 hint=f"pass seed={earlier.seed} to ring.steps",
             )
 
+@dataclasses.dataclass(frozen=True, slots=True)
+class IndexedSchedule(SampleSchedule):
+    """Selects the samples of each micro-batch, in shuffled or sequential order.
+
+    If the script generates its batches, each micro-batch counts as one sample.
+    """
+
+    samples: int
+
+    @property
+    def steps_per_epoch(self) -> int:
+        """Number of steps per epoch, including a partial last step."""
+        return _ceil_div(self.samples_per_epoch, self.global_batch_size)
+
+    @property
+    def samples_per_epoch(self) -> int:
+        """Number of samples used per epoch, after `drop_last`."""
+        return self.samples - self.dropped_samples
+
     def _has_same_batching(self, earlier: SampleSchedule) -> bool:
-        """Compare the parameters that must not change when a run resumes within an epoch."""
-        if self.order != earlier.order or self.dropped_samples != earlier.dropped_samples:
-            return False
-        if self.has_sample_indices or earlier.has_sample_indices:
-            # With indices on both sides, `_convert_steps` handles a new batch size.
-            return self.has_sample_indices == earlier.has_sample_indices
-        if self.uses_custom_sampler and self.batches != earlier.batches:
-            return False
-        return self.slots == earlier.slots and self.micro_batch == earlier.micro_batch
+        # `_convert_steps` handles a different batch size.
+        return isinstance(earlier, IndexedSchedule)
+
+    def _convert_steps(self, earlier: IndexedSchedule, epoch: int, steps: int) -> int:
+        """Return how many steps use the same samples as the first `steps` steps of `earlier`.
+
+        For example, 6 steps of 32 samples are 3 steps of 64. For 5 steps, this raises an error.
+        """
+        consumed = steps * earlier.global_batch_size
+        # Whether a single last sample borrows one from the previous step depends on the batch size.
+        is_boundary = consumed % self.global_batch_size == 0
+        if is_boundary and steps and not self.generates_batches:
+            first, _ = self.span(consumed // self.global_batch_size)
+            earlier_first, _ = earlier.span(steps)
+            is_boundary = first == earlier_first
+        if not is_boundary:
+            raise UsageError(
+                f"the global batch size is {self.global_batch_size} ({self.slots} × {self.micro_batch}), but "
+                f"was {earlier.global_batch_size} ({earlier.slots} × {earlier.micro_batch}) in the earlier "
+                f"run. The run cannot resume after sample {consumed} of epoch {epoch + 1}, which "
+                "is no longer a step boundary",
+                hint=(
+                    f"use slots × micro_batch = {earlier.global_batch_size}, or another number that divides "
+                    f"{consumed}"
+                ),
+            )
+        return consumed // self.global_batch_size
 
     def span(self, step: int) -> tuple[int, int]:
-        """Return the range `[first, end)` of the epoch's sample order that a training step uses.
-
-        Without sample indices, the range counts micro-batches instead of samples.
-        """
-        if not self.has_sample_indices:
-            first = (step % self.steps_per_epoch) * self.slots
-            return first, min(first + self.slots, self.batches)
+        """Return the range `[first, end)` of the epoch's sample order that a training step uses."""
         steps = self.steps_per_epoch
-        batch = self.batch
+        batch = self.global_batch_size
         samples_per_epoch = self.samples_per_epoch
         steps_left = steps - 1 - step % steps
         first = (step % steps) * batch
@@ -264,11 +257,14 @@ class SampleSchedule:
                 end -= 1
         return first, end
 
+    def sample_count(self, step: int) -> int:
+        """Return the exact number of samples in a step."""
+        first, end = self.span(step)
+        return end - first
+
     def used_slots(self, step: int) -> int:
         """Return the number of micro-batches in a step. An epoch's last step may have fewer."""
         first, end = self.span(step)
-        if not self.has_sample_indices:
-            return end - first
         used = _ceil_div(end - first, self.micro_batch)
         if used > 1 and self.micro_batch > 1 and end - first < 2 * used:
             # Avoid a micro-batch with a single sample: 5 samples in micro-batches of 2 are divided
@@ -299,7 +295,7 @@ class SampleSchedule:
         """
         if position >= self.samples_per_epoch:
             return None
-        step = epoch * self.steps_per_epoch + position // self.batch
+        step = epoch * self.steps_per_epoch + position // self.global_batch_size
         first, end = self.span(step)
         if position >= end:  # The last step borrowed this sample to avoid a single-sample batch.
             step += 1
@@ -316,12 +312,8 @@ class SampleSchedule:
         """Return the dataset indices of the samples in one micro-batch, with shape `(n,)`.
 
         `n` is at most `micro_batch`, except that it can be 3 at the end of an epoch if
-        `micro_batch` is 2. This method cannot be used if the script has a custom sampler.
+        `micro_batch` is 2.
         """
-        if not self.has_sample_indices:
-            raise AssertionError(
-                "slot_samples is not available when the script uses a custom sampler"
-            )
         from . import permutation  # noqa: PLC0415 - imports NumPy, which services do not need
 
         first, end = self.slot_span(step, slot)
@@ -330,13 +322,100 @@ class SampleSchedule:
         return permutation.shuffled(first, end, self.samples, self.seed, self.epoch_of(step))
 
 
+@dataclasses.dataclass(frozen=True, slots=True)
+class CountedSchedule(SampleSchedule):
+    """Counts the micro-batches of a custom sampler or a stream, which selects the samples."""
+
+    # None for a stream that is read until it ends.
+    micro_batches_per_epoch: int | None = None
+
+    @classmethod
+    def of_stream(
+        cls, micro_batch: int, slots: int, epochs: int, seed: int, *, steps: int | None = None
+    ) -> CountedSchedule:
+        """Create the schedule of a stream, which lasts `steps` steps or else `epochs` epochs."""
+        schedule = cls(
+            samples=None,
+            micro_batch=micro_batch,
+            slots=slots,
+            epochs=epochs if steps is None else 1,
+            seed=seed,
+            order=Order.STREAM,
+        )
+        if steps is None:
+            return schedule
+        _require_positive_steps(steps)
+        return dataclasses.replace(schedule, micro_batches_per_epoch=steps * slots)
+
+    @property
+    def steps_per_epoch(self) -> int:
+        """Number of steps per epoch, or the upper bound `ENDLESS` if it is unknown."""
+        if self.micro_batches_per_epoch is None:
+            return ENDLESS
+        return _ceil_div(self.micro_batches_per_epoch, self.slots)
+
+    def used_slots(self, step: int) -> int:
+        """Return the number of micro-batches in a step. An epoch's last step may have fewer."""
+        if self.micro_batches_per_epoch is None:
+            return self.slots
+        consumed = (step % self.steps_per_epoch) * self.slots
+        return min(self.slots, self.micro_batches_per_epoch - consumed)
+
+    def sample_count(self, step: int) -> int:
+        """Return the number of samples in a step, assuming that its micro-batches are full."""
+        return self.used_slots(step) * self.micro_batch
+
+    def _has_same_batching(self, earlier: SampleSchedule) -> bool:
+        if not isinstance(earlier, CountedSchedule):
+            return False
+        has_same_length = self.micro_batches_per_epoch == earlier.micro_batches_per_epoch
+        if self.order == Order.CUSTOM_SAMPLER and not has_same_length:
+            return False
+        return self.slots == earlier.slots and self.micro_batch == earlier.micro_batch
+
+
+def _stored_length(schedule: SampleSchedule) -> int:
+    return 1 if schedule.samples is None else schedule.samples
+
+
+def _shared_fields(source: SampleSchedule | Terms) -> dict[str, Any]:
+    return {
+        "micro_batch": source.micro_batch,
+        "slots": source.slots,
+        "epochs": source.epochs,
+        "seed": source.seed,
+        "order": source.order,
+        "dropped_samples": source.dropped_samples,
+    }
+
+
+def configuration_fields(schedule: SampleSchedule) -> dict[str, Any]:
+    """Return the fields of the run configuration from which `schedule_of` restores a schedule.
+
+    The stored format has only integers, so this function replaces each None with a placeholder.
+    """
+    fields = _shared_fields(schedule)
+    fields["samples"] = _stored_length(schedule)
+    fields["max_steps"] = schedule.max_steps or 0
+    if isinstance(schedule, CountedSchedule):
+        count = schedule.micro_batches_per_epoch
+        fields["batches"] = ENDLESS * schedule.slots if count is None else count
+    return fields
+
+
 def schedule_of(terms: Terms) -> SampleSchedule:
     """Return the sample schedule for a run configuration.
 
     Raise `UsageError` if the configuration is invalid.
     """
-    return SampleSchedule(
-        **{field.name: getattr(terms, field.name) for field in dataclasses.fields(SampleSchedule)}
+    fields = _shared_fields(terms)
+    fields["max_steps"] = terms.max_steps or None
+    if terms.batches == 0:
+        return IndexedSchedule(samples=terms.samples, **fields)
+    return CountedSchedule(
+        samples=None if terms.order == Order.STREAM else terms.samples,
+        micro_batches_per_epoch=None if terms.batches == ENDLESS * terms.slots else terms.batches,
+        **fields,
     )
 
 

@@ -1,4 +1,9 @@
-"""Converts a job's status to the JSON report for `reknit status --json` and the dashboard."""
+"""Converts a job's status to the JSON report for `reknit status --json` and the dashboard.
+
+External programs read the report, so its keys are independent of the attribute names of `Status`.
+`json_sections` declares the sections that are filled from several sources, with the placeholder for
+each unknown value. The remaining sections are the dictionary literals in this module.
+"""
 
 from __future__ import annotations
 
@@ -26,26 +31,8 @@ from .status import (
     sort_by_severity,
 )
 from .worker_counts import count_spares
-
-_PROGRESS_FIELDS = (
-    "committed",
-    "steps",
-    "epoch",
-    "epochs",
-    "samples",
-    "rate",
-    "step_seconds",
-    "seconds_left",
-    "loss",
-    "loss_finite",
-    "computed_again",
-    "snapshot_step",
-    "collective_rate",
-    "metrics",
-)
-_RING_WORKER_FIELDS = ("step", "slots", "rate", "step_seconds", "compute_seconds", "loss")
-_SERVER_TOTALS = ("chunks", "received_bytes", "failed_rounds", "rejected")
-_NO_STEP = -1  # How the report represents the step of a checkpoint that does not exist.
+from .json_sections import NO_STEP, ProgressSection, WorldSection, SnapshotSection, NodeSection, ServerSection, HeartbeatSection
+from .json_progress import progress_section, snapshot_section
 
 
 def describe_nondeterminism(worker: str, difference: str) -> str:
@@ -77,13 +64,7 @@ def report(status: Status, now: float | None = None) -> dict[str, Any]:
     script = spec.script if spec else ""
     gradient_dtype = spec.gradient_dtype if spec else "fp32"
     reduction_reason = status.reduction.reason if status.reduction else ""
-    end = {"outcome": "", "root_worker": "", "state_hash": ""}
-    if status.finished is not None:
-        end = {
-            "outcome": status.finished.outcome,
-            "root_worker": status.finished.root_worker,
-            "state_hash": status.finished.state_hash,
-        }
+    finished = status.finished
 
     return {
         "job": status.job,
@@ -92,23 +73,23 @@ def report(status: Status, now: float | None = None) -> dict[str, Any]:
         "mode": status.mode,
         "has_lost_events": spec is not None and spec.continuation is not None,
         "state": status.state,
-        "outcome": end["outcome"],
+        "outcome": finished.outcome if finished else "",
         "reason": _reason(status),
-        "root_worker": end["root_worker"],
+        "root_worker": finished.root_worker if finished else "",
         "failure": _failure(status),
         "resume": _resume(status),
         "numerical_faults": {
             "rollbacks": status.numerical_faults.rollbacks,
             "summary": status.numerical_faults.summarize(),
         },
-        "state_hash": end["state_hash"],
-        "progress": _progress(status, now),
-        "world": _world(status),
+        "state_hash": finished.state_hash if finished else "",
+        "progress": progress_section(status, now).to_dict(),
+        "world": _world(status).to_dict(),
         "workers": _workers(status, now),
         "deferred_growth": deferred_growth(status),
         "lost": dict(status.lost),
         "inexact": dict(status.inexact),
-        "nodes": [_node(node) for node in status.nodes.values()],
+        "nodes": [_node(node).to_dict() for node in status.nodes.values()],
         "hosts": _hosts(status),
         "gradient_dtype": gradient_dtype,
         "reduction": {
@@ -135,7 +116,7 @@ def report(status: Status, now: float | None = None) -> dict[str, Any]:
 
 def _checkpoint(status: Status) -> dict[str, Any]:
     saving = status.saving
-    step = _NO_STEP if saving.step is None else saving.step
+    step = NO_STEP if saving.step is None else saving.step
     return {
         "id": saving.checkpoint,
         "step": step,
@@ -143,7 +124,7 @@ def _checkpoint(status: Status) -> dict[str, Any]:
         "requested": saving.requested,
         "failed": saving.failed,
         "warning": saving.non_finite_warning,
-        "memory": _in_memory(status),
+        "memory": snapshot_section(status).to_dict(),
     }
 
 
@@ -176,38 +157,23 @@ def _membership(record: MembershipRecord) -> dict[str, Any]:
     }
 
 
-def _world(status: Status) -> dict[str, Any]:
-    """Describe the current membership. The fields are the same if there is none."""
-    fields: dict[str, Any] = {
-        "generation": 0,
-        "status": "",
-        "size": 0,
-        "spares": 0,
-        "members": [],
-        "reason": "",
-        "planned": False,
-        "awaiting": "",
-        "size_limit": status.restart.size_limit_reason,
-        "retry_at": None,
-        "restarts": 0,
-    }
+def _world(status: Status) -> WorldSection:
     world = status.world
     if world is None or status.ringless:
-        return fields
-
-    fields |= {
-        "generation": world.generation,
-        "status": world.status,
-        "reason": world.reason,
-        "planned": world.planned,
-        "awaiting": world.awaiting,
-        "retry_at": world.retry_at,
-        "restarts": world.restarts,
-    }
-    fields["size"] = len(world.members)
-    fields["spares"] = count_spares(world.members, status.slots)
-    fields["members"] = [member.worker for member in world.members]
-    return fields
+        return WorldSection(size_limit=status.restart.size_limit_reason)
+    return WorldSection(
+        size=len(world.members),
+        spares=count_spares(world.members, status.slots),
+        members=[member.worker for member in world.members],
+        size_limit=status.restart.size_limit_reason,
+        generation=world.generation,
+        status=world.status,
+        reason=world.reason,
+        planned=world.planned,
+        awaiting=world.awaiting,
+        retry_at=world.retry_at,
+        restarts=world.restarts,
+    )
 
 
 def _workers(status: Status, now: float | None) -> list[dict[str, Any]]:
@@ -227,19 +193,12 @@ def _workers(status: Status, now: float | None) -> list[dict[str, Any]]:
     return workers
 
 
-def _node(node: NodeStatus) -> dict[str, Any]:
-    fields = {
-        "node": node.node,
-        "host": node.host,
-        "up": node.up,
-        "load": None,
-        "standbys": None,
-        "restarts": node.restarts,
-        "flaps": max(node.join_count - 1, 0),
-    }
+def _node(node: NodeStatus) -> NodeSection:
+    section = NodeSection(node=node.node, host=node.host, up=node.up, restarts=node.restarts, flaps=max(node.join_count - 1, 0))
     if node.heartbeat is not None:
-        fields |= {"load": node.heartbeat.load, "standbys": node.heartbeat.standbys}
-    return fields
+        section.load = node.heartbeat.load
+        section.standbys = node.heartbeat.standbys
+    return section
 
 
 def _plan(status: Status) -> dict[str, Any]:
@@ -273,32 +232,16 @@ def _resume(status: Status) -> dict[str, Any]:
     return resume
 
 
-def _in_memory(status: Status) -> dict[str, Any]:
-    """Describe the latest in-memory checkpoint: its step, its size, and the nodes with a copy."""
-    heartbeats = [
-        node.heartbeat
-        for node in status.nodes.values()
-        if node.up and node.heartbeat is not None and node.heartbeat.copied >= 0
-    ]
-    return {
-        "step": max((heartbeat.copied for heartbeat in heartbeats), default=_NO_STEP),
-        "nodes": sorted(heartbeat.node for heartbeat in heartbeats),
-        "bytes": max((heartbeat.copied_bytes for heartbeat in heartbeats), default=0),
-    }
-
-
 def _failure(status: Status) -> dict[str, Any] | None:
-    if status.restart.failure is None:
+    failure = status.restart.failure
+    if failure is None:
         return None
-    fields = {
-        "worker": status.restart.failure.worker,
-        "rank": status.restart.failure.rank,
-        "error": status.restart.failure.error,
-        "traceback": status.restart.failure.traceback,
+    return {
+        "worker": None if failure.unattributed else failure.worker,
+        "rank": None if failure.unattributed else failure.rank,
+        "error": failure.error,
+        "traceback": failure.traceback,
     }
-    if status.restart.failure.unattributed:
-        return fields | {"worker": None, "rank": None}
-    return fields
 
 
 def _reason(status: Status) -> str:
@@ -336,10 +279,7 @@ def _hosts(status: Status) -> list[dict[str, Any]]:
 
 
 def _servers(status: Status, now: float | None) -> list[dict[str, Any]]:
-    """Return the reduction servers of an unfinished run.
-
-    A share, bandwidth or total that is not known is 0.
-    """
+    """Return the reduction servers of an unfinished run."""
     if status.finished is not None:
         return []
 
@@ -348,14 +288,16 @@ def _servers(status: Status, now: float | None) -> list[dict[str, Any]]:
         state = _server_state(server, now)
         if state == "drained":
             continue
-        fields = {"server": server.server, "address": server.address, "pid": server.pid}
-        fields |= {"state": state, "share": 0.0, "bandwidth": 0.0}
+        section = ServerSection(server.server, server.address, server.pid, state)
         if status.reduction is not None:
-            fields["share"] = status.reduction.shares.get(name, 0.0)
-            fields["bandwidth"] = status.reduction.bandwidth.get(name, 0.0)
-        for total in _SERVER_TOTALS:
-            fields[total] = getattr(server.heartbeat, total) if server.heartbeat else 0
-        servers.append(fields)
+            section.share = status.reduction.shares.get(name, 0.0)
+            section.bandwidth = status.reduction.bandwidth.get(name, 0.0)
+        if server.heartbeat is not None:
+            section.chunks = server.heartbeat.chunks
+            section.received_bytes = server.heartbeat.received_bytes
+            section.failed_rounds = server.heartbeat.failed_rounds
+            section.rejected = server.heartbeat.rejected
+        servers.append(section.to_dict())
     return servers
 
 
@@ -401,85 +343,6 @@ def _in_ring_order(status: Status) -> list[WorkerStatus]:
     return in_ring + rest
 
 
-def _progress(status: Status, now: float | None) -> dict[str, Any]:
-    """Describe the progress of training.
-
-    Both modes have the same fields, and an unknown value is None.
-    """
-    if status.mode == "ring":
-        progress = _ring_progress(status, now)
-    else:
-        progress = _restart_progress(status, now)
-    return dict.fromkeys(_PROGRESS_FIELDS) | progress | {"metrics": metrics_of(status)}
-
-
-def _restart_progress(status: Status, now: float | None) -> dict[str, Any]:
-    reported = status.reported
-    progress: dict[str, Any] = {"committed": reported.step}
-    if (loss := reported.metrics.get("loss")) is not None:
-        progress |= {"loss": finite_or_none(loss.value), "loss_finite": math.isfinite(loss.value)}
-    if now is not None and status.finished is None and not status.interrupted:
-        progress |= {
-            "step_seconds": reported.step_seconds,
-            "snapshot_step": reported.snapshot_step,
-            "collective_rate": reported.collective_rate,
-        }
-    return progress
-
-
-def _ring_progress(status: Status, now: float | None) -> dict[str, Any]:
-    """Combine the event log with the heartbeat of the most advanced worker.
-
-    Steps are logged in batches, so the heartbeat is usually more recent.
-    """
-    heartbeats = []
-    if now is not None:
-        heartbeats = [worker.heartbeat for worker in status.members if worker.heartbeat is not None]
-    most_advanced = max(
-        heartbeats, key=lambda heartbeat: (heartbeat.generation, heartbeat.committed), default=None
-    )
-    committed = status.committed
-    if status.finished is not None:
-        committed = max(committed, status.finished.step)
-
-    progress: dict[str, Any] = {
-        "loss": finite_or_none(status.losses.latest),
-        "loss_finite": status.losses.non_finite_since is None,
-    }
-    if most_advanced is not None:
-        committed = max(committed, most_advanced.committed)
-        progress |= _live_progress(most_advanced, committed, status.steps)
-    progress["committed"] = committed
-
-    rate = max((heartbeat.rate for heartbeat in heartbeats), default=0.0)
-    if rate and status.state in ("running", "degraded", "stopping"):
-        progress["rate"] = finite_or_none(rate)
-    if status.terms and status.steps:
-        progress["steps"] = status.steps
-        progress["epochs"] = status.terms.epochs
-    if status.steps_per_epoch:
-        # A worker's heartbeat reports epoch 0 until the worker has restored the state.
-        progress["epoch"] = committed // status.steps_per_epoch
-    if not status.is_abridged:
-        progress["computed_again"] = status.computed_again
-    snapshot_step = _in_memory(status)["step"]
-    if snapshot_step != _NO_STEP:
-        progress["snapshot_step"] = snapshot_step
-    return progress
-
-
-def _live_progress(heartbeat: WorkerHeartbeat, committed: int, steps: int) -> dict[str, Any]:
-    progress: dict[str, Any] = {"samples": heartbeat.samples}
-    if heartbeat.loss is not None:
-        progress["loss"] = finite_or_none(heartbeat.loss)
-    if heartbeat.step_seconds:
-        progress["step_seconds"] = finite_or_none(heartbeat.step_seconds)
-        if steps:
-            steps_left = max(steps - committed, 0)
-            progress["seconds_left"] = finite_or_none(steps_left * heartbeat.step_seconds)
-    return progress
-
-
 def describe_sync_progress(worker: WorkerStatus, committed: int) -> str:
     """Describe the progress of a worker's state sync; empty if the worker is not syncing."""
     if worker.state != "syncing":
@@ -505,18 +368,17 @@ def _worker(worker: WorkerStatus, now: float | None, status: Status) -> dict[str
         "note": describe_sync_progress(worker, status.committed) or worker.note,
         "log": log,
     }
-    if heartbeat is not None:
-        fields |= {
-            "phase": heartbeat.phase,
-            "step": heartbeat.step,
-            "slots": heartbeat.slots,
-            "rss": heartbeat.rss,
-        }
-        for name in ("in_phase", "rate", "step_seconds", "compute_seconds", "loss"):
-            fields[name] = finite_or_none(getattr(heartbeat, name))
-        fields["silent"] = None
-        if now is not None and worker.last_heartbeat is not None:
-            fields["silent"] = max(now - worker.last_heartbeat, 0.0)
-        if status.mode != "ring":
-            fields |= dict.fromkeys(_RING_WORKER_FIELDS)
-    return fields
+    if heartbeat is None:
+        return fields
+
+    section = HeartbeatSection(heartbeat.phase, heartbeat.rss, finite_or_none(heartbeat.in_phase))
+    if now is not None and worker.last_heartbeat is not None:
+        section.silent = max(now - worker.last_heartbeat, 0.0)
+    if status.mode == "ring":
+        section.step = heartbeat.step
+        section.slots = heartbeat.slots
+        section.rate = finite_or_none(heartbeat.rate)
+        section.step_seconds = finite_or_none(heartbeat.step_seconds)
+        section.compute_seconds = finite_or_none(heartbeat.compute_seconds)
+        section.loss = finite_or_none(heartbeat.loss)
+    return fields | section.to_dict()

@@ -139,6 +139,5 @@ def _next_worker_status(  # noqa: C901, PLR0911 - One case per event type.
                 return worker
             return frozen.replace(worker, state="lost", note=note, has_current_state=False)
         case WorkerStuck():
-            is_running_or_sleeping = event.state.startswith(("R", "S"))
-            stuck = "" if is_running_or_sleeping else event.state
+            stuck = event.state if event.is_stuck else ""
             return frozen.replace(worker, stuck_reason=stuck)

@@ -41,7 +41,7 @@ def test_failure_free_run_is_verified() -> None:
     proof = verify(baseline_events())
     assert proof.ok, proof.text()
     assert (proof.steps, proof.samples, proof.generations, proof.rollbacks) == (10, 100, 1, 0)
-    assert [(e.steps, e.samples, e.once) for e in proof.epochs] == [(5, 50, True), (5, 50, True)]
+    assert [(e.steps, e.samples, e.is_exactly_once) for e in proof.epochs] == [(5, 50, True), (5, 50, True)]
     assert "every sample was used in exactly one committed step" in proof.text()
 
 
@@ -63,7 +63,7 @@ def test_proof_serializes_to_json() -> None:
 def test_unfinished_run_is_verified_up_to_last_commit() -> None:
     proof = verify(baseline_events(finish=False, steps=7))
     assert proof.ok
-    assert [e.once for e in proof.epochs] == [True, False]
+    assert [e.is_exactly_once for e in proof.epochs] == [True, False]
     assert proof.missing == "steps 7..9 are not committed yet"
 
 
@@ -83,6 +83,12 @@ def test_completed_run_fails_verification_when_last_step_is_missing() -> None:
     events = baseline_events()
     proof = verify([*events[:-2], events[-1]])
     assert proof.problems == ("the run completed, but there is no record of steps 9..9",)
+
+
+def test_script_may_leave_the_loop_one_step_early() -> None:
+    proof = verify(baseline_events(steps=9))
+    assert proof.ok
+    assert proof.missing == "steps 9..9 were never run: the script left the loop early"
 
 
 def test_early_exit_from_loop_is_reported() -> None:
@@ -328,7 +334,7 @@ def test_verification_scales_to_100000_steps() -> None:
     assert proof.ok
     assert proof.steps == 100_000
     assert "epochs 1..100: 100 verified, 4000 samples each" in proof.text()
-    assert {e.how for e in verify(events, max_counted=0).epochs} == {"order"}
+    assert {e.method for e in verify(events, max_counted=0).epochs} == {"order"}
 
 
 @pytest.mark.parametrize(
@@ -381,7 +387,7 @@ def test_run_resumed_with_different_batch_size_is_verified(
     events.append(JobFinished(run="r2", outcome="completed", step=schedule.steps))
     proof = verify(events)
     assert proof.ok, proof.text()
-    assert [(e.samples, e.once) for e in proof.epochs] == [(50, True), (50, True)]
+    assert [(e.samples, e.is_exactly_once) for e in proof.epochs] == [(50, True), (50, True)]
     assert read_with(1, events)[0] == proof
 
 
@@ -459,7 +465,7 @@ def test_claim_for_custom_sampler_depends_on_reported_orders(
     proof = verify_run(DRAWN, 6, *orders)
     assert proof.ok, proof.text()
     assert claim in proof.text()
-    assert [epoch.how for epoch in proof.epochs] == how
+    assert [epoch.method for epoch in proof.epochs] == how
 
 
 def test_different_orders_for_one_epoch_conflict() -> None:
@@ -474,7 +480,7 @@ def test_samples_skipped_by_drop_last_are_reported() -> None:
         Terms(slots=4, micro_batch=3, samples=50, epochs=1, seed=7, dropped_samples=2), 4
     )
     assert proof.ok, proof.text()
-    assert (proof.samples, proof.epochs[0].once) == (48, True)
+    assert (proof.samples, proof.epochs[0].is_exactly_once) == (48, True)
     assert (
         "every sample (except the 2 per epoch that drop_last skips) was used in exactly one"
         in proof.text()

@@ -16,7 +16,8 @@ from reknit._utils.errors import UsageError
 from reknit.bus.bus import Received
 from reknit.events import CheckpointRestored, Event, JobSubmitted, Logged, StepsCommitted, Terms
 from reknit.job.ledger.committed_steps import StepHistory
-from reknit.job.ledger.exactly_once import Ledger, prove, read
+from reknit.job.ledger.exactly_once import prove
+from reknit.job.ledger.run_histories import Ledger, read
 from reknit.job.ledger.sample_lookup import SampleUse, find_uses
 from reknit.job.sampling.micro_batch_assignment import split
 from reknit.job.sampling.sample_order import schedule_of

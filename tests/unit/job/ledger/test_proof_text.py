@@ -6,5 +6,5 @@ from reknit.job.ledger.report import EpochProof, Proof
 
 
 def test_complete_epoch_that_failed_verification_is_not_described_as_verified() -> None:
-    epoch = EpochProof(epoch=0, steps=2, of=2, samples=8, once=False)
+    epoch = EpochProof(epoch=0, steps=2, total_steps=2, samples=8, is_exactly_once=False)
     assert "8 samples, the order repeats a sample" in Proof(run="r", epochs=(epoch,)).text()

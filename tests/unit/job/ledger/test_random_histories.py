@@ -25,7 +25,7 @@ def test_valid_history_is_accepted(seed: int) -> None:
     assert proof.ok, f"seed {seed}\n{proof.text()}"
     assert proof.steps == history.schedule.steps
     assert proof.samples == history.terms.samples * history.terms.epochs
-    assert all(e.once for e in proof.epochs)
+    assert all(e.is_exactly_once for e in proof.epochs)
 
 
 @given(seed=st.integers(0, 2**32), cut=st.floats(0, 1))

@@ -205,3 +205,8 @@ def test_different_size_or_seed_is_rejected(change: dict[str, int], expected: st
     schedule = SampleSchedule(samples=40, micro_batch=5, slots=2, epochs=2, seed=1)
     with pytest.raises(UsageError, match=expected):
         dataclasses.replace(schedule, **change).resume_step(schedule, 4)
+
+
+def test_run_with_a_step_limit_is_not_open_ended() -> None:
+    schedule = SampleSchedule(samples=4, micro_batch=2, slots=2, epochs=1, seed=0)
+    assert not schedule.of_steps(2_000_000).open_ended

@@ -1,0 +1,120 @@
+"""The sections of the JSON status report whose values may be unknown.
+
+Each field is a key of the report, and its default is what the report shows if the value is unknown.
+External programs read the report, so neither the names nor the defaults may change.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from typing import Any
+
+NO_STEP = -1
+"""The step of a checkpoint that does not exist."""
+
+
+class Section:
+    """Base class of the sections, whose fields are JSON values."""
+
+    def to_dict(self) -> dict[str, Any]:
+        """Return the fields in the order of their declaration."""
+        return dict(vars(self))
+
+
+@dataclasses.dataclass
+class ProgressSection(Section):
+    """The progress of training, in either mode."""
+
+    # Number of committed steps.
+    committed: int | None = None
+    # Total number of steps in the run.
+    steps: int | None = None
+    epoch: int | None = None
+    epochs: int | None = None
+    samples: int | None = None
+    rate: float | None = None
+    step_seconds: float | None = None
+    seconds_left: float | None = None
+    loss: float | None = None
+    loss_finite: bool | None = None
+    # Number of recomputed micro-batches.
+    computed_again: int | None = None
+    snapshot_step: int | None = None
+    collective_rate: float | None = None
+    metrics: dict[str, float | None] = dataclasses.field(default_factory=dict)
+
+
+@dataclasses.dataclass
+class WorldSection(Section):
+    """The current membership. See `WorldChanged` for the fields."""
+
+    generation: int = 0
+    status: str = ""
+    size: int = 0
+    spares: int = 0
+    members: list[str] = dataclasses.field(default_factory=list)
+    reason: str = ""
+    planned: bool = False
+    awaiting: str = ""
+    # Why the job does not use all of its nodes.
+    size_limit: str | None = ""
+    retry_at: float | None = None
+    restarts: int = 0
+
+
+@dataclasses.dataclass
+class SnapshotSection(Section):
+    """The latest in-memory checkpoint, and the nodes that hold it."""
+
+    step: int = NO_STEP
+    nodes: list[str] = dataclasses.field(default_factory=list)
+    bytes: int = 0
+
+
+@dataclasses.dataclass
+class NodeSection(Section):
+    """A node of the job."""
+
+    node: str
+    host: str
+    up: bool
+    load: float | None = None
+    standbys: int | None = None
+    restarts: int = 0
+    # How often the node has joined again.
+    flaps: int = 0
+
+
+@dataclasses.dataclass
+class ServerSection(Section):
+    """A reduction server. See `ServerHeartbeat` for its counters."""
+
+    server: str
+    address: str
+    pid: int
+    state: str
+    share: float = 0.0
+    bandwidth: float = 0.0
+    chunks: int = 0
+    received_bytes: int = 0
+    failed_rounds: int = 0
+    rejected: int = 0
+
+
+@dataclasses.dataclass
+class HeartbeatSection(Section):
+    """The keys that a worker's entry has only after its first heartbeat."""
+
+    phase: str
+    rss: int
+    # Seconds since the phase started.
+    in_phase: float | None
+    # Seconds since the heartbeat arrived.
+    silent: float | None = None
+    # The remaining values are known only in ring mode.
+    step: int | None = None
+    slots: int | None = None
+    rate: float | None = None
+    step_seconds: float | None = None
+    compute_seconds: float | None = None
+    loss: float | None = None
