@@ -14,13 +14,13 @@ from soak_model import build, digest
 from soak_records import EPOCHS, GLOBAL_BATCH, SAMPLES, SEED, SLOTS, Recorder
 from torch.nn import functional
 
-from reknit.job.sampling.sample_order import SampleSchedule, slot_seed
+from reknit.job.sampling.sample_order import IndexedSchedule, slot_seed
 
 
 def main(directory: Path) -> None:
     recorder = Recorder(directory)
     data, model, optimizer = build()
-    schedule = SampleSchedule(SAMPLES, GLOBAL_BATCH // SLOTS, SLOTS, EPOCHS, SEED)
+    schedule = IndexedSchedule(SAMPLES, GLOBAL_BATCH // SLOTS, SLOTS, EPOCHS, SEED)
     step = 0
     while not recorder.is_finished(step):
         optimizer.zero_grad()

@@ -142,7 +142,7 @@ def stable_events() -> Iterator[str]:
         yield f"**Stable.** Python class: `reknit.events.{event.__name__}`."
         yield from _struct(event)
         annotations += f" {event.__annotations__}"
-    for record in events.Part.__subclasses__():
+    for record in events.Record.__subclasses__():
         if re.search(rf"\b{record.__name__}\b", annotations):
             yield f"### {record.__name__} record"
             yield from _struct(record)

@@ -53,8 +53,6 @@ from .state_updates import (
 )
 
 _KEPT_FAILURES = 256
-# Kernel states of a process that is not frozen: running, sleeping, idle.
-_RUNNABLE_STATES = frozenset("RSI")
 
 
 def apply_worker_event(log_state: LogState, event: Event, seq: int) -> LogState:
@@ -76,7 +74,7 @@ def apply_worker_event(log_state: LogState, event: Event, seq: int) -> LogState:
             process = {(event.worker, event.incarnation)}
             leasing = (
                 log_state.leasing_workers - process
-                if event.over
+                if event.has_ended
                 else log_state.leasing_workers | process
             )
             log_state = frozen.replace(log_state, leasing_workers=leasing)
@@ -101,7 +99,7 @@ def _apply_to_live_worker(log_state: LogState, worker: Worker, event: Event) -> 
         case WorkerFinished() if log_state.open:
             return _on_finished(log_state, worker, event)
         case WorkerStuck():
-            frozen_state = None if event.state[:1] in _RUNNABLE_STATES else event.state
+            frozen_state = event.state if event.is_stuck else None
             return update_worker(log_state, worker, frozen_state=frozen_state)
         case WorkerUnreachable(address=worker.address):
             return _on_unreachable(log_state, worker, event)

@@ -129,10 +129,7 @@ class Totals:
         schedule = known_schedule(after.terms)
         samples = 0
         if schedule is not None:
-            spans = (schedule.span(step) for step in range(first, event.last + 1))
-            samples = sum(end - start for start, end in spans)
-            if schedule.batches:  # The spans count micro-batches.
-                samples *= schedule.micro_batch
+            samples = sum(schedule.sample_count(step) for step in range(first, event.last + 1))
 
         step_times = self.step_times
         if first == event.first:  # No other worker has reported any of these steps.

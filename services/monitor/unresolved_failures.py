@@ -64,7 +64,7 @@ class UnresolvedFailures:
             case WorkerDiverged():
                 events = self.nodes_diverged.get(event.node, ())
                 # A divergence that the script may have caused does not count against the node.
-                if event.by != "script" and event.what != "gradient":
+                if event.attribution != "script" and event.quantity != "gradient":
                     events = (*events, event)
                 return dataclasses.replace(
                     self,

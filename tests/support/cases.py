@@ -21,7 +21,7 @@ from torch.optim import lr_scheduler
 from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
 from torch.utils.data import Dataset, TensorDataset
 
-from reknit.job.sampling.sample_order import SampleSchedule
+from reknit.job.sampling.sample_order import IndexedSchedule
 from support.worker.declaration import declare
 
 SEED = 3
@@ -269,7 +269,7 @@ class Skip(Case):
         self.dataset = _data(60)
         self.model = nn.Sequential(nn.Linear(8, 8), nn.Tanh(), nn.Linear(8, 2))
         self.optimizer = torch.optim.AdamW(self.model.parameters(), lr=0.01)
-        schedule = SampleSchedule(60, self.micro, self.slots, self.epochs, SEED)
+        schedule = IndexedSchedule(60, self.micro, self.slots, self.epochs, SEED)
         bad = [int(i) for i in schedule.slot_samples(1, 2)[:2]]
         bad += [int(schedule.slot_samples(4, s)[0]) for s in range(self.slots)]
         self.dataset.tensors[0][bad] = float("nan")

@@ -111,6 +111,8 @@ def example(kind: object) -> object:
         values |= {field.encode_name: example(field.type) for field in about.fields}
         as_list = getattr(about, "array_like", isinstance(about, msgspec.inspect.NamedTupleType))
         return list(values.values()) if as_list else values
+    if isinstance(about, msgspec.inspect.EnumType):
+        return next(iter(about.cls)).value
     ways = {
         "types": lambda types: example(types[0]),
         "item_type": lambda item: [example(item)],

@@ -139,7 +139,7 @@ class LeaseClient:
             # Later failures of the script must not be attributed to a shard.
             if self._final_grant is not None:
                 self._bus.post(
-                    self._context.job, msgspec.structs.replace(self._open_event, over=True)
+                    self._context.job, msgspec.structs.replace(self._open_event, has_ended=True)
                 )
             self._publish(self._queue.report(time.monotonic(), flush=True))
 

@@ -12,6 +12,7 @@ from itertools import zip_longest
 import msgspec
 
 from reknit.events import DatasetFingerprint, Terms, WorkerRegistered
+from reknit.events.common import Order
 from reknit.job.sampling.dataset_content import find_differences, is_same_data
 from reknit.services.membership.local_state import LocalObservations
 from reknit.services.membership.participants import Worker, WorkerIncarnation
@@ -53,7 +54,7 @@ def configuration_difference(job: Terms, worker: Terms) -> str | None:
         if ours != theirs:
             return f"{_STORED_NAMES[name]} differs: the job has {ours}, this worker has {theirs}"
 
-    if job.sampler_order_digest != worker.sampler_order_digest and job.order == "stream":
+    if job.sampler_order_digest != worker.sampler_order_digest and job.order == Order.STREAM:
         return (
             "the stream starts with different samples on this worker. Check for different files, "
             "a different file order, or an unseeded shuffle."
@@ -190,9 +191,9 @@ def dataset_difference(log_state: LogState, event: WorkerRegistered) -> str | No
         return None
 
     reference = min(peers, key=lambda worker: worker.seq)
-    if is_same_data(reference.content, event.terms.content):
+    if is_same_data(reference.content, event.terms.dataset_fingerprint):
         return None
-    return _describe_dataset_difference(reference, event.terms.content)
+    return _describe_dataset_difference(reference, event.terms.dataset_fingerprint)
 
 
 def dataset_fingerprint(log_state: LogState) -> DatasetFingerprint:
@@ -207,7 +208,9 @@ def dataset_fingerprint(log_state: LogState) -> DatasetFingerprint:
 
 def dataset_change(log_state: LogState, event: WorkerRegistered) -> str | None:
     """Describe how the first worker's dataset differs from that of the resumed run."""
-    indices = find_differences(log_state.compatibility.resumed_fingerprint, event.terms.content)
+    indices = find_differences(
+        log_state.compatibility.resumed_fingerprint, event.terms.dataset_fingerprint
+    )
     if indices is None:
         return None
     return (
@@ -218,7 +221,7 @@ def dataset_change(log_state: LogState, event: WorkerRegistered) -> str | None:
 
 def script_difference(log_state: LogState, event: WorkerRegistered) -> str | None:
     """Describe the first source file in which a joining worker differs from its peers."""
-    for position, (name, digest) in enumerate(event.terms.code.items()):
+    for position, (name, digest) in enumerate(event.terms.source_digests.items()):
         expected = _expected_digests(log_state, event.node, name, is_script=position == 0)
         if expected and digest not in expected:
             return (

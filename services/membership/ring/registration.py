@@ -86,8 +86,8 @@ def _accept(log_state: LogState, event: WorkerRegistered, seq: int) -> LogState:
         client_id=event.client_id,
         state_step=_state_step(event),
         seq=seq,
-        content=event.terms.content,
-        code=event.terms.code,
+        content=event.terms.dataset_fingerprint,
+        code=event.terms.source_digests,
     )
     return frozen.replace(
         log_state,
@@ -151,7 +151,11 @@ def _on_registered_again(
     log_state = frozen.replace(log_state, terms=run_terms)
     if ending is None:
         return update_worker(
-            log_state, previous, client_id=event.client_id, content=terms.content, code=terms.code
+            log_state,
+            previous,
+            client_id=event.client_id,
+            content=terms.dataset_fingerprint,
+            code=terms.source_digests,
         )
     if ending.how != "evicted":
         return log_state
@@ -222,4 +226,4 @@ def on_refused(log_state: LogState, event: WorkerRefused) -> LogState:
 
 def _state_step(event: WorkerRegistered) -> int | None:
     """Return the step whose state a worker holds. The event encodes the absence of one as -1."""
-    return event.has_state_of if event.has_state_of >= 0 else None
+    return event.state_step if event.state_step >= 0 else None

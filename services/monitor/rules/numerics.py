@@ -62,20 +62,20 @@ _DIFFERENCES = {
 def _check_divergence(view: View, _now: float) -> Iterable[Finding]:
     """Report workers whose state or results have diverged, until they have resynced."""
     for event in view.failures.diverged.values():
-        if event.what in _EVICTION_REASONS:
+        if event.quantity in _EVICTION_REASONS:
             reason = (
-                f"{event.worker} on {event.node} {_EVICTION_REASONS[event.what]} (step "
+                f"{event.worker} on {event.node} {_EVICTION_REASONS[event.quantity]} (step "
                 f"{event.step}); it was evicted"
             )
             yield Finding(
-                AlertType.DIVERGED_WORKER_EVICTED, event.worker, reason, _HINTS[event.what]
+                AlertType.DIVERGED_WORKER_EVICTED, event.worker, reason, _HINTS[event.quantity]
             )
             continue
         hint = (
             f"a single occurrence can be transient; if it recurs on {event.node}, test that "
             "node's memory"
         )
-        if event.by == "script":
+        if event.attribution == "script":
             hint = (
                 "check the worker's log; the worker will be evicted if it diverges again. "
                 + _DETERMINISM_HINT
@@ -163,8 +163,8 @@ def _evaluation_mismatch(view: View, _now: float) -> Iterable[Finding]:
 
 
 def _describe_divergence(event: WorkerDiverged) -> str:
-    summary = f"{event.worker} on {event.node} had {_DIFFERENCES[event.what]} step {event.step}"
-    return f"{summary} ({_DETECTED_BY[event.by]}); no corrupted data was committed"
+    summary = f"{event.worker} on {event.node} had {_DIFFERENCES[event.quantity]} step {event.step}"
+    return f"{summary} ({_DETECTED_BY[event.attribution]}); no corrupted data was committed"
 
 
 # -------------------------------------------------------------------------------- Non-finite values

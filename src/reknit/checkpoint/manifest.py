@@ -22,7 +22,7 @@ import xxhash
 
 from reknit._utils.atomic_file import DurableFile
 from reknit._utils.errors import MALFORMED, CheckpointError, UnsupportedFormat
-from reknit.events import Part, Terms
+from reknit.events import Record, Terms
 from reknit.job.sampling.sample_order import known_schedule
 
 from .naming import directory_name
@@ -67,7 +67,7 @@ class BestCheckpoint(msgspec.Struct, frozen=True):
     value: float
 
 
-class Manifest(Part, frozen=True):
+class Manifest(Record, frozen=True):
     """The metadata of a committed checkpoint, as stored in its `manifest.json`.
 
     To add a field, declare it with a default, so that older checkpoints still load, and set it in

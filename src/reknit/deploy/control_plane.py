@@ -9,17 +9,15 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import enum
 import os
 import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator
-from concurrent.futures import Future
 from pathlib import Path
 from typing import NamedTuple
 
-from reknit._utils import output, state_files
+from reknit._utils import state_files
 from reknit._utils.background_tasks import Tasks
 from reknit._utils.background_writer import BackgroundWriter
 from reknit._utils.errors import ControlPlaneUnreachable
@@ -27,17 +25,14 @@ from reknit._utils.prctl import with_parent_death_signal
 from reknit.bus.bus import Bus
 from reknit.bus.service_runner.service import JOB, PING
 from reknit.config import child_process_env
-from reknit.config.address import join
-from reknit.config.address_family import loopback
 from reknit.config.child_process_env import Endpoint
 from reknit.config.home import ControlDirectory, JobDirectory, ProcessId
 from reknit.config.resolve import MONITOR_PORT_FILE
 from reknit.security.dashboard_token import TOKEN_FILE
 
-from . import broker_lookup
 from .broker_watchdog import CHECK_INTERVAL, BrokerWatchdog
-from .dashboard_url import read_token, with_token
-from .embedded_broker import Broker, BrokerCredentials
+from .dashboard_reader import DASHBOARD_PORT_FILE, DashboardMessage, DashboardReader
+from .hosted_broker import BrokerAddress, HostedBroker
 from .job_reader import ping_all
 from .notify import Notify
 from .process_supervisor import ProcessSupervisor, module
@@ -48,8 +43,6 @@ from .service_health import (
     ServiceMonitor,
     ping_services,
 )
-from .dashboard_reader import DASHBOARD_PORT_FILE, DashboardMessage, DashboardReader
-from .hosted_broker import BrokerAddress, HostedBroker
 
 # Seconds between checks of the broker while the connection to it is down.
 _DISCONNECTED_CHECK_INTERVAL = 0.25
@@ -272,7 +265,9 @@ class ControlPlane:
                     tasks.start(watchdog.reload_certificates_forever())
                 await self._supervise(bus, ServiceMonitor(self._supervisor, self._notify), watchdog)
 
-    async def _supervise(self, bus: Bus, services: ServiceMonitor, watchdog: BrokerWatchdog | None = None) -> None:
+    async def _supervise(
+        self, bus: Bus, services: ServiceMonitor, watchdog: BrokerWatchdog | None = None
+    ) -> None:
         """Poll the local broker and the services until the supervisor stops."""
         # A broker that exits breaks the connection, so a disconnect triggers an immediate check.
         disconnected = asyncio.Event()
@@ -296,7 +291,9 @@ class ControlPlane:
         if hosted is None:
             return
         try:
-            BackgroundWriter("broker-stop").call(lambda: hosted.stop(self._notify)).result(_STOP_TIMEOUT)
+            BackgroundWriter("broker-stop").call(lambda: hosted.stop(self._notify)).result(
+                _STOP_TIMEOUT
+            )
         except TimeoutError:
             self._notify(
                 f"failed to stop the broker: the state directory {self._log_directory.home} is not "

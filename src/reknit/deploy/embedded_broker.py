@@ -512,7 +512,7 @@ class Broker:
                     raise _PortTaken
                 raise ControlPlaneUnreachable(
                     f"nats-server exited with code {code}: {messages or 'no log'}",
-                    hint=f"see {self._files.log}",
+                    hint=f"see {self._working_files.log}",
                 )
             problem = _probe(_connect_address(self.host), port, credentials, self._key_file)
             if problem is None:
@@ -521,7 +521,7 @@ class Broker:
         self.kill()
         raise ControlPlaneUnreachable(
             f"nats-server did not respond on port {port} within {_STARTUP_TIMEOUT:g} s: {problem}",
-            hint=f"see {self._files.log}",
+            hint=f"see {self._working_files.log}",
         )
 
     def _config(self, port: int, credentials: BrokerCredentials) -> str:

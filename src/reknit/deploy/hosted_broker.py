@@ -2,48 +2,18 @@
 
 from __future__ import annotations
 
-import dataclasses
-import asyncio
 import contextlib
-import enum
-import os
-import subprocess
-import sys
-import time
-from collections.abc import Callable, Iterator
-from concurrent.futures import Future
-from pathlib import Path
+import dataclasses
+from collections.abc import Callable
 from typing import NamedTuple
 
-from reknit._utils import output, state_files
-from reknit._utils.background_tasks import Tasks
-from reknit._utils.background_writer import BackgroundWriter
-from reknit._utils.errors import ControlPlaneUnreachable
-from reknit._utils.prctl import with_parent_death_signal
-from reknit.bus.bus import Bus
-from reknit.bus.service_runner.service import JOB, PING
-from reknit.config import child_process_env
-from reknit.config.address import join
-from reknit.config.address_family import loopback
 from reknit.config.child_process_env import Endpoint
-from reknit.config.home import ControlDirectory, JobDirectory, ProcessId
-from reknit.config.resolve import MONITOR_PORT_FILE
-from reknit.security.dashboard_token import TOKEN_FILE
+from reknit.config.home import ControlDirectory
 
 from . import broker_lookup
-from .broker_watchdog import CHECK_INTERVAL, BrokerWatchdog
-from .dashboard_url import read_token, with_token
+from .broker_watchdog import BrokerWatchdog
 from .embedded_broker import Broker, BrokerCredentials
-from .job_reader import ping_all
 from .notify import Notify
-from .process_supervisor import ProcessSupervisor, module
-from .service_health import (
-    HEALTHY_PING_INTERVAL,
-    PING_INTERVAL,
-    SERVICES,
-    ServiceMonitor,
-    ping_services,
-)
 
 # Seconds to wait for the lock on the broker's directory.
 _LOCK_TIMEOUT = 0.3

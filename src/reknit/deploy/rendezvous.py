@@ -26,7 +26,6 @@ from pathlib import Path
 
 import msgspec
 
-from .hosted_broker import BrokerAddress, BrokerIdentity
 from reknit._utils import output
 from reknit._utils.errors import RendezvousTimeout, Unauthorized, UsageError
 from reknit.bus.bus import Bus
@@ -38,6 +37,7 @@ from reknit.config.torchrun_flags import Rendezvous
 
 from .control_plane import ControlPlane
 from .embedded_broker import BrokerCredentials, PortInUseError
+from .hosted_broker import BrokerAddress, BrokerIdentity
 from .local_addresses import external_address, is_local, is_loopback, node_name, route_to
 
 _RETRY_INTERVAL = 0.2

@@ -64,7 +64,6 @@ class CheckpointRestored(Event, frozen=True, tag="checkpoint.restored"):
         return self.counted if self.counted >= 0 else self.step
 
 
-
 class CheckpointDeleted(Event, frozen=True, tag="checkpoint.deleted"):
     """The retention policy deleted one of the job's checkpoints."""
 

@@ -31,11 +31,11 @@ class Heartbeat(msgspec.Struct, frozen=True, kw_only=True, tag_field="kind"):
     """Base class of heartbeats, which are sent over core NATS and are not stored."""
 
 
-class Part(msgspec.Struct, frozen=True, kw_only=True):
+class Record(msgspec.Struct, frozen=True, kw_only=True):
     """Base class of the records that are nested in events."""
 
 
-class DatasetFingerprint(Part, frozen=True):
+class DatasetFingerprint(Record, frozen=True):
     """A fingerprint of a dataset, used to check that all workers train on the same data."""
 
     # Maps a few sample indices to the digests of those samples.
@@ -67,7 +67,7 @@ def encode_adaptive_accumulation(max_accumulation: int) -> dict[int, int]:
     return {-1: max_accumulation}
 
 
-class Terms(Part, frozen=True):
+class Terms(Record, frozen=True):
     """The run configuration that a joining worker must share with the job to be admitted.
 
     Configurations are compared field by field, and the first difference is reported.
@@ -94,10 +94,11 @@ class Terms(Part, frozen=True):
     verify: bool = False
     # Name of the all-reduce transport.
     transport: str = "tcp"
-    # Fingerprint of the dataset.
-    content: DatasetFingerprint = DatasetFingerprint()
+    dataset_fingerprint: DatasetFingerprint = msgspec.field(
+        default=DatasetFingerprint(), name="content"
+    )
     # Maps the user's source files to their digests. The script comes first.
-    code: dict[str, str] = {}
+    source_digests: dict[str, str] = msgspec.field(default_factory=dict, name="code")
     order: Order = Order.SHUFFLED
     # Number of samples dropped from each epoch by the loader's `drop_last`.
     dropped_samples: int = msgspec.field(default=0, name="left_out")
@@ -120,7 +121,7 @@ Layout = tuple[tuple[str, int], ...]
 """The nodes of an attempt in restart mode, in rank order, each with its number of ranks."""
 
 
-class Member(Part, frozen=True, gc=False):
+class Member(Record, frozen=True, gc=False):
     """A worker that takes part in a job.
 
     Its index in `WorldChanged.members` is its position in the all-reduce ring.
@@ -141,7 +142,7 @@ class Member(Part, frozen=True, gc=False):
     role: Literal["active", "spare"] = "active"
 
 
-class RankError(Part, frozen=True):
+class RankError(Record, frozen=True):
     """An uncaught exception in a rank (restart mode)."""
 
     # The exception's type and the first line of its message.
@@ -155,7 +156,7 @@ class RankError(Part, frozen=True):
     fatal: bool = False
 
 
-class Range(Part, frozen=True):
+class Range(Record, frozen=True):
     """The micro-batch indices `[first, end)` that one worker computes in a training step."""
 
     worker: str  # The worker that computes these slots.
@@ -163,7 +164,7 @@ class Range(Part, frozen=True):
     end: int  # Index after the last slot. The range is empty if this equals `first`.
 
 
-class ListedHost(Part, frozen=True):
+class ListedHost(Record, frozen=True):
     """An entry in the `--discover` list of the hosts that should take part in the job."""
 
     # Host name as it appears in the host list.
@@ -174,7 +175,7 @@ class ListedHost(Part, frozen=True):
     addresses: tuple[str, ...] = ()
 
 
-class SlotNotFinite(Part, frozen=True):
+class SlotNotFinite(Record, frozen=True):
     """A micro-batch whose gradient or loss contains NaN or Inf."""
 
     slot: int
@@ -182,7 +183,7 @@ class SlotNotFinite(Part, frozen=True):
     samples: tuple[int, ...] = ()  # Dataset indices of the samples in the micro-batch.
 
 
-class Scores(Part, frozen=True):
+class Scores(Record, frozen=True):
     """The metrics of a group of evaluation micro-batches that reported the same metric names."""
 
     names: tuple[str, ...]
@@ -215,7 +216,7 @@ _Inconclusive: TypeAlias = Literal[
 EvidenceSource: TypeAlias = Literal[_Conclusive, _Inconclusive]
 
 
-class Evidence(Part, frozen=True):
+class Evidence(Record, frozen=True):
     """An observation from which the membership service decides whether a worker or node failed."""
 
     about: str  # Name of the worker or node that was observed.

@@ -6,7 +6,7 @@ import itertools
 from collections.abc import Iterable, Mapping
 from typing import Literal
 
-from .common import Heartbeat, Part
+from .common import Heartbeat, Record
 
 # Seconds between two heartbeats.
 INTERVAL = 0.25
@@ -33,7 +33,7 @@ def heartbeat_stride(members: int) -> int:
     return 1 if members <= _FULL_RATE_WORKERS else 2
 
 
-class Stall(Part, frozen=True):
+class Stall(Record, frozen=True):
     """The state of a rank that has made no progress in collectives for a while (restart mode).
 
     `starting`, `initializing` and `first_step` give the rank's position in its script.
@@ -74,7 +74,7 @@ WAIT_WINDOW_SECONDS = 10.0
 WAIT_WINDOWS = 4
 
 
-class WaitWindow(Part, frozen=True):
+class WaitWindow(Record, frozen=True):
     """How a rank spent about `WAIT_WINDOW_SECONDS` of its time (restart mode)."""
 
     waiting: float  # The fraction of the time in which the rank was in a collective.
@@ -82,7 +82,7 @@ class WaitWindow(Part, frozen=True):
     active: bool = True  # Whether any collective started or completed.
 
 
-class Waits(Part, frozen=True):
+class Waits(Record, frozen=True):
     """A rank's recent time in collectives, which reveals stragglers (restart mode)."""
 
     # The latest `WAIT_WINDOWS` windows, oldest first.
@@ -147,7 +147,7 @@ class WorkerHeartbeat(Heartbeat, frozen=True, tag="worker"):
 MAX_METRICS = 64
 
 
-class LoggedValue(Part, frozen=True):
+class LoggedValue(Record, frozen=True):
     """A value that a script has passed to `reknit.log`."""
 
     value: float
@@ -164,7 +164,7 @@ def merge_metrics(sources: Iterable[Mapping[str, LoggedValue]]) -> dict[str, Log
     return dict(itertools.islice(merged.items(), MAX_METRICS))
 
 
-class NodeProgress(Part, frozen=True):
+class NodeProgress(Record, frozen=True):
     """The progress of a node's lowest rank, and the metrics of all its ranks (restart mode).
 
     None means unknown.

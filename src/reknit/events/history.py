@@ -9,13 +9,13 @@ import re
 from collections.abc import Iterable
 
 from .checkpoint import CheckpointCommitted
-from .common import Event, Part
+from .common import Event, Record
 
 _RANGE = re.compile(r"([0-9]{1,18})(?:-([0-9]{1,18}))?")
 _NO_STEPS = "none"
 
 
-class StepRanges(Part, frozen=True):
+class StepRanges(Record, frozen=True):
     """A set of steps. Steps count from 1."""
 
     # Inclusive, ascending, and neither overlapping nor adjacent.
@@ -73,7 +73,7 @@ def _format_range(first: int, last: int) -> str:
     return str(first) if first == last else f"{first}-{last}"
 
 
-class HistoryRequest(Part, frozen=True):
+class HistoryRequest(Record, frozen=True):
     """An operator's request to roll back or to skip steps.
 
     The ranks apply it once, when they start.
@@ -93,14 +93,14 @@ class HistoryRequest(Part, frozen=True):
         return self.resume is not None
 
 
-class RollbackPoint(Part, frozen=True):
+class RollbackPoint(Record, frozen=True):
     """The attempt that has applied a rollback, and the step to which it has returned."""
 
     generation: int
     step: int
 
 
-class History(Part, frozen=True):
+class History(Record, frozen=True):
     """The rollbacks and skips that the ranks of a run must honor."""
 
     skipped_steps: StepRanges = StepRanges()

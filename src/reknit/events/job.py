@@ -8,7 +8,7 @@ from typing import Literal
 from reknit._utils.formatting import format_node_counts
 
 from .checkpoint import CheckpointCommitted
-from .common import Event, GradientDtype, ListedHost, Mode, Part, ReductionMethod
+from .common import Event, GradientDtype, ListedHost, Mode, Record, ReductionMethod
 from .history import History, HistoryRequest
 from .numerics import NumericalFault
 from .world import WorldChanged
@@ -16,7 +16,7 @@ from .world import WorldChanged
 JOIN_TIMEOUT = 600.0  # The default of torchrun, in seconds.
 
 
-class Continuation(Part, frozen=True):
+class Continuation(Record, frozen=True):
     """Describes a run that began in an earlier event log, which is lost."""
 
     # New generations are above this number, which the earlier log cannot reach.
@@ -308,7 +308,7 @@ class ResumeChecked(Event, frozen=True, tag="job.resume_checked"):
 Milestone = Literal["setup", "restore", "first_step", "repeated_steps"]
 
 
-class Workload(Part, frozen=True):
+class Workload(Record, frozen=True):
     """Describes the steps of an attempt, so that speeds can be compared across world sizes."""
 
     # The work of one step on all ranks, in a unit that does not depend on the world size.

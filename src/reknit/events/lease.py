@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from .common import Event, Part
+from .common import Event, Record
 
 Spans = tuple[tuple[int, int], ...]
 """Shard numbers as non-overlapping ranges `[first, end)` in ascending order."""
 
 
-class Taken(Part, frozen=True):
+class Taken(Record, frozen=True):
     """The work items (shards) that were assigned to a worker together."""
 
     # Fencing token of the `lease.granted` event, which invalidates earlier holders of the shards.
@@ -16,7 +16,7 @@ class Taken(Part, frozen=True):
     shards: Spans
 
 
-class FailedShard(Part, frozen=True):
+class FailedShard(Record, frozen=True):
     """A work item (shard) of `reknit.lease` that a worker failed to process, and the reason."""
 
     number: int
@@ -24,7 +24,7 @@ class FailedShard(Part, frozen=True):
     token: int = 0  # Fencing token under which the worker held the shard.
 
 
-class Grant(Part, frozen=True):
+class Grant(Record, frozen=True):
     """The response to a worker's request for more work items (shards) from `reknit.lease`."""
 
     lease: str
@@ -79,7 +79,7 @@ class ShardsRequeued(Event, frozen=True, tag="work.requeued"):
     reason: str = ""
 
 
-class ShardResult(Part, frozen=True):
+class ShardResult(Record, frozen=True):
     """The result that the script produced for one work item (shard) of `reknit.lease`."""
 
     number: int

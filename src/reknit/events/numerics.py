@@ -7,13 +7,13 @@ from __future__ import annotations
 
 from typing import Literal
 
-from .common import Event, Part
+from .common import Event, Record
 
 FaultKind = Literal["non-finite", "replicas-differ"]
 FaultOutcome = Literal["detected", "transient", "recurred", "ignored"]
 
 
-class NumericalFault(Part, frozen=True):
+class NumericalFault(Record, frozen=True):
     """Describes a training state that is suspect. Steps count from 1."""
 
     kind: FaultKind
@@ -34,7 +34,7 @@ class NumericalFault(Part, frozen=True):
     skip_steps: tuple[int, int] | None = None
 
 
-class NumericalChecks(Part, frozen=True):
+class NumericalChecks(Record, frozen=True):
     """Specifies how the ranks of an attempt check their state."""
 
     # If it is set, the ranks check each step up to the step of this fault.
@@ -70,7 +70,7 @@ class NumericalFaultReported(Event, frozen=True, tag="job.numerical_fault"):
         return self.outcome != "transient" and node == self.fault.node
 
 
-class LossSpike(Part, frozen=True):
+class LossSpike(Record, frozen=True):
     """A sudden rise of the loss that a script logs."""
 
     # The first step in which an unusually high loss was observed.

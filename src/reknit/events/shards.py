@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from .common import Event, Part, Range, SlotNotFinite
+from .common import Event, Range, Record, SlotNotFinite
 
 
 class ShardsPlanned(Event, frozen=True, tag="shards.planned"):
@@ -69,7 +69,7 @@ class StepsCommitted(Event, frozen=True, tag="shards.committed"):
     orders: tuple[OrderDrawn, ...] = ()
 
 
-class OrderDrawn(Part, frozen=True):
+class OrderDrawn(Record, frozen=True):
     """A summary of the sample order that the script's sampler produced for one epoch."""
 
     run: str  # ID of the run.

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import math
 
-from .common import Event, Part
+from .common import Event, Record
 
 
-class UsableSizes(Part, frozen=True):
+class UsableSizes(Record, frozen=True):
     """States that a job can run only at certain world sizes, and why."""
 
     # Numbers of ranks, in ascending order.
@@ -41,7 +41,7 @@ class UsableSizesReported(Event, frozen=True, tag="job.usable_sizes"):
         return self.usable is not None and world_size not in self.usable.sizes
 
 
-class FailedSize(Part, frozen=True):
+class FailedSize(Record, frozen=True):
     """A world size at which the ranks have failed before their first step."""
 
     size: int
@@ -52,7 +52,7 @@ class FailedSize(Part, frozen=True):
     is_persistent: bool  # Whether the job waits for another size instead of retrying this one.
 
 
-class SizeLimits(Part, frozen=True):
+class SizeLimits(Record, frozen=True):
     """What a run has learned about its world sizes."""
 
     # The generation of the latest attempt. Later reports of earlier attempts are ignored.

@@ -293,12 +293,12 @@ async def verify_ledger(bus: Bus, job: str, notify: Notify) -> Proof | None:
     Returns None if the event log is unreadable or the check times out.
     """
     # Imported here because NumPy would slow down startup.
-    from reknit.job.ledger import exactly_once
+    from reknit.job.ledger import exactly_once, run_histories
 
     try:
         async with asyncio.timeout(_LEDGER_TIMEOUT):
-            log = functools.partial(bus.read, job=job, areas=exactly_once.LEDGER_AREAS)
-            ledger = await exactly_once.read(log)
+            log = functools.partial(bus.read, job=job, areas=run_histories.LEDGER_AREAS)
+            ledger = await run_histories.read(log)
             return await asyncio.to_thread(exactly_once.prove, ledger.history())
     except TimeoutError:
         notify(

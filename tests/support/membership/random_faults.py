@@ -222,7 +222,7 @@ class FaultInjector:
         self.truth.gone.add((name, incarnation))
         self.cluster.sync_seconds = SYNC_SECONDS[self.next_incarnation % len(SYNC_SECONDS)]
         number = max(self.next_incarnation, incarnation + 1)
-        self.cluster.reregister(name, incarnation=number, has_state_of=3)
+        self.cluster.reregister(name, incarnation=number, state_step=3)
         self.next_incarnation = number
         self.mark_started((name, number))
 

@@ -64,7 +64,7 @@ async def worker(options: dict[str, Any]) -> None:
                 address=f"127.0.0.1:{listener.getsockname()[1]}",
                 terms=TERMS,
                 client_id=bus.client_id,
-                has_state_of=generation,
+                state_step=generation,
             ),
         )
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 import torch
 from torch.nn import functional
 
-from reknit.job.sampling.sample_order import SampleSchedule, slot_seed
+from reknit.job.sampling.sample_order import IndexedSchedule, slot_seed
 from support.promises.workload import ENDLESS, MICRO_BATCH, SAMPLES, SEED, SLOTS, build, digest
 
 
@@ -17,7 +17,7 @@ class PlainLoop:
 
     def __init__(self) -> None:
         self._data, self._model, self._optimizer = build()
-        self._schedule = SampleSchedule(SAMPLES, MICRO_BATCH, SLOTS, ENDLESS, SEED)
+        self._schedule = IndexedSchedule(SAMPLES, MICRO_BATCH, SLOTS, ENDLESS, SEED)
         self._digests: list[str] = []
 
     def digest_after(self, step: int) -> str:

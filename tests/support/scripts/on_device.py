@@ -13,11 +13,11 @@ import torch
 from torch import nn
 from torch.utils.data import TensorDataset
 
-from reknit.job.sampling.sample_order import SampleSchedule
+from reknit.job.sampling.sample_order import IndexedSchedule
 from support.cases import sha
 from support.worker.declaration import declare
 
-SCHEDULE = SampleSchedule(slots=8, micro_batch=4, samples=117, epochs=4, seed=0)
+SCHEDULE = IndexedSchedule(slots=8, micro_batch=4, samples=117, epochs=4, seed=0)
 """The last step of an epoch has six micro-batches, of which the last has one sample."""
 
 

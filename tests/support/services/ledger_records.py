@@ -8,8 +8,8 @@ from collections.abc import Callable
 from reknit.bus.bus import Received
 from reknit.events import Event, JobFinished, JobSubmitted, Logged, StepsCommitted, Terms
 from reknit.job.ledger.exactly_once import prove
-from reknit.job.ledger.run_histories import read
 from reknit.job.ledger.report import Proof
+from reknit.job.ledger.run_histories import read
 from reknit.job.sampling.micro_batch_assignment import split
 from support.services.history import chain_of, member, registered, world
 

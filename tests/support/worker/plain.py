@@ -13,7 +13,7 @@ from torch import nn
 from torch.optim.swa_utils import AveragedModel
 from torch.utils.data import default_collate
 
-from reknit.job.sampling.sample_order import SampleSchedule, slot_seed
+from reknit.job.sampling.sample_order import IndexedSchedule, SampleSchedule, slot_seed
 from support.cases import SEED, hashes, make, step_state
 
 
@@ -54,7 +54,7 @@ def plain(name: str) -> dict[str, Any]:
     divide once.
     """
     c = make(name)
-    schedule = SampleSchedule(len(c.dataset), c.micro, c.slots, c.epochs, SEED)  # type: ignore[arg-type]
+    schedule = IndexedSchedule(len(c.dataset), c.micro, c.slots, c.epochs, SEED)  # type: ignore[arg-type]
     modules = [m for m in c.objects().values() if isinstance(m, nn.Module)]
     trained = [m for m in modules if not isinstance(m, AveragedModel)]
     parameters = [p for m in trained for p in m.parameters() if p.requires_grad]

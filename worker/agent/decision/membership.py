@@ -74,7 +74,7 @@ def on_leasing(state: AgentState, event: WorkerLeasing) -> AgentDecision:
     record = state.living_record(event.worker)
     if record is None or event.incarnation < record.incarnation:
         return AgentDecision(state)
-    if event.over:
+    if event.has_ended:
         return AgentDecision(state.with_record(record.with_participation(leasing=False)))
     return AgentDecision(
         state.with_record(record.with_participation(leasing=True)), (Watch(record.worker),)

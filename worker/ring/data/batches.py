@@ -14,8 +14,9 @@ from torch.utils.data import default_collate
 
 from reknit._utils.errors import UnsupportedInRingMode, UsageError
 from reknit.events import DatasetFingerprint
+from reknit.events.common import Order
 from reknit.job.sampling.drawn_order import EpochOrder
-from reknit.job.sampling.sample_order import SampleSchedule, slot_seed
+from reknit.job.sampling.sample_order import IndexedSchedule, SampleSchedule, slot_seed
 from reknit.job.sampling.stream_position import LaneNote
 from reknit.worker.process.global_generators import seed_all
 
@@ -213,6 +214,7 @@ class Batches(abc.ABC):
 
     def fingerprint(self, seconds: float, /) -> DatasetFingerprint:
         """Return a fingerprint of the dataset's content, within about ``seconds`` of CPU time."""
+        assert self.schedule.samples is not None  # A stream overrides this method.
         return dataset_fingerprint.compute(
             self.dataset, self.schedule.samples, self.seeder.seed_data, seconds=seconds
         )
@@ -259,8 +261,7 @@ class Batches(abc.ABC):
 
     def count(self, step: int) -> int:
         """Return the number of samples in the global batch of ``step``."""
-        first, end = self.schedule.span(step)
-        return end - first
+        return self.schedule.sample_count(step)
 
     def epoch_order(self, _step: int, /) -> EpochOrder | None:
         """Return the sample order of the step's epoch, if a sampler has already produced it.
@@ -297,6 +298,7 @@ class Batches(abc.ABC):
         cached = self._last_samples
         if cached is not None and (cached.step, cached.slot) == (step, slot):
             return cached.ids
+        assert isinstance(self.schedule, IndexedSchedule)
         ids = tuple(self.schedule.slot_samples(step, slot).tolist())
         self._last_samples = _SlotSamples(step, slot, ids)
         return ids
@@ -444,8 +446,13 @@ class Draws(Batches):
     """
 
     def __init__(self, steps: int, slots: int, seed: int) -> None:
-        schedule = SampleSchedule(
-            samples=steps * slots, micro_batch=1, slots=slots, epochs=1, seed=seed, order="draws"
+        schedule = IndexedSchedule(
+            samples=steps * slots,
+            micro_batch=1,
+            slots=slots,
+            epochs=1,
+            seed=seed,
+            order=Order.GENERATED,
         )
         super().__init__(None, schedule)
 

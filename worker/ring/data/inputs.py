@@ -7,7 +7,7 @@ from typing import Any
 from torch.utils.data import DataLoader, IterableDataset, Subset
 
 from reknit._utils.errors import UnsupportedInRingMode, UsageError
-from reknit.job.sampling.sample_order import SampleSchedule
+from reknit.job.sampling.sample_order import IndexedSchedule
 
 from .batches import Batches, Collate, DatasetBatches, Draws, length_of
 from .loader import batches_of_loader, custom_collate
@@ -66,7 +66,7 @@ def batches_of(
             steps=steps,
         )
 
-    schedule = SampleSchedule(
+    schedule = IndexedSchedule(
         length_of(data), _require_micro_batch(micro_batch), slots, epochs, seed
     )
     if steps is not None:

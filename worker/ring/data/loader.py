@@ -24,7 +24,12 @@ from reknit.events.common import Order
 from reknit.job.sampling.drawn_order import (
     EpochOrder,
 )
-from reknit.job.sampling.sample_order import SampleSchedule, slot_seed
+from reknit.job.sampling.sample_order import (
+    CountedSchedule,
+    IndexedSchedule,
+    SampleSchedule,
+    slot_seed,
+)
 
 from .batches import Batches, Collate, Fetch, Fetched, Seeder, length_of
 from .prefetch import BatchKey, BatchRequest, LoaderFetch, keys_after
@@ -67,7 +72,7 @@ class LoaderBatches(Batches):
         """Return the number of samples in the global batch of ``step``."""
         if self._sampler_order is None:
             return super().count(step)
-        first, end = self.schedule.span(step)
+        first, end = self.schedule.micro_batch_span(step)
         return sum(len(batch) for batch in self._draw_epoch_of(step).batches[first:end])
 
     def epoch_order(self, step: int, /) -> EpochOrder | None:
@@ -97,7 +102,7 @@ class LoaderBatches(Batches):
         return ids
 
     def _sample_ids(self, epoch_order: EpochOrder | None, step: int, slot: int) -> tuple[int, ...]:
-        first, end = self.schedule.span(step)
+        first, end = self.schedule.micro_batch_span(step)
         if epoch_order is None or not 0 <= slot < end - first:
             return ()
         batch = epoch_order.batches[first + slot]
@@ -125,8 +130,9 @@ class LoaderBatches(Batches):
         _, step, slot = key
         seed = slot_seed(self.schedule.seed, step, slot)
         if self._sampler_order is None:
+            assert isinstance(self.schedule, IndexedSchedule)
             return BatchRequest(key, seed, self.schedule.slot_samples(step, slot).tolist())
-        first, _ = self.schedule.span(step)
+        first, _ = self.schedule.micro_batch_span(step)
         return BatchRequest(key, seed, self._draw_epoch_of(step).batches[first + slot])
 
     def _upcoming_keys(self, key: BatchKey) -> Iterator[BatchKey]:
@@ -180,11 +186,12 @@ def batches_of_loader(
     size = loader.batch_size
     sampler = loader.sampler
     sampler_order = None
+    schedule: SampleSchedule
     if size is not None and _has_default_batching(loader) and _is_permutation(sampler, samples):
         # This order can be computed without storing a list of indices.
-        order: Order = "shuffled" if type(sampler) is RandomSampler else "in order"
+        order = Order.SHUFFLED if type(sampler) is RandomSampler else Order.SEQUENTIAL
         left_out = samples % size if loader.drop_last else 0
-        schedule = SampleSchedule(
+        schedule = IndexedSchedule(
             samples, size, slots, epochs, seed, order=order, dropped_samples=left_out
         )
     else:
@@ -194,14 +201,14 @@ def batches_of_loader(
                 f"{type(sampler).__name__} is infinite",
                 hint="specify the length of the run: ring.steps(loader, steps=…)",
             )
-        schedule = SampleSchedule(
+        schedule = CountedSchedule(
             samples,
             sampler_order.batch_size,
             slots,
             epochs,
             seed,
-            order="drawn",
-            batches=sampler_order.count,
+            order=Order.CUSTOM_SAMPLER,
+            micro_batches_per_epoch=sampler_order.count,
         )
 
     if steps is not None:

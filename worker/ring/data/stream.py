@@ -27,7 +27,7 @@ from reknit._utils import msgpack_codec
 from reknit._utils.errors import UnsupportedInRingMode, UsageError, WireError
 from reknit.events import DatasetFingerprint
 from reknit.job.sampling import stream_position
-from reknit.job.sampling.sample_order import SampleSchedule, slot_seed
+from reknit.job.sampling.sample_order import CountedSchedule, SampleSchedule, slot_seed
 from reknit.job.sampling.stream_position import LaneNote, StreamLayout, StreamPosition
 from reknit.worker.state.tensors import content_digest
 
@@ -316,7 +316,7 @@ class StreamBatches(Batches):
         """Return the size of the last committed step. Any other step counts as a full batch."""
         if self._last_committed is not None and self._last_committed.step == step:
             return self._last_committed.samples
-        return self.schedule.batch
+        return self.schedule.global_batch_size
 
     def export(self) -> Any:
         """Return the position in the dataset as plain values, for the training state."""
@@ -465,7 +465,7 @@ def batches_of_stream(
 
     is_batched = size is None
     micro_batch = size or 1
-    schedule = SampleSchedule.of_stream(micro_batch, slots, epochs, seed, steps=steps)
+    schedule = CountedSchedule.of_stream(micro_batch, slots, epochs, seed, steps=steps)
     seed_generators = Seeder(dataset, collate).seed_data
     partitioner = Partitioner(dataset, slots, seed_generators, seed, loader.worker_init_fn)
     drop_last = loader.drop_last and not is_batched

@@ -16,7 +16,7 @@ import msgspec
 import torch
 
 from reknit._utils.errors import UnsupportedInRingMode, UsageError
-from reknit.events.common import MAX_ACCUMULATION_KEY
+from reknit.events.common import encode_adaptive_accumulation
 from reknit.worker.ring.collective.step_agreement import StepDecision
 
 from . import accumulation_schedule
@@ -219,7 +219,7 @@ class Accumulation:
     def encode_schedule(self) -> dict[int, int]:
         """Return the schedule in the format of ``Terms.accumulate``."""
         if isinstance(self._schedule, GradientNoise):
-            return {MAX_ACCUMULATION_KEY: self._schedule.largest}
+            return encode_adaptive_accumulation(self._schedule.largest)
         return self._schedule or {}
 
     def continues_after(self, round_index: int) -> bool:

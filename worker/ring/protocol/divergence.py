@@ -112,10 +112,10 @@ class DivergenceHandler:
                 node=node,
                 generation=self._membership.generation,
                 step=step,
-                what=mismatch.what,
+                quantity=mismatch.what,
                 digest=mismatch.digest,
-                right=mismatch.correct_digest,
-                by=mismatch.by,
+                expected_digest=mismatch.correct_digest,
+                attribution=mismatch.by,
                 observer=self._config.worker,
             )
         )
@@ -219,9 +219,9 @@ class DivergenceHandler:
                 node=member.node,
                 generation=self._membership.generation,
                 step=step,
-                what=subject,
+                quantity=subject,
                 digest=NO_DIGEST,
-                right=NO_DIGEST,  # The correct digest, which a verdict does not contain.
+                expected_digest=NO_DIGEST,  # The correct digest, which a verdict does not contain.
                 observer=self._config.worker,
             )
         )

@@ -39,7 +39,7 @@ from .registration import Registration
 
 _SUBSCRIBED_AREAS = subscriptions.for_ring_worker()
 _NO_STEP = -1
-"""The value of ``WorkerRegistered.has_state_of`` for a worker that has not completed a step."""
+"""The value of ``WorkerRegistered.state_step`` for a worker that has not completed a step."""
 
 
 class JobEventListener:

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import dataclasses
 import os
 from pathlib import Path
 
 from reknit.bus.bus_thread import BusThread
 from reknit.events import DatasetFingerprint, Terms, WorkerRegistered
+from reknit.job.sampling.sample_order import configuration_fields
 from reknit.worker.process import script_snapshot
 from reknit.worker.process.preloading import recorder
 from reknit.worker.ring.data import dataset_fingerprint
@@ -64,7 +64,7 @@ class Registration:
         schedule = self._batches.schedule
         parameters = [parameter for _, parameter in self._tracked.parameters()]
         terms = Terms(
-            **dataclasses.asdict(schedule),
+            **configuration_fields(schedule),
             sampler_order_digest=self._batches.first_order_digest or 0,
             accumulate=self._accumulate,
             block_size=self._driver.state.config.block_size,
@@ -74,8 +74,8 @@ class Registration:
             deterministic_kernels=has_deterministic_kernels(parameters),
             verify=context.verify_weights,
             transport=context.transport,
-            content=self._content,
-            code=self._code,
+            dataset_fingerprint=self._content,
+            source_digests=self._code,
         )
         self._driver.record_terms(terms)
 
@@ -89,7 +89,7 @@ class Registration:
                 pid=os.getpid(),
                 address=address,
                 terms=terms,
-                has_state_of=last_step,
+                state_step=last_step,
                 client_id=client_id,
             )
         )

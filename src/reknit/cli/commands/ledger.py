@@ -15,7 +15,7 @@ from reknit.cli.app import app, command_handler
 from reknit.config.settings import Settings
 from reknit.deploy.job_reader import JobReader, read_job
 from reknit.events import Range
-from reknit.job.ledger import exactly_once
+from reknit.job.ledger import exactly_once, run_histories
 from reknit.job.ledger.committed_steps import StepHistory
 from reknit.job.ledger.sample_lookup import SampleUse, find_uses
 
@@ -106,9 +106,9 @@ def _read_ledger(settings: Settings) -> StepHistory | None:
     async def read(reader: JobReader) -> StepHistory | None:
         # Reading a long event log takes minutes, so the timeout allows for reconnects.
         log = functools.partial(
-            reader.bus.read, job=reader.job, areas=exactly_once.LEDGER_AREAS, timeout=600.0
+            reader.bus.read, job=reader.job, areas=run_histories.LEDGER_AREAS, timeout=600.0
         )
-        ledger = await exactly_once.read(log)
+        ledger = await run_histories.read(log)
         return ledger.history()
 
     history = read_job(settings, read)

@@ -96,7 +96,7 @@ def apply_event(state: Leases, event: Event) -> Leases:  # noqa: C901, PLR0911, 
             return dataclasses.replace(state, outcome=event.outcome)
         # After the loss of the event log, no run is known, so the event's run is adopted.
         case WorkerLeasing() if event.run == state.run or not state.run:
-            if event.over:  # The worker has left its loop, so the event opens nothing.
+            if event.has_ended:  # The worker has left its loop, so the event opens nothing.
                 return state
             return _on_opened(dataclasses.replace(state, run=event.run), event)
         case LeaseGranted():  # A grant from an earlier run also consumes its token.

@@ -414,7 +414,7 @@ class StepHistory:
             if span.first < original_step
         ]
         schedules = (self.schedule, earlier.schedule)
-        batches = {schedule.batch for schedule in schedules if schedule is not None}
+        batches = {schedule.global_batch_size for schedule in schedules if schedule is not None}
         if step == original_step and len(batches) == 1:
             self.spans = inherited_spans
             return

@@ -15,32 +15,23 @@ If the event log does not fit in memory, use `run_histories.read` and `prove` in
 from __future__ import annotations
 
 import itertools
-import sys
 from array import array
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 
 import numpy as np
 
-from reknit._utils.errors import UsageError
 from reknit.events import (
-    CheckpointRestored,
     Event,
-    JobFinished,
-    JobSubmitted,
     Logged,
-    StepsCommitted,
-    Terms,
-    WorkerRegistered,
-    WorldChanged,
 )
+from reknit.events.common import Order
 from reknit.job.sampling.permutation import permute
-from reknit.job.sampling.sample_order import SampleSchedule
+from reknit.job.sampling.sample_order import IndexedSchedule, SampleSchedule
 
 from .committed_steps import StepHistory
-from .report import EpochProof, Proof
-from .spans import StepSpan
+from .report import EpochProof, Method, Proof
 from .run_histories import Ledger
-from .report import Method
+from .spans import StepSpan
 
 # Further problems are only counted.
 MAX_PROBLEMS = 20
@@ -150,8 +141,8 @@ def _proven_spans(history: StepHistory) -> list[StepSpan]:
 
 # The claims for data without sample indices.
 _CLAIMS = {
-    "draws": "every generated micro-batch",
-    "stream": "every micro-batch of each stream partition",
+    Order.GENERATED: "every generated micro-batch",
+    Order.STREAM: "every micro-batch of each stream partition",
 }
 
 
@@ -161,7 +152,7 @@ def _claim(
     """Return the phrase that names the verified data in the report, such as "every sample"."""
     if schedule is None:
         return "every sample"
-    if schedule.order == "drawn":
+    if schedule.order == Order.CUSTOM_SAMPLER:
         if any(epoch.method != Method.SAMPLER_DISTINCT for epoch in epochs):
             return "every micro-batch from the sampler"
         uses_all = all(reported.samples == schedule.samples for reported in history.orders.values())
@@ -245,7 +236,8 @@ def _verify_indexed_epochs(
     for epoch, segments in _by_epoch(spans, steps_per_epoch):
         steps = sum(end - first for first, end in segments)
         samples = sum(
-            min(end * schedule.batch, schedule.samples_per_epoch) - first * schedule.batch
+            min(end * schedule.global_batch_size, schedule.samples_per_epoch)
+            - first * schedule.global_batch_size
             for first, end in segments
         )
         complete = steps == steps_per_epoch and samples == schedule.samples_per_epoch
@@ -259,7 +251,9 @@ def _verify_indexed_epochs(
     return tuple(proofs)
 
 
-def _verify_sampler_epochs(history: StepHistory, schedule: SampleSchedule) -> tuple[EpochProof, ...]:
+def _verify_sampler_epochs(
+    history: StepHistory, schedule: SampleSchedule
+) -> tuple[EpochProof, ...]:
     """Verify the epochs of a custom sampler, using the sample counts that workers reported."""
     steps_per_epoch = schedule.steps_per_epoch
     proofs = []
@@ -268,7 +262,14 @@ def _verify_sampler_epochs(history: StepHistory, schedule: SampleSchedule) -> tu
         reported = history.orders.get(epoch)
         if reported is None:
             proofs.append(
-                EpochProof(epoch, steps, steps_per_epoch, samples=0, is_exactly_once=False, method=Method.SAMPLER_UNREPORTED)
+                EpochProof(
+                    epoch,
+                    steps,
+                    steps_per_epoch,
+                    samples=0,
+                    is_exactly_once=False,
+                    method=Method.SAMPLER_UNREPORTED,
+                )
             )
             continue
 
@@ -283,7 +284,7 @@ def _verify_sampler_epochs(history: StepHistory, schedule: SampleSchedule) -> tu
 
 def _all_distinct(schedule: IndexedSchedule, epoch: int) -> bool:
     """Regenerate an epoch's sample indices, and return whether they are all distinct."""
-    if schedule.order != "shuffled":
+    if schedule.order != Order.SHUFFLED:
         return True
     seen = np.zeros(schedule.samples, dtype=np.bool_)
     for begin in range(0, schedule.samples_per_epoch, _INDICES_PER_BATCH):

@@ -24,6 +24,8 @@ class Method(enum.StrEnum):
     SAMPLER_REPEATS = "repeated"
     # No worker reported the sampler's order.
     SAMPLER_UNREPORTED = "unreported"
+
+
 @dataclasses.dataclass(frozen=True, slots=True)
 class EpochProof:
     """The result of checking that one epoch used each sample exactly once."""

@@ -18,12 +18,8 @@ Use `read` for an event log that does not fit in memory.
 
 from __future__ import annotations
 
-import itertools
 import sys
-from array import array
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
-
-import numpy as np
+from collections.abc import Awaitable, Callable, Iterable
 
 from reknit._utils.errors import UsageError
 from reknit.events import (
@@ -37,12 +33,9 @@ from reknit.events import (
     WorkerRegistered,
     WorldChanged,
 )
-from reknit.job.sampling.permutation import permute
 from reknit.job.sampling.sample_order import SampleSchedule
 
 from .committed_steps import StepHistory
-from .report import EpochProof, Proof
-from .spans import StepSpan
 
 # Number of recent `StepsCommitted` events that `read` keeps in full, to compare them with late
 # duplicates.

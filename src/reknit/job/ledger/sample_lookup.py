@@ -6,15 +6,18 @@ import dataclasses
 from collections.abc import Iterator
 
 from reknit._utils.errors import UsageError
+from reknit.events.common import Order
 from reknit.job.sampling import permutation
-from reknit.job.sampling.sample_order import SampleSchedule
+from reknit.job.sampling.sample_order import IndexedSchedule
 
 from .committed_steps import StepHistory
 
 _UNKNOWN_ORDER_REASONS = {
-    "drawn": "the script uses its own sampler, and the event log records only micro-batch indices",
-    "stream": "the dataset is a stream, whose samples have no indices",
-    "draws": "the script generates its batches itself",
+    Order.CUSTOM_SAMPLER: (
+        "the script uses its own sampler, and the event log records only micro-batch indices"
+    ),
+    Order.STREAM: "the dataset is a stream, whose samples have no indices",
+    Order.GENERATED: "the script generates its batches itself",
 }
 
 
@@ -48,12 +51,12 @@ def find_uses(history: StepHistory, sample: int) -> Iterator[SampleUse]:
         )
     for epoch in range(-(-history.end // schedule.steps_per_epoch)):
         position = sample
-        if schedule.order == "shuffled":
+        if schedule.order == Order.SHUFFLED:
             position = permutation.position(sample, schedule.samples, schedule.seed, epoch)
         yield _find_use(history, epoch, position)
 
 
-def known_order(history: StepHistory) -> SampleSchedule:
+def known_order(history: StepHistory) -> IndexedSchedule:
     """Return the run's sample schedule.
 
     Raise `UsageError` if its sample order cannot be recomputed.
@@ -73,12 +76,14 @@ def known_order(history: StepHistory) -> SampleSchedule:
                 "your script"
             ),
         )
+    assert isinstance(schedule, IndexedSchedule)
     return schedule
 
 
 def _find_use(history: StepHistory, epoch: int, position: int) -> SampleUse:
     """Look up a position of an epoch's order, in this run or in the run that it resumed."""
-    assert history.schedule is not None
+    if not isinstance(history.schedule, IndexedSchedule):
+        return SampleUse(epoch, missing="the sample order of the resumed run is unknown")
     location = history.schedule.place_of(epoch, position)
     if location is None:
         return SampleUse(epoch, missing="skipped by drop_last")

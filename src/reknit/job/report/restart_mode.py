@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import dataclasses
 
-from reknit.events.worker import FailureCause
 from reknit.events import (
     CheckpointCommitted,
     Event,
@@ -28,6 +27,7 @@ from reknit.events import (
     WorkerLeaving,
     WorldChanged,
 )
+from reknit.events.worker import FailureCause
 from reknit.job.run.numerical_faults import describe_report
 from reknit.job.status.status import Status
 

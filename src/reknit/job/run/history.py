@@ -18,13 +18,13 @@ from reknit.events import (
     HistoryRequest,
     JobRestartRequested,
     JobSubmitted,
-    Part,
+    Record,
     RollbackPoint,
     StepRanges,
 )
 
 
-class RecordedChange(Part, frozen=True):
+class RecordedChange(Record, frozen=True):
     """A rollback or a skip, as it is stored next to the checkpoints."""
 
     event: HistoryChanged

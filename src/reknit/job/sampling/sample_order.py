@@ -15,9 +15,8 @@ a `CountedSchedule` only counts the micro-batches.
 from __future__ import annotations
 
 import abc
-from typing import Any, Self
 import dataclasses
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any, Self
 
 import xxhash
 
@@ -59,7 +58,7 @@ class SampleSchedule(abc.ABC):
     epochs: int
     # Root seed of the sample order and of each micro-batch's random numbers.
     seed: int
-    order: Order = "shuffled"
+    order: Order = Order.SHUFFLED
     # Samples dropped from each epoch by `drop_last`.
     dropped_samples: int = 0
     # Maximum number of steps in the run, or None for no limit.
@@ -101,7 +100,7 @@ class SampleSchedule(abc.ABC):
     @property
     def generates_batches(self) -> bool:
         """Whether the script generates its batches without a dataset."""
-        return self.order == "draws"
+        return self.order == Order.GENERATED
 
     @property
     def endless(self) -> bool:
@@ -158,7 +157,9 @@ class SampleSchedule(abc.ABC):
             steps = step
         else:
             epoch, steps = divmod(step, earlier.steps_per_epoch)
-        same_samples = self.order == earlier.order and self.dropped_samples == earlier.dropped_samples
+        same_samples = (
+            self.order == earlier.order and self.dropped_samples == earlier.dropped_samples
+        )
         if steps and not (same_samples and self._has_same_batching(earlier)):
             raise UsageError(
                 "the data loader samples or batches differently than in the earlier run, which "
@@ -191,6 +192,7 @@ class SampleSchedule(abc.ABC):
                 hint=f"pass seed={earlier.seed} to ring.steps",
             )
 
+
 @dataclasses.dataclass(frozen=True, slots=True)
 class IndexedSchedule(SampleSchedule):
     """Selects the samples of each micro-batch, in shuffled or sequential order.
@@ -219,25 +221,27 @@ class IndexedSchedule(SampleSchedule):
 
         For example, 6 steps of 32 samples are 3 steps of 64. For 5 steps, this raises an error.
         """
-        consumed = steps * earlier.global_batch_size
+        size = self.global_batch_size
+        earlier_size = earlier.global_batch_size
+        consumed = steps * earlier_size
         # Whether a single last sample borrows one from the previous step depends on the batch size.
-        is_boundary = consumed % self.global_batch_size == 0
+        is_boundary = consumed % size == 0
         if is_boundary and steps and not self.generates_batches:
-            first, _ = self.span(consumed // self.global_batch_size)
+            first, _ = self.span(consumed // size)
             earlier_first, _ = earlier.span(steps)
             is_boundary = first == earlier_first
         if not is_boundary:
             raise UsageError(
-                f"the global batch size is {self.global_batch_size} ({self.slots} × {self.micro_batch}), but "
-                f"was {earlier.global_batch_size} ({earlier.slots} × {earlier.micro_batch}) in the earlier "
+                f"the global batch size is {size} ({self.slots} × {self.micro_batch}), but "
+                f"was {earlier_size} ({earlier.slots} × {earlier.micro_batch}) in the earlier "
                 f"run. The run cannot resume after sample {consumed} of epoch {epoch + 1}, which "
                 "is no longer a step boundary",
                 hint=(
-                    f"use slots × micro_batch = {earlier.global_batch_size}, or another number that divides "
+                    f"use slots × micro_batch = {earlier_size}, or another number that divides "
                     f"{consumed}"
                 ),
             )
-        return consumed // self.global_batch_size
+        return consumed // size
 
     def span(self, step: int) -> tuple[int, int]:
         """Return the range `[first, end)` of the epoch's sample order that a training step uses."""
@@ -317,7 +321,7 @@ class IndexedSchedule(SampleSchedule):
         from . import permutation  # noqa: PLC0415 - imports NumPy, which services do not need
 
         first, end = self.slot_span(step, slot)
-        if self.order != "shuffled":
+        if self.order != Order.SHUFFLED:
             return permutation.in_order(first, end)
         return permutation.shuffled(first, end, self.samples, self.seed, self.epoch_of(step))
 

@@ -2,31 +2,20 @@
 
 from __future__ import annotations
 
-import dataclasses
 import math
-from typing import Any
 
-from reknit._utils.formatting import format_count, format_time_of_day
-from reknit.config.host_list import HostIndex
-from reknit.events import Alert, WorkerHeartbeat
-from reknit.job.leases.progress import progress_of
+from reknit.events import WorkerHeartbeat
 
-from .alerts import silenced_until
-from .node_report import deferred_growth
-from .progress import metrics_of
-from .resume_checks import decisive_test, summarize_checks
-from .status import (
-    UNRESPONSIVE_SECONDS,
-    MembershipRecord,
-    NodeStatus,
-    ServerStatus,
-    Status,
-    WorkerStatus,
-    finite_or_none,
-    sort_by_severity,
+from .json_sections import (
+    NO_STEP,
+    ProgressSection,
+    SnapshotSection,
 )
-from .worker_counts import count_spares
-from .json_sections import NO_STEP, ProgressSection, WorldSection, SnapshotSection, NodeSection, ServerSection, HeartbeatSection
+from .progress import metrics_of
+from .status import (
+    Status,
+    finite_or_none,
+)
 
 
 def progress_section(status: Status, now: float | None) -> ProgressSection:
@@ -85,7 +74,10 @@ def _ring_progress(status: Status, now: float | None) -> ProgressSection:
     if status.finished is not None:
         committed = max(committed, status.finished.step)
 
-    progress = ProgressSection(loss=finite_or_none(status.losses.latest), loss_finite=status.losses.non_finite_since is None)
+    progress = ProgressSection(
+        loss=finite_or_none(status.losses.latest),
+        loss_finite=status.losses.non_finite_since is None,
+    )
     if most_advanced is not None:
         committed = max(committed, most_advanced.committed)
         _add_heartbeat(progress, most_advanced, committed, status.steps)
@@ -108,7 +100,9 @@ def _ring_progress(status: Status, now: float | None) -> ProgressSection:
     return progress
 
 
-def _add_heartbeat(progress: ProgressSection, heartbeat: WorkerHeartbeat, committed: int, steps: int) -> None:
+def _add_heartbeat(
+    progress: ProgressSection, heartbeat: WorkerHeartbeat, committed: int, steps: int
+) -> None:
     progress.samples = heartbeat.samples
     if heartbeat.loss is not None:
         progress.loss = finite_or_none(heartbeat.loss)

@@ -8,17 +8,23 @@ each unknown value. The remaining sections are the dictionary literals in this m
 from __future__ import annotations
 
 import dataclasses
-import math
 from typing import Any
 
 from reknit._utils.formatting import format_count, format_time_of_day
 from reknit.config.host_list import HostIndex
-from reknit.events import Alert, WorkerHeartbeat
+from reknit.events import Alert
 from reknit.job.leases.progress import progress_of
 
 from .alerts import silenced_until
+from .json_progress import progress_section, snapshot_section
+from .json_sections import (
+    NO_STEP,
+    HeartbeatSection,
+    NodeSection,
+    ServerSection,
+    WorldSection,
+)
 from .node_report import deferred_growth
-from .progress import metrics_of
 from .resume_checks import decisive_test, summarize_checks
 from .status import (
     UNRESPONSIVE_SECONDS,
@@ -31,8 +37,6 @@ from .status import (
     sort_by_severity,
 )
 from .worker_counts import count_spares
-from .json_sections import NO_STEP, ProgressSection, WorldSection, SnapshotSection, NodeSection, ServerSection, HeartbeatSection
-from .json_progress import progress_section, snapshot_section
 
 
 def describe_nondeterminism(worker: str, difference: str) -> str:
@@ -194,7 +198,13 @@ def _workers(status: Status, now: float | None) -> list[dict[str, Any]]:
 
 
 def _node(node: NodeStatus) -> NodeSection:
-    section = NodeSection(node=node.node, host=node.host, up=node.up, restarts=node.restarts, flaps=max(node.join_count - 1, 0))
+    section = NodeSection(
+        node=node.node,
+        host=node.host,
+        up=node.up,
+        restarts=node.restarts,
+        flaps=max(node.join_count - 1, 0),
+    )
     if node.heartbeat is not None:
         section.load = node.heartbeat.load
         section.standbys = node.heartbeat.standbys

@@ -36,7 +36,7 @@ def test_flipped_weight_bit_is_repaired_by_majority(make_ring, baseline, moment,
     found = {step} if moment in ("compute", "put", "verify") else {step + 1}
     if moment == "verified" and step == 0:
         found = {0, 1}  # The digest can be taken again before slots are assigned.
-    assert (reported.worker, reported.node, reported.what, reported.by) == (
+    assert (reported.worker, reported.node, reported.quantity, reported.attribution) == (
         victim,
         victim,
         "weights",
@@ -44,7 +44,7 @@ def test_flipped_weight_bit_is_repaired_by_majority(make_ring, baseline, moment,
     )
     assert reported.step in found
     assert reported.observer != victim
-    assert reported.digest != reported.right
+    assert reported.digest != reported.expected_digest
     assert any(b.diverged for b in ring.events(RingBroken))
 
 
@@ -65,7 +65,7 @@ def test_corrupted_result_is_detected_as_weight_divergence(make_ring, baseline, 
     ring.start()
     assert set(ring.finish()) == {baseline}
     (reported,) = ring.events(WorkerDiverged)
-    assert (reported.worker, reported.what, reported.step) == (victim, "weights", 4)
+    assert (reported.worker, reported.quantity, reported.step) == (victim, "weights", 4)
 
 
 @pytest.mark.parametrize("receiver", [1, 2])
@@ -149,7 +149,7 @@ def test_spare_counts_toward_majority(make_ring, baseline, victim):
     assert set(ring.finish()) == {baseline}
     assert done == [3]
     (reported,) = ring.events(WorkerDiverged)
-    assert (reported.worker, reported.what, reported.step) == (victim, "weights", 4)
+    assert (reported.worker, reported.quantity, reported.step) == (victim, "weights", 4)
 
 
 def test_single_active_worker_is_compared_with_spares_before_commit(make_ring, baseline):

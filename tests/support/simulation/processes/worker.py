@@ -109,7 +109,7 @@ class Worker:
             pid=self.pid,
             address=self.address,
             terms=TERMS,
-            has_state_of=held,
+            state_step=held,
             client_id=self.link.client_id,
         )
         self.link.post(event, f"registered/{self.name}/{self.incarnation}/{self._registrations}")

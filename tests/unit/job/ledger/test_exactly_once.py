@@ -21,10 +21,11 @@ from reknit.events import (
     StepsCommitted,
     Terms,
 )
+from reknit.events.common import Order
 from reknit.job.ledger.exactly_once import verify
 from reknit.job.ledger.report import Proof
 from reknit.job.sampling.micro_batch_assignment import split
-from reknit.job.sampling.sample_order import ENDLESS, SampleSchedule
+from reknit.job.sampling.sample_order import ENDLESS, IndexedSchedule
 from support.services.history import chain_of, member, registered, world
 from support.services.ledger_records import TERMS, baseline_events, read_with
 
@@ -41,7 +42,10 @@ def test_failure_free_run_is_verified() -> None:
     proof = verify(baseline_events())
     assert proof.ok, proof.text()
     assert (proof.steps, proof.samples, proof.generations, proof.rollbacks) == (10, 100, 1, 0)
-    assert [(e.steps, e.samples, e.is_exactly_once) for e in proof.epochs] == [(5, 50, True), (5, 50, True)]
+    assert [(e.steps, e.samples, e.is_exactly_once) for e in proof.epochs] == [
+        (5, 50, True),
+        (5, 50, True),
+    ]
     assert "every sample was used in exactly one committed step" in proof.text()
 
 
@@ -314,7 +318,7 @@ def test_problem_list_is_truncated() -> None:
 
 def test_verification_scales_to_100000_steps() -> None:
     terms = Terms(slots=4, micro_batch=1, samples=4000, epochs=100, seed=1)
-    schedule = SampleSchedule(4000, 1, 4, 100, 1)
+    schedule = IndexedSchedule(4000, 1, 4, 100, 1)
     events: list[Event] = [registered("a", terms)]
     ranges = split(4, ["a", "b"])
     for first in range(0, schedule.steps, 20):
@@ -347,10 +351,10 @@ def test_run_resumed_with_different_batch_size_is_verified(
     """The first run completes three steps of 12 samples, and the second run continues with another
     batch shape.
     """
-    schedule = SampleSchedule(50, micro_batch, slots, 2, 7)
+    schedule = IndexedSchedule(50, micro_batch, slots, 2, 7)
     if resume_step < 0:
         with pytest.raises(UsageError):
-            schedule.resume_step(SampleSchedule(50, 3, 4, 2, 7), 3)
+            schedule.resume_step(IndexedSchedule(50, 3, 4, 2, 7), 3)
         return
     terms = msgspec.structs.replace(TERMS, micro_batch=micro_batch, slots=slots)
     events = [
@@ -419,7 +423,9 @@ def verify_run(terms: Terms, steps: int, *orders: OrderDrawn, finish: bool = Tru
 
 
 # Three steps per epoch.
-DRAWN = Terms(slots=4, micro_batch=3, samples=50, epochs=2, seed=7, order="drawn", batches=10)
+DRAWN = Terms(
+    slots=4, micro_batch=3, samples=50, epochs=2, seed=7, order=Order.CUSTOM_SAMPLER, batches=10
+)
 
 
 def order_drawn(epoch: int, samples: int = 50, distinct: int = 50, digest: int = 5) -> OrderDrawn:
@@ -489,7 +495,7 @@ def test_samples_skipped_by_drop_last_are_reported() -> None:
 
 def test_generated_and_streamed_data_are_verified() -> None:
     draws = verify_run(
-        Terms(slots=4, micro_batch=1, samples=24, epochs=1, seed=7, order="draws"), 6
+        Terms(slots=4, micro_batch=1, samples=24, epochs=1, seed=7, order=Order.GENERATED), 6
     )
     assert draws.ok
     assert (
@@ -497,7 +503,7 @@ def test_generated_and_streamed_data_are_verified() -> None:
         in draws.text()
     )
     terms = Terms(
-        slots=4, micro_batch=3, samples=1, epochs=2, seed=7, order="stream", batches=4 * ENDLESS
+        slots=4, micro_batch=3, samples=1, epochs=2, seed=7, order=Order.STREAM, batches=4 * ENDLESS
     )
     stream = verify_run(terms, 9)
     assert stream.ok, stream.text()

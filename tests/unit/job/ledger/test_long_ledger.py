@@ -15,6 +15,7 @@ from hypothesis import strategies as st
 from reknit._utils.errors import UsageError
 from reknit.bus.bus import Received
 from reknit.events import CheckpointRestored, Event, JobSubmitted, Logged, StepsCommitted, Terms
+from reknit.events.common import Order
 from reknit.job.ledger.committed_steps import StepHistory
 from reknit.job.ledger.exactly_once import prove
 from reknit.job.ledger.run_histories import Ledger, read
@@ -168,7 +169,7 @@ def test_sample_lookup_explains_missing_results() -> None:
                         samples=50,
                         epochs=1,
                         seed=7,
-                        order="drawn",
+                        order=Order.CUSTOM_SAMPLER,
                         batches=9,
                     )
                 ),
@@ -182,7 +183,7 @@ def test_sample_lookup_explains_missing_results() -> None:
             samples=50,
             epochs=1,
             seed=7,
-            order="in order",
+            order=Order.SEQUENTIAL,
             dropped_samples=2,
         )
     )

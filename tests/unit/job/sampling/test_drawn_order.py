@@ -11,8 +11,9 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from reknit._utils.errors import UsageError
+from reknit.events.common import Order
 from reknit.job.sampling.drawn_order import interleave, rebatch, split_batches, split_by_rank
-from reknit.job.sampling.sample_order import SampleSchedule
+from reknit.job.sampling.sample_order import CountedSchedule, IndexedSchedule
 
 
 def flat(batches: list[list[int]]) -> list[int]:
@@ -45,8 +46,12 @@ def test_steps_match_distributed_sampler_without_padding(
     padded = (order + order * padding)[: each * ranks]
     batches = split_by_rank(padded, ranks, size, padding=padding)
     assert sorted(flat(batches)) == order
-    schedule = SampleSchedule(samples, size, ranks, 1, 0, order="drawn", batches=len(batches))
-    steps = [flat(batches[slice(*schedule.span(step))]) for step in range(schedule.steps)]
+    schedule = CountedSchedule(
+        samples, size, ranks, 1, 0, order=Order.CUSTOM_SAMPLER, micro_batches_per_epoch=len(batches)
+    )
+    steps = [
+        flat(batches[slice(*schedule.micro_batch_span(step))]) for step in range(schedule.steps)
+    ]
     torchrun = [
         {
             padded[i * ranks + rank]
@@ -93,15 +98,23 @@ def test_fit_rebatches_epoch_to_given_batch_count(batches: list[list[int]], coun
 
 @given(st.integers(1, 40), st.integers(1, 9), st.integers(1, 3))
 def test_schedule_covers_all_sampler_batches(batches: int, slots: int, epochs: int) -> None:
-    schedule = SampleSchedule(1, 4, slots, epochs, 0, order="drawn", batches=batches)
-    taken = [n for step in range(schedule.steps_per_epoch) for n in range(*schedule.span(step))]
+    schedule = CountedSchedule(
+        1, 4, slots, epochs, 0, order=Order.CUSTOM_SAMPLER, micro_batches_per_epoch=batches
+    )
+    taken = [
+        n
+        for step in range(schedule.steps_per_epoch)
+        for n in range(*schedule.micro_batch_span(step))
+    ]
     assert taken == list(range(batches))
     assert all(1 <= schedule.used_slots(step) <= slots for step in range(schedule.steps))
 
 
 def test_sampler_order_resumes_with_different_slots_only_at_epoch_boundary() -> None:
-    schedule = SampleSchedule(40, 4, 2, 3, 0, order="drawn", batches=10)
-    other = SampleSchedule(40, 4, 5, 3, 0, order="drawn", batches=10)
+    schedule = CountedSchedule(
+        40, 4, 2, 3, 0, order=Order.CUSTOM_SAMPLER, micro_batches_per_epoch=10
+    )
+    other = CountedSchedule(40, 4, 5, 3, 0, order=Order.CUSTOM_SAMPLER, micro_batches_per_epoch=10)
     assert schedule.resume_step(schedule, 7) == 7
     assert other.resume_step(schedule, 10) == 4, "step 10 is the end of the second epoch"
     with pytest.raises(UsageError, match="in the middle of epoch 2"):
@@ -109,7 +122,7 @@ def test_sampler_order_resumes_with_different_slots_only_at_epoch_boundary() -> 
 
 
 def test_sequential_order_with_drop_last() -> None:
-    schedule = SampleSchedule(11, 3, 2, 1, 0, order="in order", dropped_samples=2)
+    schedule = IndexedSchedule(11, 3, 2, 1, 0, order=Order.SEQUENTIAL, dropped_samples=2)
     slots = [
         schedule.slot_samples(step, slot).tolist()
         for step in range(schedule.steps)
@@ -117,4 +130,4 @@ def test_sequential_order_with_drop_last() -> None:
     ]
     assert slots == [[0, 1, 2], [3, 4, 5], [6, 7, 8], []]
     with pytest.raises(UsageError, match="drop_last drops all samples"):
-        SampleSchedule(2, 3, 2, 1, 0, dropped_samples=2)
+        IndexedSchedule(2, 3, 2, 1, 0, dropped_samples=2)

@@ -13,10 +13,10 @@ from hypothesis import strategies as st
 
 from reknit._utils.errors import UsageError
 from reknit.job.sampling.permutation import permute
-from reknit.job.sampling.sample_order import SampleSchedule, slot_seed
+from reknit.job.sampling.sample_order import IndexedSchedule, slot_seed
 
 schedules = st.builds(
-    SampleSchedule,
+    IndexedSchedule,
     samples=st.integers(1, 120),
     micro_batch=st.integers(1, 17),
     slots=st.integers(1, 9),
@@ -39,7 +39,7 @@ def test_epoch_order_is_permutation(samples: int, seed: int, epoch: int) -> None
 
 @given(schedules)
 @settings(max_examples=60)
-def test_every_epoch_has_every_sample_once(schedule: SampleSchedule) -> None:
+def test_every_epoch_has_every_sample_once(schedule: IndexedSchedule) -> None:
     for epoch in range(schedule.epochs):
         steps = [s for s in range(schedule.steps) if schedule.epoch_of(s) == epoch]
         assert len(steps) == schedule.steps_per_epoch
@@ -50,11 +50,13 @@ def test_every_epoch_has_every_sample_once(schedule: SampleSchedule) -> None:
 
 
 @given(schedules)
-def test_slots_are_contiguous_and_uneven_only_at_end_of_epoch(schedule: SampleSchedule) -> None:
+def test_slots_are_contiguous_and_uneven_only_at_end_of_epoch(schedule: IndexedSchedule) -> None:
     for step in range(schedule.steps_per_epoch):
         first, end = schedule.span(step)
-        full = end - first == schedule.batch
-        lends = step == schedule.steps_per_epoch - 2 and end - first == schedule.batch - 1
+        full = end - first == schedule.global_batch_size
+        lends = (
+            step == schedule.steps_per_epoch - 2 and end - first == schedule.global_batch_size - 1
+        )
         assert full or lends or step == schedule.steps_per_epoch - 1
         at, sizes = first, []
         for slot in range(schedule.slots):
@@ -77,14 +79,14 @@ def test_slots_are_contiguous_and_uneven_only_at_end_of_epoch(schedule: SampleSc
 
 
 @given(schedules)
-@example(SampleSchedule(samples=17, micro_batch=4, slots=2, epochs=1, seed=0))
-@example(SampleSchedule(samples=9, micro_batch=2, slots=4, epochs=1, seed=0))
-@example(SampleSchedule(samples=3, micro_batch=2, slots=2, epochs=1, seed=0))
-def test_no_micro_batch_has_single_sample(schedule: SampleSchedule) -> None:
+@example(IndexedSchedule(samples=17, micro_batch=4, slots=2, epochs=1, seed=0))
+@example(IndexedSchedule(samples=9, micro_batch=2, slots=4, epochs=1, seed=0))
+@example(IndexedSchedule(samples=3, micro_batch=2, slots=2, epochs=1, seed=0))
+def test_no_micro_batch_has_single_sample(schedule: IndexedSchedule) -> None:
     """Batch normalization raises an error on a batch of one sample, which would fail the run after
     one epoch.
     """
-    if schedule.micro_batch == 1 or schedule.samples == 1 or schedule.batch == 2:
+    if schedule.micro_batch == 1 or schedule.samples == 1 or schedule.global_batch_size == 2:
         return  # Single-sample micro-batches were requested or cannot be avoided.
     for step in range(schedule.steps_per_epoch):
         spans = [schedule.slot_span(step, slot) for slot in range(schedule.used_slots(step))]
@@ -93,14 +95,14 @@ def test_no_micro_batch_has_single_sample(schedule: SampleSchedule) -> None:
 
 @given(schedules, st.data())
 def test_slot_samples_depend_only_on_schedule_parameters(
-    schedule: SampleSchedule, data: st.DataObject
+    schedule: IndexedSchedule, data: st.DataObject
 ) -> None:
     """A worker that joins or takes over a slot builds its own schedule and must get the same
     samples.
     """
     step = data.draw(st.integers(0, schedule.steps - 1))
     slot = data.draw(st.integers(0, schedule.slots - 1))
-    again = SampleSchedule(
+    again = IndexedSchedule(
         samples=schedule.samples,
         micro_batch=schedule.micro_batch,
         slots=schedule.slots,
@@ -114,7 +116,7 @@ def test_epochs_and_seeds_differ_and_the_order_is_pinned() -> None:
     """The order is compared with fixed values, because changing it would break resuming from
     existing checkpoints.
     """
-    schedule = SampleSchedule(samples=1000, micro_batch=4, slots=2, epochs=2, seed=0)
+    schedule = IndexedSchedule(samples=1000, micro_batch=4, slots=2, epochs=2, seed=0)
     orders = {
         (seed, epoch): permute(np.arange(1000, dtype=np.uint64), 1000, seed, epoch).tolist()
         for seed in (0, 1)
@@ -132,7 +134,7 @@ PINNED = [406, 883, 30, 178]
 
 
 def test_large_dataset_needs_no_index_table() -> None:
-    schedule = SampleSchedule(samples=10**12, micro_batch=8, slots=8, epochs=1, seed=5)
+    schedule = IndexedSchedule(samples=10**12, micro_batch=8, slots=8, epochs=1, seed=5)
     ids = np.concatenate([schedule.slot_samples(10**9, slot) for slot in range(8)])
     assert len(set(ids.tolist())) == 64
     assert ids.min() >= 0
@@ -161,12 +163,12 @@ def test_slot_seeds_differ() -> None:
 def test_non_positive_parameter_is_rejected(field: str, value: int) -> None:
     numbers = {"samples": 1, "micro_batch": 1, "slots": 1, "epochs": 1, "seed": 0, field: value}
     with pytest.raises(UsageError, match=rf"{field} must be at least 1, but got {value}"):
-        SampleSchedule(**numbers)
+        IndexedSchedule(**numbers)
 
 
 @given(schedules, st.data())
 def test_position_maps_to_different_batch_size_or_is_rejected(
-    schedule: SampleSchedule, data: st.DataObject
+    schedule: IndexedSchedule, data: st.DataObject
 ) -> None:
     """The mapped step has consumed the same set of samples, so each sample is still used once per
     epoch.
@@ -179,20 +181,23 @@ def test_position_maps_to_different_batch_size_or_is_rejected(
     )
     step = data.draw(st.integers(0, schedule.steps))
     epoch, steps = divmod(step, schedule.steps_per_epoch)
-    used = steps * schedule.batch
+    used = steps * schedule.global_batch_size
     try:
         mapped_step = other.resume_step(schedule, step)
     except UsageError as error:
-        assert used % other.batch or other.span(used // other.batch)[0] != schedule.span(steps)[0]
-        assert f"batch size is {other.batch} (" in str(error)  # noqa: PT017
-        assert f"but was {schedule.batch} (" in str(error)  # noqa: PT017
+        assert (
+            used % other.global_batch_size
+            or other.span(used // other.global_batch_size)[0] != schedule.span(steps)[0]
+        )
+        assert f"batch size is {other.global_batch_size} (" in str(error)  # noqa: PT017
+        assert f"but was {schedule.global_batch_size} (" in str(error)  # noqa: PT017
         return
     assert other.epoch_of(mapped_step) == epoch
     assert other.span(mapped_step)[0] == schedule.span(step)[0]
 
 
 def test_resume_is_rejected_when_last_step_borrows_consumed_sample() -> None:
-    schedule = SampleSchedule(samples=49, micro_batch=1, slots=16, epochs=2, seed=1)
+    schedule = IndexedSchedule(samples=49, micro_batch=1, slots=16, epochs=2, seed=1)
     with pytest.raises(UsageError, match="step boundary"):
         dataclasses.replace(schedule, micro_batch=2, slots=8).resume_step(schedule, 3)
 
@@ -202,11 +207,11 @@ def test_resume_is_rejected_when_last_step_borrows_consumed_sample() -> None:
     [({"samples": 50}, "50 samples, but had 40"), ({"seed": 2}, "the seed is 2")],
 )
 def test_different_size_or_seed_is_rejected(change: dict[str, int], expected: str) -> None:
-    schedule = SampleSchedule(samples=40, micro_batch=5, slots=2, epochs=2, seed=1)
+    schedule = IndexedSchedule(samples=40, micro_batch=5, slots=2, epochs=2, seed=1)
     with pytest.raises(UsageError, match=expected):
         dataclasses.replace(schedule, **change).resume_step(schedule, 4)
 
 
 def test_run_with_a_step_limit_is_not_open_ended() -> None:
-    schedule = SampleSchedule(samples=4, micro_batch=2, slots=2, epochs=1, seed=0)
+    schedule = IndexedSchedule(samples=4, micro_batch=2, slots=2, epochs=1, seed=0)
     assert not schedule.of_steps(2_000_000).open_ended

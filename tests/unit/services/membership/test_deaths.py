@@ -198,7 +198,7 @@ def test_evicted_worker_rejoins_after_resuming() -> None:
     cluster.run(1.0)
     proc = cluster.workers["a-0"]
     proc.sends_heartbeats, proc.incarnation = True, proc.incarnation + 1
-    cluster.reregister("a-0", has_state_of=17)
+    cluster.reregister("a-0", state_step=17)
     cluster.run(0.5)
     assert cluster.members == ["b-0", "c-0", "a-0"]
     assert "a-0 rejoined with the state of step 17" in cluster.world.reason
@@ -212,7 +212,7 @@ def test_death_is_detected_when_agent_reports_older_incarnation() -> None:
     gone(cluster, "a-0")
     proc = cluster.workers["a-0"]
     proc.sends_heartbeats, proc.incarnation = True, 2
-    cluster.reregister("a-0", has_state_of=17)
+    cluster.reregister("a-0", state_step=17)
     cluster.run(1.0)
     assert "a-0" in cluster.members
     proc.incarnation = 1

@@ -102,7 +102,7 @@ class ScenarioRunner:
     def reregister(self, names: list[str], options: dict[str, str]) -> None:
         proc = self.cluster.workers[names[0]]
         proc.sends_heartbeats, proc.incarnation = True, int(options["incarnation"])
-        self.cluster.reregister(names[0], has_state_of=int(options.get("has_state_of", -1)))
+        self.cluster.reregister(names[0], state_step=int(options.get("state_step", -1)))
 
     def kill_node(self, names: list[str], _options: dict[str, str]) -> None:
         node = names[0]

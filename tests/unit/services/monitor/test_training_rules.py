@@ -304,9 +304,9 @@ def diverged(worker: str, node: str, step: int, **more: object) -> WorkerDiverge
     values = {
         "incarnation": 1,
         "generation": 1,
-        "what": "weights",
+        "quantity": "weights",
         "digest": 1,
-        "right": 2,
+        "expected_digest": 2,
         "observer": "w9-0",
     } | more
     return WorkerDiverged(worker=worker, node=node, step=step, **values)
@@ -335,10 +335,10 @@ def test_repeated_divergence_on_one_node_is_raised_until_run_ends() -> None:
         WorkerCaughtUp(worker=w, incarnation=1, generation=2, step=46)
         for w in ("w1-0", "w2-0", "w3-0")
     ]
-    job.publish(diverged("w2-0", "n2", 41, by="own"), back[1])
+    job.publish(diverged("w2-0", "n2", 41, attribution="own"), back[1])
     job.publish(diverged("w1-0", "n1", 44), back[0])
     assert not job.alert_log("critical"), "each node has diverged only once"
-    job.publish(diverged("w3-0", "n2", 90, what="result"))
+    job.publish(diverged("w3-0", "n2", 90, quantity="result"))
     alert = job.alert("worker-diverged")
     assert (alert.subject, alert.severity) == ("n2", "critical")
     assert "2 times in this run (steps 41, 90); faulty memory is likely" in alert.reason
@@ -372,7 +372,7 @@ def test_divergence_caused_by_script_is_not_blamed_on_hardware() -> None:
     job = MonitoredJob("w1-0", "w2-0", "w3-0")
     job.advance(5)
     for step in (41, 46, 51):
-        job.publish(diverged("w2-0", "n2", step, by="script"))
+        job.publish(diverged("w2-0", "n2", step, attribution="script"))
     alert = job.alert("worker-diverged")
     assert "the script must have caused it" in alert.reason
     assert "memory" not in alert.suggestion

@@ -43,7 +43,9 @@ def test_loader_processes_give_identical_weights_when_workers_die_and_join(
         assert group.finish("w0", "w2", "w3") == dict.fromkeys(("w0", "w2", "w3"), expected)
         proof = verify([received.event for received in group.events])
         assert proof.ok, proof.text()
-        assert [(e.samples, e.is_exactly_once, e.method) for e in proof.epochs] == [(150, True, "drawn")] * 2
+        assert [(e.samples, e.is_exactly_once, e.method) for e in proof.epochs] == [
+            (150, True, "drawn")
+        ] * 2
 
 
 def test_worker_is_evicted_when_its_sampler_order_differs(

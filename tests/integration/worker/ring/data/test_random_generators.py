@@ -18,7 +18,7 @@ import torch
 
 import reknit
 from reknit.job.sampling.dataset_content import find_differences
-from reknit.job.sampling.sample_order import SampleSchedule
+from reknit.job.sampling.sample_order import IndexedSchedule
 from reknit.worker.ring.data import dataset_fingerprint, random_generators
 from reknit.worker.ring.data.batches import DatasetBatches
 from reknit.worker.state.tensors import content_digest
@@ -55,7 +55,7 @@ KINDS: dict[str, tuple[Callable[[], Any], Callable[[Any], float]]] = {
 
 @pytest.mark.parametrize("kind", KINDS)
 def test_slot_data_does_not_depend_on_earlier_fetches(kind: str) -> None:
-    schedule = SampleSchedule(24, 4, 3, 2, 7)
+    schedule = IndexedSchedule(24, 4, 3, 2, 7)
     one, other = (DatasetBatches(Noisy(*KINDS[kind]), schedule) for _ in range(2))
     for slot in (2, 0, 1):
         other.fetch(1, slot)
@@ -68,7 +68,7 @@ def test_slot_data_does_not_depend_on_earlier_fetches(kind: str) -> None:
 
 
 def test_lazily_created_generator_is_seeded() -> None:
-    schedule = SampleSchedule(24, 4, 3, 2, 7)
+    schedule = IndexedSchedule(24, 4, 3, 2, 7)
     one, other = (
         DatasetBatches(Noisy(*KINDS["random.Random"], lazy=True), schedule) for _ in range(2)
     )

@@ -16,7 +16,7 @@ import reknit
 from reknit._utils.errors import UsageError
 from reknit.config.child_process_env import Endpoint
 from reknit.events import StepNotFinite
-from reknit.job.sampling.sample_order import SampleSchedule
+from reknit.job.sampling.sample_order import IndexedSchedule
 from support.cases import SEED
 from support.worker.declaration import declare
 from support.worker_group import WorkerGroup, alone
@@ -139,7 +139,7 @@ def test_parameter_update_inside_micro_batch_loop_is_rejected() -> None:
 
 
 def expected_bad() -> dict[str, list[list[Any]]]:
-    schedule = SampleSchedule(60, 4, 6, 2, SEED)
+    schedule = IndexedSchedule(60, 4, 6, 2, SEED)
     bad = set(schedule.slot_samples(1, 2)[:2].tolist()) | {
         int(schedule.slot_samples(4, s)[0]) for s in range(6)
     }
@@ -182,7 +182,7 @@ def test_nonfinite_gradient_or_loss_is_attributed_to_its_slot(where: str, value:
     model = nn.Linear(1, 1)
     named = {}
     ids = {
-        step: tuple(SampleSchedule(12, 2, 3, 1, 0).slot_samples(step, 1).tolist())
+        step: tuple(IndexedSchedule(12, 2, 3, 1, 0).slot_samples(step, 1).tolist())
         for step in (0, 1)
     }
     state = reknit.State(model=model)

@@ -74,7 +74,7 @@ def test_mismatch_evicts_the_worker_when_kernels_are_deterministic(
 ) -> None:
     group = start(3, noise="per process", **options)
     event = first_event(group, WorkerDiverged)
-    assert (event.worker, event.what) == ("w1", "gradient")
+    assert (event.worker, event.quantity) == ("w1", "gradient")
     group.world("w0", "w2")
     assert_identical_weights(group, "w0", "w2")
     assert not group.of(JobInexact)
@@ -83,7 +83,7 @@ def test_mismatch_evicts_the_worker_when_kernels_are_deterministic(
 def test_different_data_evicts_the_worker_when_the_run_is_marked(start: Start) -> None:
     group = start(3, noise="always", fault="data")
     event = first_event(group, WorkerDiverged)
-    assert (event.worker, event.what) == ("w1", "data")
+    assert (event.worker, event.quantity) == ("w1", "data")
     assert event.step >= FAULT_STEP
     assert group.of(JobInexact)
     group.world("w0", "w2")

@@ -116,7 +116,7 @@ def test_evicted_worker_must_catch_up_again(incarnation: int) -> None:
     cluster.later(0.5, lambda: cluster.publish(frozen) and None)
     cluster.until(lambda: "b-0" not in cluster.members)
     cluster.workers["b-0"].sends_heartbeats = True
-    cluster.reregister("b-0", incarnation=incarnation, has_state_of=3)
+    cluster.reregister("b-0", incarnation=incarnation, state_step=3)
     cluster.run(10.0)
     assert cluster.members == ["a-0", "c-0"]
     # This event is for a different incarnation.

@@ -44,7 +44,7 @@ def test_minority_dataset_is_rejected(data: list[dict[int, int]], out: list[str]
 
 
 def terms(rows: dict[int, int], **code: str) -> Terms:
-    return msgspec.structs.replace(TERMS, content=content_of(rows), code=code)
+    return msgspec.structs.replace(TERMS, dataset_fingerprint=content_of(rows), source_digests=code)
 
 
 def cluster_with(**kept: Terms) -> FakeCluster:

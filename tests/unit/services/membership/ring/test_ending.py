@@ -222,11 +222,18 @@ def test_submission_during_active_run_is_ignored() -> None:
 # Leased shards
 
 
-def leasing(cluster: FakeCluster, worker: str, incarnation: int = 1, *, over: bool = False) -> None:
+def leasing(
+    cluster: FakeCluster, worker: str, incarnation: int = 1, *, has_ended: bool = False
+) -> None:
     node = worker.rpartition("-")[0]
     cluster.publish(
         WorkerLeasing(
-            worker=worker, incarnation=incarnation, node=node, run="run1", lease="l", over=over
+            worker=worker,
+            incarnation=incarnation,
+            node=node,
+            run="run1",
+            lease="l",
+            has_ended=has_ended,
         )
     )
 
@@ -248,7 +255,7 @@ def test_script_failure_after_lease_fails_run_immediately() -> None:
     cluster = FakeCluster(max_nodes=1, nproc_per_node=1)
     cluster.workers["a-0"] = cluster.start("a-0")
     leasing(cluster, "a-0")
-    leasing(cluster, "a-0", over=True)
+    leasing(cluster, "a-0", has_ended=True)
     cluster.failed("a-0", step=-1)
     cluster.run(0.5)
     assert cluster.end is not None

@@ -423,6 +423,6 @@ def test_failed_worker_is_restarted_only_while_leasing() -> None:
         node.tick(60.0)
         node.fork()
     node.receive(WorkerLeasing(incarnation=node.record().incarnation, **me))
-    node.receive(WorkerLeasing(incarnation=node.record().incarnation, over=True, **me))
+    node.receive(WorkerLeasing(incarnation=node.record().incarnation, has_ended=True, **me))
     node.exit(0, 1)
     assert (node.record().phase, node.record().result) == ("empty", "failed")

@@ -16,7 +16,7 @@ from torch.utils.data import Dataset, TensorDataset
 
 import reknit
 from reknit._utils.errors import StateError, UsageError
-from reknit.job.sampling.sample_order import SampleSchedule, slot_seed
+from reknit.job.sampling.sample_order import IndexedSchedule, slot_seed
 
 SLOTS, MICRO, SAMPLES, EPOCHS = 4, 6, 50, 2
 
@@ -88,7 +88,7 @@ def reference(model, make_optimizer, dataset) -> nn.Module:
     once.
     """
     optimizer = make_optimizer(model)
-    schedule = SampleSchedule(len(dataset), MICRO, SLOTS, EPOCHS, 3)
+    schedule = IndexedSchedule(len(dataset), MICRO, SLOTS, EPOCHS, 3)
     for t in range(schedule.steps):
         first, end = schedule.span(t)
         total, divisor = None, (end - first) / MICRO

@@ -10,7 +10,8 @@ from torch import nn
 
 import reknit
 from reknit._utils.errors import UsageError
-from reknit.job.sampling.sample_order import SampleSchedule
+from reknit.events.common import Order
+from reknit.job.sampling.sample_order import IndexedSchedule
 
 
 def test_each_draw_occurs_once_with_distinct_random_numbers() -> None:
@@ -67,5 +68,7 @@ def test_steps_limit_can_end_run_mid_epoch() -> None:
 
 
 def test_run_without_dataset_can_be_extended() -> None:
-    earlier, longer = (SampleSchedule(steps * 4, 1, 4, 1, 0, order="draws") for steps in (10, 20))
+    earlier, longer = (
+        IndexedSchedule(steps * 4, 1, 4, 1, 0, order=Order.GENERATED) for steps in (10, 20)
+    )
     assert longer.resume_step(earlier, 10) == 10
