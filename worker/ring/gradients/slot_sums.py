@@ -155,7 +155,7 @@ class SlotSums:
         self, slots: range, blocks: Blocks, shape: Shape, into: GradientBuffer | None
     ) -> _Sum:
         # Download the complete sums first, so that their device memory can be freed.
-        for item in sums:
+        for item in self._sums:
             if not blocks.can_grow(item.slots):
                 self._move_to_host(item, shape)
         return _Sum(slots, self.allocate(shape) if into is None else into)
