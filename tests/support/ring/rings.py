@@ -152,12 +152,14 @@ class FakeWorker:
             shared=shared,
         )
         self._uses_group = group is not None
-        self.driver.rolling_hash = (group_transport if group else flat_layout).rolling_hash
+        rolling_hash = (group_transport if group else flat_layout).rolling_hash
         transport = (
             GroupTransport(torch.device("cpu"), group, self.driver.interrupted) if group else None
         )
         self.ring_thread = RingThread(
-            self.driver, transport=SlicedTransport(shared) if sliced else transport
+            self.driver,
+            transport=SlicedTransport(shared) if sliced else transport,
+            rolling_hash=rolling_hash,
         )
         self.driver.attach_network(self.ring_thread)
         self.listener = self.ring_thread.listener

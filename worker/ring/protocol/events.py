@@ -390,3 +390,8 @@ class LinkFailed(ProtocolEvent, frozen=True):
     diverged: bool = False
     invalidated: str | None = None
     send_error: str | None = None
+
+    @classmethod
+    def aborted_locally(cls, reason: str) -> LinkFailed:
+        """Return the event for links that this worker has aborted, so no neighbor is at fault."""
+        return cls("next", "", invalidated=reason)

@@ -11,7 +11,7 @@ from reknit.worker.reduction.flat_layout import Shape
 from .config import Config
 from .events import Phase
 from .state_machine import RingProtocol
-from .tasks import Result
+from .tasks import Result, StateCopy
 
 
 class ProtocolStatus:
@@ -256,3 +256,37 @@ class ProtocolStatus:
             for member in membership.ring_world.members
             if (member.worker, member.incarnation) in present
         ]
+
+    # The following queries combine several values, so the driver's lock must be held.
+
+    @property
+    def has_slots(self) -> bool:
+        """Whether this worker has a nonempty micro-batch in the current step."""
+        return bool(self._protocol.log.own_slots())
+
+    @property
+    def has_free_slot(self) -> bool:
+        """Whether this worker has an unstarted micro-batch in the current step."""
+        return self._protocol.log.next_free_slot() is not None
+
+    @property
+    def is_ready_to_reduce(self) -> bool:
+        """Whether the all-reduce needs no further work from the training thread."""
+        stepping = self._protocol.stepping
+        return stepping.computed_slots() is not None and stepping.requests_ready()
+
+    def computed_sums(self) -> list[SlotSum] | None:
+        """Return the sums of this worker's slots in order, or None until all are computed."""
+        return self._protocol.stepping.computed_slots()
+
+    def idle_weights_digest(self) -> int | None:
+        """Return the digest that a member without slots reports, or None while it is pending."""
+        return self._protocol.stepping.idle_weights_digest()
+
+    def is_audited(self, step: int, slot: int) -> bool:
+        """Return whether a micro-batch is compared between workers."""
+        return self._protocol.audit.covers(step, slot)
+
+    def is_load_pending(self, copy: StateCopy) -> bool:
+        """Return whether a peer's state waits to be loaded by the training thread."""
+        return self._protocol.joining.is_pending(copy)

@@ -9,8 +9,8 @@ Each worker copies only its share of a checkpoint, and passes it to a `Committer
 
 from __future__ import annotations
 
-import collections
 import contextlib
+import dataclasses
 import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
@@ -20,10 +20,9 @@ import msgspec
 import xxhash
 
 from reknit._utils.errors import StateError
-from reknit.checkpoint.manifest import INDEX_NUMBER, Manifest, assign, file_numbers
+from reknit.checkpoint.manifest import Manifest
 from reknit.checkpoint.naming import checkpoint_id, is_final_checkpoint, run_of
 from reknit.checkpoint.policy import metric_of
-from reknit.checkpoint.tensor_layout import chunk_count, chunk_span
 from reknit.events import (
     CheckpointCommitted,
     CheckpointFailed,
@@ -45,14 +44,22 @@ from reknit.worker.state.snapshots.buffers import Snapshot
 from .background_snapshots import BackgroundSnapshots
 from .copy_verification import CopyVerifier
 from .digest import NO_DIGEST, OptimizerDigest, WeightsDigest
+from .file_assignment import FileAssignment, max_writers
 from .final_checkpoint import FinalCheckpoint
 from .flat_state import weights_are_finite
 from .peer_copies import PeerCopies
+from .periodic_writes import PeriodicWrites
 from .snapshotter import Snapshotter
 from .tracked import Tracked
 
-# The number of checkpoints whose files a worker can still remove if their commit fails.
-_RECENT_CHECKPOINTS = 8
+
+@dataclasses.dataclass(slots=True)
+class _ScheduledCheckpoint:
+    """The training thread's record of a periodic checkpoint."""
+
+    after: Committed  # The last step that the checkpoint includes.
+    is_due: bool = True  # `start_checkpoint` has neither started nor skipped it yet.
+    stall_seconds: float = 0.0  # The CPU time that the training thread has spent on it.
 
 
 def _export_nothing() -> bytes:
@@ -60,17 +67,21 @@ def _export_nothing() -> bytes:
 
 
 class Checkpointer:
-    """Starts the copies of the training state that are due, verifies them, and has them written.
+    """Starts the copies of the training state that are due, and passes them on to be written.
 
     The training thread takes a checkpoint of the state before step N with these calls:
 
     1. `schedule` receives the decision of step N - 1.
-    2. `begin_step` starts the copy. Once it is complete, the committer starts to write it.
-    3. `before_micro_batches` detects whether the script has modified the state meanwhile.
+    2. `start_checkpoint` starts the copy. Once it is complete, `PeriodicWrites` starts to write it.
+    3. `guard_copies` and `before_micro_batches` enclose the script's code at the start of the step,
+       and detect whether it modifies the state.
     4. `wait` blocks until the copy is complete, before the result of step N is applied.
     5. `confirm` compares the copy with the digests of step N, and allows or fails the commit.
 
     No step follows the final checkpoint, so `save_final` copies and verifies it directly.
+
+    `on_event` runs on the bus thread, `activity` on the thread of the all-reduce, and `_write`
+    normally on the copying thread. All other public methods run on the training thread.
 
     Args:
         driver: The interface to the ring protocol.
@@ -81,13 +92,11 @@ class Checkpointer:
         export_script: Returns the serialized ``ScriptState``.
         export_ledger: Returns the records of committed steps that may not be in the event log yet.
         event_log: Returns the ID of the event log, which fences the commits.
+        terms: Returns the run configuration for the manifest, once this worker has registered.
         preloaded_steps: The number of completed steps in a state that the script has loaded itself.
 
     Attributes:
-        checkpoint_step: The step before which the latest checkpoint is taken, if any.
-        stall_seconds: The CPU time that the training thread has spent on that checkpoint.
         memory: The snapshots in the node's memory.
-        peer_copies: The copies for joining workers.
     """
 
     def __init__(
@@ -100,13 +109,13 @@ class Checkpointer:
         export_script: Callable[[], bytes] = _export_nothing,
         export_ledger: Callable[[], bytes] = _export_nothing,
         event_log: Callable[[], str] = no_event_log,
+        terms: Callable[[], Terms | None] = lambda: None,
         preloaded_steps: int = 0,
     ) -> None:
         context = driver.context
         self.memory = BackgroundSnapshots(context, tracked, export_ledger, export_script)
-        self.checkpoint_step: int | None = None
-        self.stall_seconds = 0.0
-        self.peer_copies = PeerCopies(driver, snapshotter, export_ledger, export_script)
+        self._peer_copies = PeerCopies(driver, snapshotter, export_ledger, export_script)
+        self._terms = terms
         self._verifier = CopyVerifier(tracked, digests)
         self._export_script = export_script
         self._worker = context.worker
@@ -124,18 +133,16 @@ class Checkpointer:
             local_writers=context.local_workers,
         )
         self._final = FinalCheckpoint(driver, self._committer)
+        self._writes = PeriodicWrites(context.worker, self._committer, self._verifier)
         self._is_warmed_up = False
-        # The step after which the next checkpoint is taken.
-        self._scheduled_after: Committed | None = None
-        self._recent_checkpoints: collections.deque[PendingCheckpoint] = collections.deque(
-            maxlen=_RECENT_CHECKPOINTS
-        )
-        # The digests of each copy. The copying thread adds them, so the training thread must `wait`
-        # before any access.
-        self._unverified_digests: dict[PendingCheckpoint, Sequence[int]] = {}
+        self._latest: _ScheduledCheckpoint | None = None
         # The latest metric of `--keep-best`, by step.
         self._evaluations: dict[int, dict[str, float]] = {}
-        driver.watch_save_activity(self._activity)
+
+    @property
+    def checkpoint_step(self) -> int | None:
+        """The step before which the latest periodic checkpoint is taken, if any."""
+        return None if self._latest is None else self._latest.after.step + 1
 
     def on_event(self, event: Event) -> None:
         """Handle an event of the job. This runs on the bus thread."""
@@ -148,9 +155,7 @@ class Checkpointer:
             case CheckpointRestored() if event.run == run and event.checkpoint:
                 self._committer.record_resume(event.checkpoint)
             case CheckpointFailed() if not is_final_checkpoint(event.checkpoint):
-                for pending in tuple(self._recent_checkpoints):
-                    if pending.checkpoint == event.checkpoint and pending.error is None:
-                        self._committer.record_peer_error(pending, event.reason)
+                self._writes.record_peer_error(event.checkpoint, event.reason)
         self._final.on_event(event)
 
     def schedule(self, committed: Committed) -> None:
@@ -160,13 +165,9 @@ class Checkpointer:
                 if pending.step < committed.step:
                     self._committer.expect_no_more_reports(pending)
         if committed.decision.checkpoint:
-            self._take_after(committed)
+            self._latest = _ScheduledCheckpoint(committed)
 
-    def _take_after(self, committed: Committed) -> None:
-        self._scheduled_after = committed
-        self.checkpoint_step = committed.step + 1
-
-    def _activity(self) -> SaveActivity:
+    def activity(self) -> SaveActivity:
         """Return the progress of this worker's checkpoints, for the control message."""
         unfinished = self._committer.unfinished
         if any(pending.stage < Stage.REPORTED for pending in unfinished):
@@ -185,15 +186,21 @@ class Checkpointer:
         if self._driver.sink.offline:  # Otherwise the launcher reports the event.
             print_notice(notice)
 
-    def begin_step(self, step: int, last: Committed | None) -> None:
-        """Start a checkpoint or a snapshot of the state before ``step``, if either is due.
+    def start_snapshot(self, step: int, previous: Committed) -> None:
+        """Start an in-memory snapshot before ``step``, if one is due and no checkpoint is."""
+        if step != self.checkpoint_step:
+            self.memory.begin(step, previous)
 
-        ``last`` is the preceding step. Pass None to skip the in-memory snapshot.
-        """
-        self.start_checkpoint(step)
-        if last is not None and step != self.checkpoint_step:
-            self.memory.begin(step, last)
+    def delete_snapshots(self) -> None:
+        """Delete this node's in-memory snapshots."""
+        self.memory.invalidate()
 
+    def copy_for_joining_workers(self, step: int, chain: int) -> None:
+        """Start to copy the state before ``step``, whose rolling hash is ``chain``, for peers."""
+        self._peer_copies.start(step, chain)
+
+    def guard_copies(self, step: int) -> None:
+        """Prepare to detect changes to the state during its copies, or wait for them if needed."""
         is_copying = self._is_copying(step)
         if is_copying and self._verifier.must_block_script:
             self.wait()
@@ -206,7 +213,8 @@ class Checkpointer:
 
     def add_stall(self, seconds: float) -> None:
         """Add CPU time of the training thread to the cost of the latest checkpoint."""
-        self.stall_seconds += seconds
+        if self._latest is not None:
+            self._latest.stall_seconds += seconds
 
     def record_evaluation(self, step: int, value: float) -> None:
         """Record the metric of ``--keep-best`` for the state before ``step``."""
@@ -216,44 +224,51 @@ class Checkpointer:
         """Take a checkpoint of the state that was just evaluated, which may be the best so far."""
         step = committed.step + 1
         if self._is_enabled and self.checkpoint_step != step:
-            self._take_after(committed)
+            self._latest = _ScheduledCheckpoint(committed)
             if next_step_started:
                 self.start_checkpoint(step)
         self.wait()  # The script can modify the weights before its micro-batch loop.
 
-    def save_final(self, last: Committed | None) -> str | None:
-        """Save the final state, and wait until it is durable.
+    def _unsaved_final_bytes(self) -> int | None:
+        """Return the size of the final state, or None if it needs no further checkpoint."""
+        state = self._driver.state
+        if not self._is_enabled or state.saved_step >= state.total:
+            return None
+        try:
+            return self._snapshotter.measure()
+        except StateError:
+            # `SerializabilityCheck` has warned that this run cannot have checkpoints.
+            return None
 
-        Args:
-            last: The last step of the run, or None if other workers save the state.
+    def check_saved_by_peers(self) -> str | None:
+        """Return the result of `save_final` for a worker that leaves the writing to its peers."""
+        self.wait()
+        if self._unsaved_final_bytes() is None:
+            return None
+        return "the workers that were writing it did not confirm it"
+
+    def save_final(self, last: Committed) -> str | None:
+        """Save the state after the run's last step, and wait until it is durable.
 
         Returns:
             Why this worker cannot confirm that the state is saved. None if it is, or if the run has
             no checkpoints.
         """
-        state = self._driver.state
         self.wait()
-        if not self._is_enabled or state.saved_step >= state.total:
+        size = self._unsaved_final_bytes()
+        if size is None:
             return None
-        try:
-            size = self._snapshotter.measure()
-        except StateError:
-            # `SerializabilityCheck` has warned that this run cannot have checkpoints.
-            return None
-        if last is None:
-            return "the workers that were writing it did not confirm it"
 
-        # The script has left its loop before the step that would have verified this copy.
-        while self._unverified_digests:
-            pending, _ = self._unverified_digests.popitem()
-            self._committer.discard(pending)
+        # The script has left its loop before the step that would have verified these copies.
+        self._writes.discard_unverified()
         # Only the earlier copies are invalid, because the script is blocked now.
-        if self._verifier.is_torn(state.total):
+        if self._verifier.is_torn(self._driver.state.total):
             self.memory.invalidate_if_writer()
             self._verifier.forget_torn_copy()
 
+        writer_limit = max_writers(self._committer.writer, size)
         try:
-            return self._final.save(last, self._max_writers(size), partial(self._copy_final, last))
+            return self._final.save(last, writer_limit, partial(self._copy_final, last))
         except StateError as error:
             return f"{self._worker}: {error}"
 
@@ -271,7 +286,8 @@ class Checkpointer:
         self.confirm(step, *agreed)
         if problem := self._verifier.describe_mismatch(step, snapshot.digests, agreed):
             raise StateError(problem)
-        return self._make_pending(snapshot, last, checkpoint, writers, self._export_script())
+        assignment = self._assignment(writers, snapshot.layout.total)
+        return self._make_pending(snapshot, last, checkpoint, assignment, self._export_script())
 
     def start_checkpoint(self, step: int) -> None:
         """Start to copy the state before ``step`` if a checkpoint is scheduled for it."""
@@ -281,9 +297,12 @@ class Checkpointer:
         if needs_copies and step > 0 and not self._is_warmed_up:
             self._warm_up()
 
-        committed = self._scheduled_after
-        self._scheduled_after = None
-        if committed is None or committed.step + 1 != step or step >= state.total:
+        scheduled = self._latest
+        if scheduled is None or not scheduled.is_due:
+            return
+        scheduled.is_due = False
+        committed = scheduled.after
+        if committed.step + 1 != step or step >= state.total:
             return
         owners = [owner.worker for owner in committed.owners]
         # A replacement that is catching up has the name of an owner, but was not in that ring.
@@ -305,7 +324,8 @@ class Checkpointer:
             )
             return
         script = self._export_script()
-        self.stall_seconds = time.thread_time() - cpu_start
+        scheduled.stall_seconds = time.thread_time() - cpu_start
+        # `wait` joins the copying thread, so it also waits for this callback.
         future.add_done_callback(
             lambda finished: self._write(finished, committed, checkpoint, script)
         )
@@ -352,36 +372,30 @@ class Checkpointer:
             return
 
         snapshot = finished.result()
-        max_writers = self._max_writers(snapshot.layout.total)
-        writers = [owner.worker for owner in committed.owners[:max_writers]]
-        if self._worker in writers:
-            pending = self._make_pending(snapshot, committed, checkpoint, writers, script)
-            pending.is_verified = False
-            self._unverified_digests[pending] = snapshot.digests
-            self._committer.start(pending)
-            self._recent_checkpoints.append(pending)
+        owners = [owner.worker for owner in committed.owners]
+        assignment = self._assignment(owners, snapshot.layout.total)
+        if self._worker in assignment.writers:
+            pending = self._make_pending(snapshot, committed, checkpoint, assignment, script)
+            self._writes.start(pending, snapshot.digests)
 
     def _make_pending(
         self,
         snapshot: Snapshot,
         committed: Committed,
         checkpoint: str,
-        writers: Sequence[str],
+        assignment: FileAssignment,
         script: bytes,
     ) -> PendingCheckpoint:
         """Return the checkpoint that the committer writes from this worker's copy."""
-        driver = self._driver
+        terms = self._terms()
         snapshot.stream_position = script
-        chunk_bytes = self._committer.writer.chunk_bytes(snapshot.layout.total, len(writers))
-        files = flat_files(
-            snapshot, self._assigned_files(writers, snapshot.layout.total), chunk_bytes
-        )
+        files = flat_files(snapshot, assignment.files, assignment.chunk_bytes)
         sizes = [entry.size for entry in snapshot.layout.entries]
         return PendingCheckpoint(
             checkpoint=checkpoint,
             step=snapshot.step,
             generation=snapshot.generation,
-            writers=writers,
+            writers=assignment.writers,
             shares=[Share(files, partial(self._is_finite, snapshot))],
             fingerprint=xxhash.xxh3_64_intdigest(msgspec.msgpack.encode([snapshot.chain, sizes])),
             cost=snapshot.seconds,
@@ -389,14 +403,10 @@ class Checkpointer:
             manifest=ManifestFields(
                 workers=len(committed.owners),
                 evaluation=self._evaluations.get(snapshot.step),
-                terms=driver.terms,
+                terms=terms,
                 chain=snapshot.chain,
                 verified_steps=partial(
-                    verified_steps,
-                    snapshot.step,
-                    driver.terms,
-                    driver.ledger,
-                    self._preloaded_steps,
+                    verified_steps, snapshot.step, terms, self._driver.ledger, self._preloaded_steps
                 ),
             ),
         )
@@ -414,52 +424,28 @@ class Checkpointer:
             weights_digest = NO_DIGEST
             optimizer_digest = NO_DIGEST
 
-        due = [pending for pending in self._unverified_digests if pending.step <= step]
-        for pending in due:
-            problem = self._verifier.describe_mismatch(
-                step, self._unverified_digests.pop(pending), (weights_digest, optimizer_digest)
+        if self._latest is not None:
+            self._writes.verify(
+                step,
+                (weights_digest, optimizer_digest),
+                stall_seconds=self._latest.stall_seconds,
+                evaluation=self._evaluations.get(step),
             )
-            if pending.step < step:
-                problem = "it has missed the step that verifies its snapshot"
-            if problem:
-                self._committer.record_error(pending, f"{self._worker}: {problem}")
-                continue
-            pending.cost += self.stall_seconds
-            # The script may have evaluated after the copy.
-            pending.manifest.evaluation = self._evaluations.get(step)
-            self._committer.mark_verified(pending)
         self.memory.seal_async(step, partial(self._verifier.check_memory_snapshot, weights_digest))
 
     def discard(self) -> None:
         """Discard pending snapshots and fail their checkpoints, after loading a peer's state."""
+        self._snapshotter.wait()
         self.memory.invalidate_if_writer()
         self._evaluations = {}
-        while self._unverified_digests:
-            pending, _ = self._unverified_digests.popitem()
-            self._committer.record_error(
-                pending, f"the state of {self._worker} differed from that of its peers"
-            )
+        self._writes.fail_unverified(f"the state of {self._worker} differed from that of its peers")
 
-    def _max_writers(self, total: int) -> int:
-        """Return the number of writers beyond which further writers would have no file."""
-        return chunk_count(total, self._committer.writer.min_chunk_bytes)
+    def _assignment(self, candidates: Sequence[str], total_bytes: int) -> FileAssignment:
+        """Return this worker's share, which determines both what it copies and what it writes."""
+        return FileAssignment(self._committer.writer, self._worker, candidates, total_bytes)
 
-    def _assigned_files(self, writers: Sequence[str], total: int) -> Sequence[int]:
-        """Return the numbers of this worker's files for a state of ``total`` bytes."""
-        chunks = chunk_count(total, self._committer.writer.chunk_bytes(total, len(writers)))
-        return assign(file_numbers(chunks), writers).get(self._worker, ())
-
-    def _assigned_bytes(self, writers: Sequence[str], total: int) -> range:
-        """Return the byte range that this worker's consecutive files cover."""
-        files = self._assigned_files(writers, total)
-        chunks = [number for number in files if number != INDEX_NUMBER]
-        if not chunks:
-            return range(0)
-
-        chunk_bytes = self._committer.writer.chunk_bytes(total, len(writers))
-        start, _ = chunk_span(total, chunk_bytes, chunks[0])
-        _, end = chunk_span(total, chunk_bytes, chunks[-1])
-        return range(start, end)
+    def _assigned_bytes(self, candidates: Sequence[str], total_bytes: int) -> range:
+        return self._assignment(candidates, total_bytes).byte_range()
 
 
 def verified_steps(

@@ -92,7 +92,7 @@ class WeightsDigest:
     def start(self, downloads: Downloads) -> Checksums:
         """Return the checksums of the tensors on accelerators, which ``downloads`` fills in."""
         tensors = [tensor for tensor in (*self.parameters, *self._buffers()) if not tensor.is_cpu]
-        sums = download_row_sums([_flat(tensor) for tensor in tensors], downloads)
+        sums = download_row_sums([_device_bytes(tensor) for tensor in tensors], downloads)
         return {
             id(tensor): checksum.view(torch.uint8)
             for tensor, checksum in zip(tensors, sums, strict=True)
@@ -100,8 +100,10 @@ class WeightsDigest:
 
     def compute_with_sketch(self, checksums: Checksums | None = None) -> tuple[int, int]:
         """Return the result of `compute`, and a sketch of the same bytes (see `_sketch`)."""
-        digest = self.compute(checksums)
-        return digest, self._sketch()
+        if checksums is None:
+            checksums = self._download_checksums()
+        entries = self._refresh_cache(checksums)
+        return self._hash(entries, checksums), self._sketch(entries)
 
     def compute(self, checksums: Checksums | None = None) -> int:
         """Return a nonzero hash of the parameters and buffers.
@@ -112,24 +114,36 @@ class WeightsDigest:
             checksums: The downloaded result of `start`. By default, this method downloads them.
         """
         if checksums is None:
-            downloads = Downloads()
-            checksums = self.start(downloads)
-            downloads.wait()
+            checksums = self._download_checksums()
+        return self._hash(self._refresh_cache(checksums), checksums)
 
-        hasher = xxhash.xxh3_64()
+    def _download_checksums(self) -> Checksums:
+        downloads = Downloads()
+        checksums = self.start(downloads)
+        downloads.wait()
+        return checksums
+
+    def _refresh_cache(self, checksums: Checksums) -> Sequence[_ParameterBytes]:
+        """Return the current bytes of each parameter."""
         cache = self._cache
         for number, (parameter, pointer, _) in enumerate(cache):
             if id(parameter) in checksums:
                 data = checksums[id(parameter)].numpy().data
                 cache[number] = _ParameterBytes(parameter, None, data)
             elif pointer != parameter.data_ptr():
-                cache[number] = _view(parameter)
-            hasher.update(cache[number].data)
+                cache[number] = _parameter_bytes(parameter)
+        return cache
+
+    def _hash(self, entries: Sequence[_ParameterBytes], checksums: Checksums) -> int:
+        hasher = xxhash.xxh3_64()
+        for entry in entries:
+            hasher.update(entry.data)
         for buffer in self._buffers():
-            hasher.update(_raw(checksums.get(id(buffer), buffer)))
+            hasher.update(_host_bytes(checksums.get(id(buffer), buffer)))
         return hasher.intdigest() or 1
 
-    def _sketch(self) -> int:
+    @staticmethod
+    def _sketch(entries: Sequence[_ParameterBytes]) -> int:
         """Return 8 bytes, each of which hashes a small region of the trained parameters.
 
         It distinguishes two causes of a mismatch between workers: a flipped bit changes at most one
@@ -138,7 +152,7 @@ class WeightsDigest:
         The regions are spread over the parameters and within them. For example, with 16 parameters,
         byte 3 hashes the region that starts 3/8 into parameter 6.
         """
-        trained = [entry for entry in self._cache if entry.parameter.requires_grad and entry.data]
+        trained = [entry for entry in entries if entry.parameter.requires_grad and entry.data]
         if not trained:
             return 1
 
@@ -170,7 +184,7 @@ def _digest_of(named: Sequence[Named], tensors: Tensors) -> int:
         order = _memory_order(live)
         if order is not None:
             tensor = tensor.permute(order)
-        data = _flat(tensor.contiguous())
+        data = _device_bytes(tensor.contiguous())
         if live.is_cpu:
             return data
         return row_sums(data, total_bytes=total_bytes)
@@ -178,8 +192,8 @@ def _digest_of(named: Sequence[Named], tensors: Tensors) -> int:
     return hash_bytes(summarize(tensors[name].detach(), live) for name, live in named)
 
 
-def _view(parameter: torch.Tensor) -> _ParameterBytes:
-    flat = _flat(parameter)
+def _parameter_bytes(parameter: torch.Tensor) -> _ParameterBytes:
+    flat = _device_bytes(parameter)
     # A view, unlike a copy, is valid while the data pointer is unchanged.
     is_view = flat.numel() > 0 and flat.data_ptr() == parameter.data_ptr()
     pointer = parameter.data_ptr() if is_view else None
@@ -210,19 +224,19 @@ class OptimizerDigest:
         """Return the hash of a state's optimizer tensors, as `compute` would after loading them."""
         selected = [tensor for path, tensor in tensors.items() if path.startswith(self._prefixes)]
         total_bytes = sum(tensor.nbytes for tensor in selected)
-        parts = (_flat(tensor.contiguous()) for tensor in selected)
+        parts = (_device_bytes(tensor.contiguous()) for tensor in selected)
         if self._uses_checksums:
             return hash_bytes(row_sums(part, total_bytes=total_bytes) for part in parts)
         return hash_bytes(parts)
 
 
-def _raw(tensor: torch.Tensor) -> memoryview:
+def _host_bytes(tensor: torch.Tensor) -> memoryview:
     if tensor.dtype in _FAST_PATH_DTYPES and tensor.is_contiguous() and tensor.numel():
         return tensor.numpy(force=True).data  # This fast path avoids the conversions below.
-    return _flat(tensor).numpy().data
+    return _device_bytes(tensor).numpy().data
 
 
-def _flat(tensor: torch.Tensor) -> torch.Tensor:
+def _device_bytes(tensor: torch.Tensor) -> torch.Tensor:
     """Return a tensor's bytes on its device, in memory order if the tensor is dense."""
     plain = tensor.detach()
     if plain.numel() == 0:

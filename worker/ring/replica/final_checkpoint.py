@@ -5,11 +5,11 @@ The ring is closed by then, but every worker still has the whole state.
 
 from __future__ import annotations
 
+import enum
 import math
 import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
-from typing import NamedTuple
 
 from reknit.checkpoint.naming import final_checkpoint_id, run_of
 from reknit.events import (
@@ -34,14 +34,13 @@ CopyShare = Callable[[str, Sequence[str]], PendingCheckpoint]
 """Copies this worker's share of the final state, given the checkpoint's ID and its writers."""
 
 
-class _Outcome(NamedTuple):
+class _Outcome(enum.Enum):
     """How the wait for the final checkpoint has ended."""
 
-    unreported_error: str | None
-
-
-_SAVED = _Outcome(unreported_error=None)
-_UNSHARED = _Outcome(unreported_error=None)  # A `CheckpointFailed` event has reported it.
+    SAVED = enum.auto()
+    UNSHARED = enum.auto()  # The nodes see different checkpoint directories.
+    GRACE_EXPIRED = enum.auto()
+    STORAGE_OUTAGE = enum.auto()
 
 
 class FinalCheckpoint:
@@ -57,7 +56,7 @@ class FinalCheckpoint:
         self._ended_incarnations: set[tuple[str, int]] = set()
         # The duration of the latest checkpoint.
         self._previous_seconds: float | None = None
-        # The background check of `_check_shared`, which starts at most once.
+        # The background check of `_fail_if_unshared`, which starts at most once.
         self._unshared_check: Future[bool] | None = None
         # Whether a worker has found that the nodes see different checkpoint directories.
         self._is_unshared = False
@@ -100,7 +99,7 @@ class FinalCheckpoint:
                 # With a second read, a commit between the two reads would look like a failure.
                 has_ended = pending.has_ended
                 if (outcome := self._outcome(pending, has_ended=has_ended)) is not None:
-                    return outcome.unreported_error
+                    return self._error_to_report(outcome, pending)
 
                 writers = self._writers(last)[:max_writers]
                 if writers == pending.writers and has_ended:
@@ -111,7 +110,7 @@ class FinalCheckpoint:
                     self._abandon(pending)
 
                 self._cancel_overdue(deadlines)
-                self._check_shared(pending)
+                self._fail_if_unshared(pending)
                 self._pause(pending)
         finally:
             committer.cancel(pending)
@@ -121,15 +120,21 @@ class FinalCheckpoint:
         state = self._driver.state
         is_committed = has_ended and pending.is_committed
         if is_committed or state.saved_step >= state.total:
-            return _SAVED
+            return _Outcome.SAVED
         if self._is_unshared:
-            return _UNSHARED
+            return _Outcome.UNSHARED
         if state.remaining_grace(time.monotonic()) <= 0:
-            return _Outcome(pending.error or "it was not committed within the grace period")
+            return _Outcome.GRACE_EXPIRED
         if self._committer.seconds_until_outage() <= 0:
-            directory = self._driver.context.checkpoint_dir
-            return _Outcome(pending.error or f"timed out waiting for {directory}")
+            return _Outcome.STORAGE_OUTAGE
         return None
+
+    def _error_to_report(self, outcome: _Outcome, pending: PendingCheckpoint) -> str | None:
+        if outcome is _Outcome.GRACE_EXPIRED:
+            return pending.error or "it was not committed within the grace period"
+        if outcome is _Outcome.STORAGE_OUTAGE:
+            return pending.error or f"timed out waiting for {self._driver.context.checkpoint_dir}"
+        return None  # For `UNSHARED`, a `CheckpointFailed` event has already reported the error.
 
     def _writers(self, last: Committed) -> list[str]:
         """Return the surviving owners of the last step, or else one member such as a spare."""
@@ -198,7 +203,7 @@ class FinalCheckpoint:
             if earlier.stage < Stage.REPORTED and is_overdue:
                 self._committer.cancel(earlier)
 
-    def _check_shared(self, pending: PendingCheckpoint) -> None:
+    def _fail_if_unshared(self, pending: PendingCheckpoint) -> None:
         """End the wait on all workers if this node does not share the checkpoint directory."""
         if self._driver.state.saved_step:
             return  # An earlier checkpoint was committed, so the directory is shared.

@@ -58,17 +58,34 @@ def save(request: RingSave, announce: _Announce) -> None:
     # lost node has left behind does not apply to later saves.
     claim_name = saver_claim_name(context.run, snapshots[0].generation, request.generation)
     claim = root / context.job / claim_name
-    while not _create_claim(claim, context.node) and not _owns_claim(claim, context.node):
-        previous = _latest_checkpoint(request, root)
-        while claim.exists():  # A scheduler may kill all nodes as soon as one of them exits.
-            time.sleep(_CLAIM_POLL_INTERVAL)
-        if _latest_checkpoint(request, root) != previous:
-            return
+    if not _acquire_claim(claim, request, root):
+        return
 
     try:
         _save_if_newer(request, root, pair, announce)
     finally:
         claim.unlink(missing_ok=True)
+
+
+def _acquire_claim(claim: StoragePath, request: RingSave, root: StoragePath) -> bool:
+    """Wait until this node is the writer. Return False if a different node has saved instead.
+
+    The claim of a killed writer cannot be distinguished from that of a slow one. In that case, this
+    function waits until the agent ends the process, and the run keeps its previous checkpoint.
+    """
+    node = request.context.node
+    while True:
+        is_created = _create_claim(claim, node)
+        if is_created or _owns_claim(claim, node):
+            return True
+
+        previous = _latest_checkpoint(request, root)
+        # A scheduler may kill all nodes as soon as one of them exits, so an exit of this node could
+        # interrupt the writer.
+        while claim.exists():
+            time.sleep(_CLAIM_POLL_INTERVAL)
+        if _latest_checkpoint(request, root) != previous:
+            return False
 
 
 def _create_claim(claim: StoragePath, node: str) -> bool:

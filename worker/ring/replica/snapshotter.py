@@ -103,7 +103,11 @@ class Snapshotter:
         self._preparing.start()
 
     def reserve_for_joining_worker(self) -> SnapshotMemory | None:
-        """Reserve a snapshot's memory while the result is referenced. Return None on failure."""
+        """Reserve a snapshot's memory while the result is referenced. Return None on failure.
+
+        This uses the size that `measure`, `prepare` or `begin` has found last. Before any of them,
+        it reserves nothing, and the copy allocates its memory when it starts.
+        """
         memory = SnapshotMemory(self._spill)
         try:
             memory.reserve(self._size)
@@ -130,6 +134,7 @@ class Snapshotter:
         """Start copying the training state to a snapshot buffer in the background.
 
         Args:
+            chain: The rolling hash of all results before ``step``, which identifies the state.
             part: Returns the byte range to copy, given the size of the state. By default the whole
                 state is copied.
             digest: Computes `Snapshot.digests` from the copy and the rest of the live state, before
@@ -184,7 +189,10 @@ class Snapshotter:
         return future
 
     def wait(self) -> None:
-        """Wait until all background copies have finished, so that parameters may be modified."""
+        """Wait until all background copies have finished, so that parameters may be modified.
+
+        This joins their threads, so the callbacks of their futures have finished too.
+        """
         while self._copy_threads:
             self._copy_threads.pop().join()
 

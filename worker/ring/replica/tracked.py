@@ -121,6 +121,11 @@ class Tracked:
         """Undo `start_training` and `track_accumulation`."""
         self.items.unfreeze()
         self.items.values.pop(ROUNDS, None)
+        self.non_modules.pop(ROUNDS, None)
+
+    def set_reseeded(self, generators: list[object]) -> None:
+        """Record all random generators that are reseeded for each micro-batch."""
+        self.reseeded = generators
 
     def mark_unresumable(self, reason: str) -> None:
         """Make each later attempt to save this state fail with ``reason``."""
@@ -283,6 +288,17 @@ class Tracked:
                             f"{dtype_name(tensor.dtype)} {tuple(tensor.shape)}",
                             hint="declare the module that owns it in the State too",
                         )
+
+    def find_nan_parameter(self) -> str:
+        """Return the name of the first trained parameter that contains NaN, or an empty string.
+
+        Inf, buffers and frozen parameters are not checked, because masks legitimately contain
+        non-finite values.
+        """
+        for name, parameter in self.trained():
+            if parameter.detach().isnan().any():
+                return name
+        return ""
 
     def initialize_scalers(self) -> None:
         """Initialize the scale of each ``GradScaler``, which normally happens on first use.

@@ -21,6 +21,7 @@ class BufferPool:
     A result's buffer has two kinds of users. The protocol calls `release` when it has finished with
     it. Each other user, such as a catch-up stream, pins it from `hold` until `drop_hold`. Only a
     call that finds the buffer unused recycles it. Otherwise it is left to the garbage collector.
+    `Result.sending` means that it is in use: it has a hold, or a ring link has not sent it yet.
 
     Args:
         shared: Allocates the buffers in shared memory. Without it, the layout allocates them.

@@ -1,7 +1,7 @@
 """Runs the ring protocol for several threads. This is the training thread's interface to the ring.
 
     task = driver.next_task()                          # Blocks. See `tasks`.
-    driver.send(events.SlotsComputed(step, slot_sum))  # See `events`.
+    driver.handle_event(ev.SlotsComputed(step, sums))  # See `events`.
     driver.state.step                                  # Hold `driver.lock` to read several values.
 
 The driver adds the lock and the clock, performs the protocol's effects, and assigns each operation
@@ -10,6 +10,17 @@ to a thread.
 If an all-reduce has to wait for this worker's slots anyway, the ring thread *lends* it to the
 training thread, which runs it inside `next_task`. The ring thread then sleeps until a step needs
 it, so a step involves no second thread.
+
+`OperationHandoff` holds the state of a loan, which changes only under the driver's lock:
+
+    Transition         Thread     Method                     When
+    none -> lent       either     _issue_operation           `Network.can_lend` allows it.
+    lent -> borrowed   training   next_task                  This worker's slots are ready.
+    lent -> queued     training   next_task                  They are not, and it has no task.
+    lent -> queued     any        _abort_links               The links are aborted.
+    queued -> none     ring       next_operation             The ring thread takes the operation.
+    borrowed -> none   training   _complete_lent_operation   The all-reduce has returned or raised.
+    borrowed -> none   training   _interrupt_borrower        An exception has skipped that method.
 """
 
 from __future__ import annotations
@@ -21,24 +32,23 @@ from collections.abc import Callable
 from typing import TypeVar, assert_never
 
 from reknit._utils.errors import RefusedByJob
-from reknit._utils.large_buffers import Buffer
 from reknit.checkpoint.policy import CheckpointSchedule
 from reknit.config.child_process_env import WorkerContext
-from reknit.events import Terms, WorkerRefused
+from reknit.events import WorkerRefused
 from reknit.job.sampling.sample_order import SampleSchedule
 from reknit.network.links.connect_neighbors import MembershipChangedError
+from reknit.network.reduction.block_sum import SlotSum
 from reknit.worker.process.liveness_lock import note_generation, note_step
-from reknit.worker.reduction import flat_layout
 from reknit.worker.reduction.flat_layout import Shape
 from reknit.worker.ring.collective.shared_buffers import SharedBuffers
-from reknit.worker.ring.collective.step_agreement import SaveActivity
+from reknit.worker.ring.collective.step_agreement import StepDecision, StepRequests
 from reknit.worker.ring.protocol import events as ev
 from reknit.worker.ring.protocol import instructions as op
 from reknit.worker.ring.protocol.audit_state import DataQueries
 from reknit.worker.ring.protocol.config import Config
 from reknit.worker.ring.protocol.state_machine import RingProtocol
 from reknit.worker.ring.protocol.status import ProtocolStatus
-from reknit.worker.ring.protocol.tasks import Result, StateCopy, Task
+from reknit.worker.ring.protocol.tasks import Result, SendProgress, StateCopy, Task
 
 from .buffer_pool import BufferPool
 from .event_sink import EventSink
@@ -52,7 +62,8 @@ _T = TypeVar("_T")
 class Network:
     """The interface through which the ring protocol controls connections.
 
-    Only `all_reduce` may block.
+    The driver calls `run_on_training_thread` without its lock. It may hold the lock when it calls
+    the other methods, so they must not block.
 
     The defaults do nothing. They apply until `RingDriver.attach_network` is called.
     """
@@ -70,13 +81,13 @@ class Network:
         """Return whether the training thread may run an all-reduce."""
         return False
 
-    def all_reduce(self, operation: op.AllReduce) -> ev.ProtocolEvent:
+    def run_on_training_thread(self, operation: op.AllReduce) -> ev.ProtocolEvent:
         """Run an all-reduce on the calling thread, and return its result or its failure."""
         raise NotImplementedError
 
 
 class RingDriver:
-    """The thread-safe wrapper of one worker's `RingProtocol`.
+    """Serializes all access to one worker's `RingProtocol`, and performs its effects.
 
     Args:
         shape: The shape of the flat buffer for the parameters that the script trains at the start.
@@ -86,12 +97,15 @@ class RingDriver:
         block_size: The number of slots per block of the canonical sum.
         deterministic_kernels: Whether this worker's kernels always compute the same gradient from
             the same inputs.
-        rolling_hash: The transport's function that extends the rolling hash with a result.
         shared: Allocates the gradient buffers, if they are in shared memory.
 
     Attributes:
-        protocol: The state machine. Only this package uses it.
-        state: Its read-only view.
+        state: The read-only view of the protocol.
+        lock: A reentrant lock that the methods acquire themselves. A caller holds it only to make
+            several reads or calls atomic.
+        pool: The gradient buffers, which the protocol's effects recycle. It is thread-safe.
+        ledger: The records of the committed steps. It is thread-safe.
+        partial_slot: Passes gradients to the all-reduce during the backward pass.
     """
 
     def __init__(
@@ -105,7 +119,6 @@ class RingDriver:
         evaluate_loss: Callable[[Result], float | None] = lambda _result: None,
         block_size: int = 1,
         deterministic_kernels: bool = True,
-        rolling_hash: Callable[[int, Shape, Buffer], int] = flat_layout.rolling_hash,
         shared: SharedBuffers | None = None,
     ) -> None:
         if data is None:
@@ -116,19 +129,16 @@ class RingDriver:
         config = _config(
             context, schedule.slots, block_size, deterministic_kernels=deterministic_kernels
         )
-        self.rolling_hash = rolling_hash
         self.context = context
         self.worker = context.worker
         self.sink = sink
-        # The run configuration that this worker has registered with.
-        self.terms: Terms | None = None
 
         mutex = threading.RLock()
         # Guards the protocol, the buffer pool and the partial slot.
         self.lock = threading.Condition(mutex)
         self._handoff = OperationHandoff(threading.Condition(mutex))
 
-        self.protocol = RingProtocol(
+        self._protocol = RingProtocol(
             config,
             data,
             shape,
@@ -136,48 +146,44 @@ class RingDriver:
             total=schedule.steps,
             now=time.monotonic(),
         )
-        self.state = ProtocolStatus(self.protocol)
-        self.network = Network()
-        # Returns what this worker is doing for the checkpoints in progress. It must not block.
-        self.save_activity: Callable[[], SaveActivity] = lambda: SaveActivity.IDLE
+        self.state = ProtocolStatus(self._protocol)
+        self._network = Network()
 
         self.pool = BufferPool(shape, self.lock, shared)
         self.ledger = LedgerQueue(context.run, schedule.slots, sink, on_stored=self.notify)
-        self.partial_slot = PartialSlot(self.protocol, self.lock, self._abort_links)
+        self.partial_slot = PartialSlot(self._protocol, self.lock, self._abort_links)
         self._loss_of = evaluate_loss
 
     def attach_network(self, network: Network) -> None:
         """Set the object that performs the protocol's effects on connections."""
-        self.network = network
+        self._network = network
 
-    def record_terms(self, terms: Terms) -> None:
-        """Record the run configuration with which this worker registers."""
-        self.terms = terms
-
-    def watch_save_activity(self, query: Callable[[], SaveActivity]) -> None:
-        """Set the function that reports this worker's checkpoints in each step."""
-        self.save_activity = query
-
-    def send(self, event: ev.ProtocolEvent) -> None:
+    def handle_event(self, event: ev.ProtocolEvent) -> None:
         """Pass an event to the ring protocol, and perform the resulting side effects.
 
         This is thread-safe.
         """
         with self.lock:
-            self.protocol.handle(event, time.monotonic())
-            borrower = self._handoff.borrower_thread_id
-            if borrower is not None and isinstance(event, ev.Failed | ev.RunEnded):
-                # The training thread must not wait for a peer instead of exiting.
-                self.network.abort_links(before=None)
-            if borrower == threading.get_ident() and isinstance(event, ev.Closed):
-                # An asynchronous exception has skipped the end of the all-reduce.
-                self._handoff.end_borrow()
+            self._protocol.handle(event, time.monotonic())
+            if self._handoff.borrower_thread_id is not None:
+                self._interrupt_borrower(event)
             self._perform_effects()
+
+    def _interrupt_borrower(self, event: ev.ProtocolEvent) -> None:
+        """End a borrowed all-reduce if an event ends this worker's part in the run."""
+        if isinstance(event, ev.Failed | ev.RunEnded):
+            # The training thread must not wait for a peer instead of exiting.
+            self._network.abort_links(before=None)
+        elif isinstance(event, ev.Closed) and (
+            self._handoff.borrower_thread_id == threading.get_ident()
+        ):
+            # An asynchronous exception has skipped the end of the all-reduce.
+            self._handoff.end_borrow()
 
     def poll_task(self) -> Task | None:
         """Return the training thread's next task, or None if there is none yet."""
         with self.lock:
-            task = self.protocol.next_task(time.monotonic())
+            task = self._protocol.next_task(time.monotonic())
             self._perform_effects()
             return task
 
@@ -193,17 +199,12 @@ class RingDriver:
                 if self.state.error is not None:
                     raise self.state.error
 
-                if not self._handoff.is_lent or not self._is_ready_to_reduce():
-                    self._handoff.revoke()
+                if not self._handoff.is_lent or not self.state.is_ready_to_reduce:
+                    # This thread sleeps now, so the ring thread takes over the loan, if any.
                     self.lock.wait()
                     continue
                 operation = self._handoff.borrow()
             self._run_lent_operation(operation)
-
-    def _is_ready_to_reduce(self) -> bool:
-        """Return whether the all-reduce needs no further work from the training thread."""
-        stepping = self.protocol.stepping
-        return stepping.computed_slots() is not None and stepping.requests_ready()
 
     def next_operation(self) -> op.Operation:
         """Wait for the next network operation that the ring thread must perform, and return it."""
@@ -217,11 +218,11 @@ class RingDriver:
                 if operation is not None:
                     return operation
                 if not self._handoff.is_lent:
-                    self.lock.wait(self.protocol.poll_interval)
+                    self.lock.wait(self._protocol.poll_interval)
 
     def _issue_operation(self) -> None:
         """Get the protocol's next operation, if there is one, and assign it to a thread."""
-        operation = self.protocol.next_operation(time.monotonic())
+        operation = self._protocol.next_operation(time.monotonic())
         self._perform_effects()
         if isinstance(operation, op.AllReduce) and self._can_lend(operation):
             self._handoff.lend(operation)
@@ -230,7 +231,7 @@ class RingDriver:
             self._handoff.queue(operation)
 
     def _can_lend(self, operation: op.AllReduce) -> bool:
-        return not self.state.interrupted and self.network.can_lend(operation)
+        return not self.state.interrupted and self._network.can_lend(operation)
 
     def _run_lent_operation(self, operation: op.AllReduce) -> None:
         """Run an all-reduce on the training thread without the lock, and issue what follows.
@@ -239,13 +240,13 @@ class RingDriver:
         """
         # A signal handler, such as that of a DataLoader whose worker has died, can raise an
         # exception at any point.
-        reply: ev.ProtocolEvent = ev.LinkFailed(
-            "next", "", invalidated="an exception has interrupted the all-reduce"
+        reply: ev.ProtocolEvent = ev.LinkFailed.aborted_locally(
+            "an exception has interrupted the all-reduce"
         )
         try:
-            reply = self.network.all_reduce(operation)
+            reply = self._network.run_on_training_thread(operation)
         except BaseException:
-            self.network.abort_links(before=operation.generation + 1)
+            self._network.abort_links(before=operation.generation + 1)
             raise
         finally:
             self._complete_lent_operation(reply)
@@ -253,34 +254,65 @@ class RingDriver:
     def _complete_lent_operation(self, reply: ev.ProtocolEvent) -> None:
         with self.lock:
             try:
-                self.send(reply)
+                self.handle_event(reply)
                 self._issue_operation()
             except BaseException as error:
                 # The commit may be incomplete, so this worker must not continue.
-                self.send(ev.Failed(error))
+                self.handle_event(ev.Failed(error))
                 raise
             finally:
                 self._handoff.end_borrow()
 
-    def enter(self, phase: ev.Phase) -> None:
+    def wait_for_sums(self) -> list[SlotSum]:
+        """Wait for the gradient sums of this worker's slots. See `wait_in_ring`."""
+        return self.wait_in_ring(self.state.computed_sums)
+
+    def wait_for_idle_digest(self) -> int:
+        """Wait for the weights digest of a worker that has no slots. See `wait_in_ring`."""
+        return self.wait_in_ring(self.state.idle_weights_digest)
+
+    def wait_for_requests(self, observe: Callable[[], ev.Observations]) -> StepRequests:
+        """Wait for this worker's part of the control message. `observe` runs with the lock held."""
+        return self.wait_in_ring(lambda: self._protocol.step_requests(observe(), time.monotonic()))
+
+    def decide_step(self, requests: StepRequests) -> StepDecision:
+        """Turn the merged requests of all workers into the decision of the running all-reduce."""
+        with self.lock:
+            return self._protocol.stepping.decide(requests)
+
+    def hold_streamed_results(self) -> list[Result]:
+        """Pin and return the results that catch-up streams hold. Call `pool.drop_hold` for each."""
+        with self.lock:
+            streamed = [result for result in self.state.results.values() if result.holds]
+            for result in streamed:
+                self.pool.hold(result)
+            return streamed
+
+    def record_send(self, result: Result, link: SendProgress, ticket: int) -> None:
+        """Prevent the reuse of a result's buffer until `link` has sent frame number `ticket`."""
+        with self.lock:
+            result.ticket = ticket
+            result.link = link
+
+    def set_phase(self, phase: ev.Phase) -> None:
         """Set the activity that this worker's heartbeats report."""
-        self.send(ev.PhaseEntered(phase))
+        self.handle_event(ev.PhaseEntered(phase))
 
     def is_audited(self, step: int, slot: int) -> bool:
         """Return whether a micro-batch is compared, so that its digests must be reported."""
         with self.lock:
-            return self.protocol.audit.covers(step, slot)
+            return self.state.is_audited(step, slot)
 
     def has_free_slot(self) -> bool:
         """Return whether this worker has an unstarted micro-batch in the current step."""
         with self.lock:
-            return self.protocol.log.next_free_slot() is not None
+            return self.state.has_free_slot
 
     def offer_state(self, copy: StateCopy) -> bool:
         """Pass a peer's training state to the protocol, and return whether it was accepted."""
         with self.lock:
-            self.send(ev.StateReceived(copy))
-            return self.protocol.joining.is_pending(copy)
+            self.handle_event(ev.StateReceived(copy))
+            return self.state.is_load_pending(copy)
 
     def publish_refusal(self, reason: str) -> None:
         """Publish the reason why this worker cannot take part in the job."""
@@ -291,7 +323,7 @@ class RingDriver:
     def refuse(self, reason: str) -> None:
         """Publish a refusal, and make the training thread raise `RefusedByJob`."""
         self.publish_refusal(reason)
-        self.send(ev.Failed(RefusedByJob(reason)))
+        self.handle_event(ev.Failed(RefusedByJob(reason)))
 
     def interrupted(self) -> bool:
         """Return whether a membership change or a shutdown has interrupted the current ring.
@@ -306,7 +338,7 @@ class RingDriver:
             return bool(self.lock.wait_for(condition, timeout))
 
     def wait_in_ring(self, query: Callable[[], _T | None]) -> _T:
-        """Wait until `query` returns a value.
+        """Wait until `query`, which runs with the lock held, returns a value.
 
         Raises `MembershipChangedError` on a membership change or a shutdown.
         """
@@ -330,12 +362,12 @@ class RingDriver:
             self.lock.notify_all()
 
     def _abort_links(self, before: int | None) -> None:
-        self.network.abort_links(before)
+        self._network.abort_links(before)
         with self.lock:
             self._handoff.revoke()  # The recovery must not wait for the training thread.
 
     def _perform_effects(self) -> None:  # noqa: C901, PLR0912 - There is one case for each effect.
-        for effect in self.protocol.take_effects():
+        for effect in self._protocol.take_effects():
             match effect:
                 case op.Wake():
                     self.lock.notify_all()
@@ -345,7 +377,7 @@ class RingDriver:
                     self.pool.release(result)
                 case op.Commit(result, publish):
                     note_step(result.commit.step + 1)
-                    self.network.stream_result(result)
+                    self._network.stream_result(result)
                     self.ledger.mark_stored(result.commit.decision.ledger_stored)
                     self.ledger.add(Record(result.commit, self._loss_of(result)), publish=publish)
                 case op.Publish(event, trace):
@@ -363,7 +395,7 @@ class RingDriver:
                 case op.AbortLinks(before):
                     self._abort_links(before)
                 case op.RestartCatchUp():
-                    self.network.restart_catch_up()
+                    self._network.restart_catch_up()
                 case _:
                     assert_never(effect)
 

@@ -77,6 +77,9 @@ class EventSink:
     def step(self, step_trace: StepTrace) -> None:
         """Record the trace spans of a training step that was sampled for tracing."""
 
+    def close(self) -> None:
+        """Stop publishing ledger records. `post` remains usable."""
+
 
 class _JoinTrace:
     """The trace of a worker's join, from its registration to its first commit.
@@ -196,7 +199,11 @@ class BusEventSink(EventSink):
         return not self._bus.connected
 
     def post(self, event: Event, *, trace: str = "") -> None:
-        """Queue an event, and add it to the trace of the worker's join or of a checkpoint."""
+        """Queue an event.
+
+        `WorkerRegistered` and `WorkerCaughtUp` belong to the trace of the worker's join, and
+        `CheckpointCommitted` starts a new trace. `trace` applies only to the other events.
+        """
         with self._registration_lock:
             if isinstance(event, WorkerRegistered):
                 self._registration.clear()

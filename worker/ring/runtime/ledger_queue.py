@@ -176,15 +176,16 @@ class LedgerQueue:
                 self._last_sent_step = due[-1].commit.step
             self._last_flush = time.monotonic()
             orders = dict(self._orders)
+            rewinds = self._rewinds
 
         batch: list[Record] = []
         for record in due:
             if batch and not _can_merge(batch[-1].commit, record.commit):
-                self._publish(batch, orders)
+                self._publish(batch, orders, rewinds)
                 batch = []
             batch.append(record)
         if batch:
-            self._publish(batch, orders)
+            self._publish(batch, orders, rewinds)
 
     @property
     def empty(self) -> bool:
@@ -205,7 +206,8 @@ class LedgerQueue:
             unstored = range(max(first, self.last_stored_step + 1), end)
             return valid.issuperset(unstored)
 
-    def _publish(self, batch: list[Record], orders: dict[int, OrderDrawn]) -> None:
+    def _publish(self, batch: list[Record], orders: dict[int, OrderDrawn], rewinds: int) -> None:
+        """Publish records that were taken from the queue after `rewinds` calls of `rewind`."""
         last = batch[-1]
         times = [record.seconds for record in batch if record.seconds > 0]
         commits = [record.commit for record in batch]
@@ -230,7 +232,6 @@ class LedgerQueue:
             metrics=recorder.take_new() | step_metrics,
             orders=tuple(orders[commit.step] for commit in commits if commit.step in orders),
         )
-        rewinds = self._rewinds
 
         def stored() -> None:
             with self._lock:

@@ -11,7 +11,7 @@ import functools
 import threading
 import time
 from collections.abc import Callable
-from typing import Any, assert_never
+from typing import Any, NamedTuple, assert_never
 
 from reknit._utils import msgpack_codec
 from reknit._utils.errors import ReknitError
@@ -21,8 +21,9 @@ from reknit.network.links.connect_neighbors import MembershipChangedError, Neigh
 from reknit.network.links.link import Link, LinkBroken
 from reknit.network.reduction.block_sum import Blocks
 from reknit.worker.process import cpu_priority
+from reknit.worker.reduction import flat_layout
 from reknit.worker.ring.collective import all_reduce, recovery_collectives
-from reknit.worker.ring.collective.step_agreement import StepRequests
+from reknit.worker.ring.collective.step_agreement import SaveActivity
 from reknit.worker.ring.collective.transport import TcpTransport, Transport
 from reknit.worker.ring.protocol import events as ev
 from reknit.worker.ring.protocol import instructions as op
@@ -32,6 +33,7 @@ from reknit.worker.ring.protocol.tasks import Result
 from .buffer_pool import host_buffer
 from .driver import Network, RingDriver
 from .joining.catch_up_client import CatchUpClient
+from .joining.result_reader import RollingHash
 from .joining.state_transfer import StateFetcher
 from .peer_servers import PeerServers
 
@@ -46,15 +48,29 @@ _LEDGER_POLL_INTERVAL = 0.25
 _route = functools.lru_cache(maxsize=16)(all_reduce.route)
 
 
+class _ConfirmedOwners(NamedTuple):
+    """Owners that are known to have the state, because each has computed a committed slot."""
+
+    owners: tuple[Range, ...]
+    # A rebuilt ring has a new link. Its workers may be new processes with the same names.
+    incoming_link: Link | None
+
+
 class RingThread(Network):
     """Performs the ring protocol's network operations, and owns the connections to peers.
 
     The thread takes one operation at a time from the driver, performs it without the driver's lock,
-    and sends the reply as an event. The training thread runs the same code through `all_reduce`
-    when an operation is lent to it (see ``driver``), and the ring thread sleeps meanwhile.
+    and sends the reply as an event. The training thread runs the same code when an operation is
+    lent to it (see ``driver``). The ring thread sleeps meanwhile, so operations never overlap.
+
+    The driver's methods and its buffer pool do their own locking. The driver holds its lock when it
+    calls `can_lend`, `stream_result`, `restart_catch_up` and `_observe`, and may hold it when it
+    calls `abort_links`, so these methods must not block.
 
     Args:
         transport: Performs the all-reduce. By default it uses the ring's own links.
+        rolling_hash: The transport's function that extends the chain with a result.
+        save_activity: Returns the progress of this worker's checkpoints, without blocking.
         prepare_copy: See `StateServer`.
         find_checkpoint: Returns the number of steps in the latest checkpoint that this worker can
             restore, or -1.
@@ -67,6 +83,8 @@ class RingThread(Network):
         driver: RingDriver,
         *,
         transport: Transport | None = None,
+        rolling_hash: RollingHash = flat_layout.rolling_hash,
+        save_activity: Callable[[], SaveActivity] = lambda: SaveActivity.IDLE,
         prepare_copy: Callable[[], object] = lambda: None,
         find_checkpoint: Callable[[], int] = lambda: -1,
         script_handles_signals: Callable[[], bool] = lambda: False,
@@ -74,10 +92,12 @@ class RingThread(Network):
         context = driver.context
         self._driver = driver
         self._transport = transport or TcpTransport()
+        self._rolling_hash = rolling_hash
+        self._save_activity = save_activity
         self._find_checkpoint = find_checkpoint
         self._script_handles_signals = script_handles_signals
 
-        self.catch_up_client = CatchUpClient(driver)
+        self.catch_up_client = CatchUpClient(driver, rolling_hash=rolling_hash)
         self._state_fetcher = StateFetcher(driver)
         self._servers = PeerServers(driver, prepare_copy)
         self.catch_up_server = self._servers.catch_up_server
@@ -87,8 +107,8 @@ class RingThread(Network):
         )
         # A link may still read these buffers until it is closed.
         self._uncommitted_buffers: list[Buffer] = []
-        # The incoming link and the owners of the latest all-reduce, if it was committed.
-        self._last_commit: tuple[Link | None, tuple[Range, ...]] | None = None
+        # None unless the latest all-reduce has committed with gradients from all of its owners.
+        self._confirmed_owners: _ConfirmedOwners | None = None
         self._thread = threading.Thread(target=self._run, name="ring", daemon=True)
 
     # -------------------------------------------------------------------- Called from other threads
@@ -139,18 +159,23 @@ class RingThread(Network):
     def can_lend(self, operation: op.AllReduce) -> bool:
         """Return whether the training thread may run an all-reduce.
 
-        The owners must be those of the previous step. A new owner may still need a copy of the
-        state, which the training thread could not make while it waits for that owner's gradients. A
-        signal handler of the script could raise an exception, which must not interrupt a commit.
+        All of the following must hold:
+
+        * The owners are confirmed. A new owner may still need a copy of the state, which the
+          training thread could not make while it waits for that owner's gradients.
+        * The transport needs complete slots. Otherwise the ring thread can make progress while the
+          training thread still computes.
+        * This worker has slots. Otherwise the all-reduce has no gradients to wait for, and the
+          script would delay the peers.
+        * The script has no signal handler, whose exception could interrupt a commit.
         """
-        if self._last_commit != (self.links.previous, operation.owners):
+        if self._confirmed_owners != _ConfirmedOwners(operation.owners, self.links.previous):
             return False
         if not self._transport.needs_complete_slots:
             return False
-        has_slots = bool(self._driver.protocol.log.own_slots())
-        return has_slots and not self._script_handles_signals()
+        return self._driver.state.has_slots and not self._script_handles_signals()
 
-    def all_reduce(self, operation: op.AllReduce) -> ev.ProtocolEvent:
+    def run_on_training_thread(self, operation: op.AllReduce) -> ev.ProtocolEvent:
         """Run an all-reduce on the calling thread, and return its result or its failure."""
         reply = self._reply_to(operation)
         assert reply is not None
@@ -184,18 +209,13 @@ class RingThread(Network):
             is_training_thread = threading.current_thread() is not self._thread
             is_exiting = state.error is not None or state.exit_reason is not None
             if is_training_thread and is_exiting:
-                # `RingDriver.send` aborts the links in this case, so the neighbor is not at fault.
+                # The driver aborts the links in this case, so the neighbor is not at fault.
                 return ev.OperationCancelled()
             return self._link_failed(error)
 
     def _download_for_joining_workers(self) -> None:
         """Copy the results that are queued for joining workers to the host, to free the device."""
-        with self._driver.lock:
-            queued = [result for result in self._driver.state.results.values() if result.holds]
-            # The extra hold keeps the buffer out of the pool while the lock is released.
-            for result in queued:
-                self._driver.pool.hold(result)
-        for result in queued:
+        for result in self._driver.hold_streamed_results():
             host_buffer(result)
             self._driver.pool.drop_hold(result)
 
@@ -204,7 +224,8 @@ class RingThread(Network):
             case op.AllReduce():
                 return self._all_reduce(operation)
             case op.StartCatchUp(members, generation, last_step):
-                self.catch_up_client.follow(members, generation, last_step)
+                next_step = None if last_step is None else last_step + 1
+                self.catch_up_client.follow(members, generation, next_step)
             case op.FinishCatchUp():
                 return self._finish_catch_up(operation)
             case op.Connect(world, incarnation, bypassed):
@@ -261,8 +282,7 @@ class RingThread(Network):
         driver = self._driver
         state = self._driver.state
         following = self.links.following
-        protocol = driver.protocol
-        self._last_commit = None
+        self._confirmed_owners = None
         driver.partial_slot.start_all_reduce(operation.generation)
         work = all_reduce.Reduction(
             step=operation.step,
@@ -272,12 +292,12 @@ class RingThread(Network):
             previous=self.links.previous,
             following=following,
             chain=operation.chain,
-            wait_for_sums=lambda: driver.wait_in_ring(protocol.stepping.computed_slots),
+            wait_for_sums=driver.wait_for_sums,
             chunk_source=driver.partial_slot,
             blocks=Blocks(state.config.block_size, state.used_slots(operation.step)),
-            requests=self._step_requests,
-            decide=protocol.stepping.decide,
-            weights_digest=lambda: driver.wait_in_ring(protocol.stepping.idle_weights_digest),
+            requests=lambda: driver.wait_for_requests(self._observe),
+            decide=driver.decide_step,
+            weights_digest=driver.wait_for_idle_digest,
             own_shape=lambda: state.slot_shape,
             allocate=driver.pool.take,
             announce_shape=operation.announce_shape,
@@ -300,27 +320,20 @@ class RingThread(Network):
         if not decision.commits:
             self._uncommitted_buffers.append(work.result)
         elif have_all_owners_computed:
-            self._last_commit = work.previous, operation.owners
+            self._confirmed_owners = _ConfirmedOwners(operation.owners, work.previous)
 
         ticket = following.issued if following is not None else 0
         return ev.AllReduceFinished(
             decision, chain, work.result, work.shape, following, ticket, work.on_device
         )
 
-    def _step_requests(self) -> StepRequests:
-        driver = self._driver
-        server = self.catch_up_server
-
-        def requests() -> StepRequests | None:
-            observations = ev.Observations(
-                last_stored_step=driver.ledger.last_stored_step,
-                saving=driver.save_activity(),
-                open_streams=len(server.clients),
-                interrupted_streams=server.interrupted_streams,
-            )
-            return driver.protocol.step_requests(observations, time.monotonic())
-
-        return driver.wait_in_ring(requests)
+    def _observe(self) -> ev.Observations:
+        return ev.Observations(
+            last_stored_step=self._driver.ledger.last_stored_step,
+            saving=self._save_activity(),
+            open_streams=len(self.catch_up_server.clients),
+            interrupted_streams=self.catch_up_server.interrupted_streams,
+        )
 
     def _all_gather(self, rank: int, size: int, item: object) -> list[Any]:
         return recovery_collectives.all_gather(
@@ -338,18 +351,16 @@ class RingThread(Network):
         return ev.RestorePrepared(None)
 
     def _send_result(self, result: Result) -> ev.ResultSent | ev.ResultCorrupted:
-        chain = self._driver.rolling_hash(
-            result.commit.decision.chain, result.shape, host_buffer(result)
-        )
+        chain = self._rolling_hash(result.commit.decision.chain, result.shape, host_buffer(result))
         if chain != result.commit.chain:
             return ev.ResultCorrupted(chain)
 
         following = self.links.following
         assert following is not None
-        result.ticket = recovery_collectives.send_result(
+        ticket = recovery_collectives.send_result(
             following, result.commit, result.buffer, result.shape
         )
-        result.link = following
+        self._driver.record_send(result, following, ticket)
         return ev.ResultSent()
 
     def _receive_result(self, operation: op.ReceiveResult) -> ev.ResultReceived:
@@ -359,7 +370,7 @@ class RingThread(Network):
         committed, ticket, buffer, shape = recovery_collectives.receive_result(
             previous, following, operation.step, self._driver.pool.take
         )
-        if self._driver.rolling_hash(committed.decision.chain, shape, buffer) != committed.chain:
+        if self._rolling_hash(committed.decision.chain, shape, buffer) != committed.chain:
             reason = f"diverged: the result of step {operation.step} was corrupted in transit"
             raise LinkBroken("previous", reason, diverged=True)
         return ev.ResultReceived(Result(buffer, committed, shape, following, ticket))
@@ -369,7 +380,7 @@ class RingThread(Network):
         driver = self._driver
         start = time.monotonic()
         driver.ledger.flush()
-        with driver.lock:
+        with driver.lock:  # No notification may be lost between a check and the wait.
             while not driver.ledger.empty:
                 if time.monotonic() - start >= self._ledger_timeout():
                     return

@@ -287,16 +287,17 @@ class _Evaluation:
     def _publish(self) -> None:
         if not self._unpublished:
             return
-        self._exchange.post(
-            EvaluationPart(
+        scores = list(self._unpublished.items())
+        for first in range(0, len(scores), _MAX_SCORES_PER_EVENT):
+            part = EvaluationPart(
                 run=self._context.run,
                 evaluation=self._key,
                 step=self._step,
                 worker=self._context.worker,
                 generation=self._loop.job.generation,
-                scores=pack(self._unpublished),
+                scores=pack(dict(scores[first : first + _MAX_SCORES_PER_EVENT])),
             )
-        )
+            self._exchange.post(part)
         self._unpublished = {}
         self._published_at = time.monotonic()
 

@@ -6,7 +6,7 @@ import itertools
 import os
 
 from reknit._utils.errors import RefusedByJob
-from reknit.bus.bus import Received, Start
+from reknit.bus.bus import Bus, Received, Start
 from reknit.bus.bus_thread import BusThread
 from reknit.events import (
     AgentJoined,
@@ -212,7 +212,11 @@ class JobClient:
         self.bus.every(heartbeats.INTERVAL, self._send_heartbeat)
 
         self.register(_NO_STEP)
-        latest = self.bus.call(lambda bus: bus.last(context.job, WorldChanged, BROKER_TIMEOUT))
+        self.bus.call(self._dispatch_latest_membership)
+
+    async def _dispatch_latest_membership(self, bus: Bus) -> None:
+        """Dispatch the membership on the bus thread, so that it cannot race with a newer one."""
+        latest = await bus.last(self.context.job, WorldChanged, BROKER_TIMEOUT)
         if latest is not None:  # The run is in progress, so this worker joins it.
             self._events.on_event(latest)
 

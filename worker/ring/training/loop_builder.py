@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import signal
-from collections.abc import Callable
 
 from reknit._compat import stdlib_internals
 from reknit.bus.bus_thread import BusThread
@@ -108,19 +107,35 @@ class LoopBuilder:
         self._driver = self._build_driver(block_size)
         # The driver needs the batches, so they can only learn this worker's slots afterward.
         batches.set_expected_slots(self._driver.state.slots_of)
+        self._registration = Registration(
+            self._driver, tracked, batches, bus, accumulation.encode_schedule()
+        )
+        self._job: JobClient | None = None
 
     def build(self, preloaded_steps: int) -> StepLoop:
         """Return the loop for a script whose own state already has ``preloaded_steps`` steps."""
-        # The checkpointer and the job client need each other, so `job` is looked up late.
-        # The callback runs only in a commit, which cannot start before this method has returned.
-        checkpointer = self._build_checkpointer(preloaded_steps, event_log=lambda: job.event_log)
+        checkpointer = self._build_checkpointer(preloaded_steps)
         restorer = self._build_restorer(checkpointer, preloaded_steps)
         self._driver.send(ev.Initialized(self._initial_digest(), restorer.restorable_step()))
         if preloaded_steps:
             self._driver.send(ev.ResumeStepDeclared(preloaded_steps))
 
         meter = HeartbeatMeter(self._driver, self._batches.schedule, lambda: restorer.store_error)
-        job: JobClient = self._build_job_client(checkpointer, restorer, meter)
+        self._registration.record_code_and_data()
+        servers = self._build_server_pool()
+        ring_thread = self._build_ring_thread(checkpointer, restorer, servers)
+        self._driver.attach_network(ring_thread)
+
+        job = JobClient(
+            driver=self._driver,
+            ring_thread=ring_thread,
+            bus=self._bus,
+            registration=self._registration,
+            events=JobEventListener(self._driver, ring_thread, checkpointer, self._faults),
+            meter=meter,
+            servers=servers,
+        )
+        self._job = job
         return StepLoop(
             driver=self._driver,
             job=job,
@@ -145,7 +160,7 @@ class LoopBuilder:
                 tracked.generators, tracked.submodules(), tracked.non_modules
             )
         )
-        tracked.reseeded = self._batches.seeder.generators()
+        tracked.set_reseeded(self._batches.seeder.generators())
 
     def _initial_digest(self) -> int:
         """Return a nonzero digest of the initial state, or 0 if ``--init-from`` replaces it."""
@@ -180,13 +195,15 @@ class LoopBuilder:
             evaluate_loss=_loss_of,
             block_size=block_size,
             deterministic_kernels=has_deterministic_kernels(parameters),
-            rolling_hash=self._transport.rolling_hash,
             shared=self._shared_buffers,
         )
 
-    def _build_checkpointer(
-        self, preloaded_steps: int, event_log: Callable[[], str]
-    ) -> Checkpointer:
+    def _event_log(self) -> str:
+        """Return the event log's ID to the checkpointer, which is built before the job client."""
+        assert self._job is not None, "no checkpoint is committed before the loop is built"
+        return self._job.event_log
+
+    def _build_checkpointer(self, preloaded_steps: int) -> Checkpointer:
         verified_digests = None
         if self._context.verify_weights:
             verified_digests = (self._digests.weights, self._digests.optimizers)
@@ -197,7 +214,8 @@ class LoopBuilder:
             verified_digests,
             export_script=self._script_state.export,
             export_ledger=self._driver.ledger.export,
-            event_log=event_log,
+            event_log=self._event_log,
+            terms=lambda: self._registration.terms,
             preloaded_steps=preloaded_steps,
         )
 
@@ -209,37 +227,21 @@ class LoopBuilder:
             self._batches.schedule,
             memory_snapshots=checkpointer.memory,
             bus=self._bus,
+            terms=lambda: self._registration.terms,
             preloaded_steps=preloaded_steps,
         )
 
-    def _build_job_client(
-        self, checkpointer: Checkpointer, restorer: ReplicaRestorer, meter: HeartbeatMeter
-    ) -> JobClient:
-        registration = Registration(
-            self._driver,
-            self._tracked,
-            self._batches,
-            self._bus,
-            self._accumulation.encode_schedule(),
-        )
-        registration.record_code_and_data()
-        servers = self._build_server_pool()
-        ring_thread = RingThread(
+    def _build_ring_thread(
+        self, checkpointer: Checkpointer, restorer: ReplicaRestorer, servers: ServerPool | None
+    ) -> RingThread:
+        return RingThread(
             self._driver,
             transport=self._build_transport(servers),
+            rolling_hash=self._transport.rolling_hash,
+            save_activity=checkpointer.activity,
             prepare_copy=self._snapshotter.reserve_for_joining_worker,
             find_checkpoint=restorer.restorable_step,
             script_handles_signals=_script_handles_signals,
-        )
-        self._driver.attach_network(ring_thread)
-        return JobClient(
-            driver=self._driver,
-            ring_thread=ring_thread,
-            bus=self._bus,
-            registration=registration,
-            events=JobEventListener(self._driver, ring_thread, checkpointer, self._faults),
-            meter=meter,
-            servers=servers,
         )
 
     def _build_server_pool(self) -> ServerPool | None:

@@ -65,7 +65,7 @@ def numeric_contract(parameters: Iterable[torch.Tensor] = ()) -> dict[str, str]:
         "deterministic": _deterministic_mode(),
         "mkldnn": str(uses_mkldnn),
         "mkldnn_fp32": _mkldnn_precision(),
-        "matmul_precision": torch.get_float32_matmul_precision(),
+        "matmul_precision": _matmul_precision(),
         "default_dtype": str(torch.get_default_dtype()).removeprefix("torch."),
         "flush_denormal": str(_flushes_denormals()),
         "nnpack": str(torch.backends.nnpack.is_available()),
@@ -100,6 +100,25 @@ def _get_interop_threads() -> str:
     if threads in {os.cpu_count(), len(os.sched_getaffinity(0))}:
         return "cores"
     return str(threads)
+
+
+def _matmul_precision() -> str:
+    try:
+        return torch.get_float32_matmul_precision()
+    except RuntimeError:
+        # The script has set `fp32_precision`, which "mkldnn_fp32" and "tf32" report.
+        return "per backend"
+
+
+def _tf32_settings() -> str:
+    cudnn = torch.backends.cudnn
+    matmul = torch.backends.cuda.matmul
+    try:
+        return f"matmul {matmul.allow_tf32}, cudnn {cudnn.allow_tf32}"
+    except RuntimeError:
+        # The older flags cannot express what the script has set through `fp32_precision`.
+        conv, rnn = (getattr(cudnn, name).fp32_precision for name in ("conv", "rnn"))
+        return f"matmul {matmul.fp32_precision}, conv {conv}, rnn {rnn}"
 
 
 def _mkldnn_precision() -> str:
@@ -163,6 +182,7 @@ def _get_cuda_settings() -> dict[str, str]:
         "flash": sdp.flash_sdp_enabled(),
         "efficient": sdp.mem_efficient_sdp_enabled(),
         "math": sdp.math_sdp_enabled(),
+        "cudnn": sdp.cudnn_sdp_enabled(),
     }
     cudnn_status = "on" if cudnn.enabled else "off"
     return {
@@ -170,7 +190,7 @@ def _get_cuda_settings() -> dict[str, str]:
         "cudnn": f"{cudnn.version()} {cudnn_status}",
         "cudnn_benchmark": str(cudnn.benchmark),
         "cudnn_deterministic": str(cudnn.deterministic),
-        "tf32": f"matmul {matmul.allow_tf32}, cudnn {cudnn.allow_tf32}",
+        "tf32": _tf32_settings(),
         "reduced_precision": f"fp16 {matmul.allow_fp16_reduced_precision_reduction}, "
         f"bf16 {matmul.allow_bf16_reduced_precision_reduction}",
         "attention": "+".join(name for name, enabled in kernels.items() if enabled),

@@ -36,6 +36,8 @@ class Registration:
         bus: BusThread | None,
         accumulate: dict[int, int],
     ) -> None:
+        # The run configuration with which this worker has registered last.
+        self.terms: Terms | None = None
         self._accumulate = accumulate
         self._driver = driver
         self._tracked = tracked
@@ -77,7 +79,7 @@ class Registration:
             dataset_fingerprint=self._content,
             source_digests=self._code,
         )
-        self._driver.record_terms(terms)
+        self.terms = terms
 
         client_id = 0 if self._bus is None else self._bus.client_id
         self._driver.sink.post(

@@ -11,8 +11,6 @@ from typing import NoReturn
 from reknit._utils import msgpack_codec
 from reknit._utils.errors import RefusedByJob, StateError
 from reknit.checkpoint.tensor_layout import Layout
-from reknit.events import Range, WorkerCaughtUp
-from reknit.worker.ring.collective.step_agreement import Committed, StepDecision
 from reknit.worker.ring.data.batches import Batches
 from reknit.worker.ring.gradients.accumulation import GradientSum
 from reknit.worker.ring.gradients.flat_buffer import FlatPacker, StepSummary
@@ -27,6 +25,7 @@ from reknit.worker.ring.replica.untracked_optimizers import UntrackedOptimizerCh
 from reknit.worker.ring.runtime.driver import RingDriver
 
 from .divergence_reporter import DivergenceReporter
+from .replica_progress import CatchUpTracker, ReplicaProgress, StateOrigin
 from .restore import ReplicaRestorer
 from .state_digests import StateDigests
 
@@ -60,8 +59,8 @@ class ReplicaManager:
     and takes no in-memory snapshots until it has caught up.
 
     Attributes:
-        position: The number of committed steps in the weights.
-        chain: The rolling hash of the results of those steps.
+        tracked: The objects that make up the state.
+        digests: Hashes the state for the comparison between workers.
     """
 
     def __init__(
@@ -80,8 +79,8 @@ class ReplicaManager:
     ) -> None:
         self.tracked = tracked
         self._script_state = script_state
-        self.checkpointer = checkpointer
-        self.restorer = restorer
+        self._checkpointer = checkpointer
+        self._restorer = restorer
         self._driver = driver
         self._batches = batches
         self._flat = flat
@@ -90,43 +89,35 @@ class ReplicaManager:
         self._divergence = DivergenceReporter(driver, tracked)
         self._serializability = serializability
 
-        self.position = 0
-        self.chain = 0
-        self._last_applied: Committed | None = None
-        # The position to which `restore_saved_state` has set the state, if it was called.
-        self._restored_step: int | None = None
+        self._progress = ReplicaProgress()
+        self._catch_up = CatchUpTracker(driver)
         # The latest step for which `before_micro_batches` has run.
         self._entered_step: int | None = None
-        # The monotonic time at which the replay started, or None if this worker is up to date.
-        self._catching_up_since: float | None = None
+
+    @property
+    def position(self) -> int:
+        """The number of committed steps in the weights."""
+        return self._progress.position
+
+    @property
+    def chain(self) -> int:
+        """The rolling hash of the results of those steps."""
+        return self._progress.chain
 
     def begin_step(self, step: int) -> None:
         """Start any checkpoint or snapshot that is due before ``step``, and notify the ring."""
         self._untracked_optimizers.count_step()
         self._serializability.check()
-        is_live = step == self.position and self._catching_up_since is None
-        previous = self._last_committed() if is_live else None
-        self.checkpointer.begin_step(step, previous)
+        is_replaying = self._catch_up.is_replaying
+        self._checkpointer.start_checkpoint(step)
+        previous = self._progress.last_applied
+        if previous is not None and step == previous.step + 1 and not is_replaying:
+            self._checkpointer.start_snapshot(step, previous)
+        self._checkpointer.guard_copies(step)
+
         self._driver.send(ev.StepStarted(step))
-
-        if self._catching_up_since is not None and step >= self._driver.state.step:
-            seconds = time.monotonic() - self._catching_up_since
-            self._catching_up_since = None
-            self._publish_caught_up(step, seconds)
-
-    def _publish_caught_up(self, step: int, seconds: float) -> None:
-        state = self._driver.state
-        generation = state.generation
-        if state.world is not None:
-            generation = max(generation, state.world.generation)
-        event = WorkerCaughtUp(
-            worker=self._driver.worker,
-            incarnation=state.incarnation,
-            generation=generation,
-            step=step,
-            seconds=seconds,
-        )
-        self._driver.sink.post(event)
+        if is_replaying:
+            self._catch_up.finish_if_current(step)
 
     def before_micro_batches(self, step: int) -> None:
         """Detect the script's changes since the previous step, such as replaced layers."""
@@ -136,14 +127,14 @@ class ReplicaManager:
             return
         self._entered_step = step
         self._flat.commit_buffers()
-        self.checkpointer.before_micro_batches(step)
+        self._checkpointer.before_micro_batches(step)
 
     def apply(self, step: int, result: Result, rounds: GradientSum | None) -> StepSummary:
         """Write an all-reduce result to the gradients and the module buffers.
 
         See :meth:`FlatPacker.apply`.
         """
-        self.checkpointer.wait()
+        self._checkpointer.wait()
         try:
             # The layout differs if this worker computed no slot since the script changed what is
             # trained.
@@ -162,20 +153,18 @@ class ReplicaManager:
         )
 
         decision = result.commit.decision
-        self.checkpointer.confirm(step, decision.weights_digest, decision.optimizer_digest)
-        self.checkpointer.schedule(result.commit)
-        self.position = step + 1
-        self.chain = result.commit.chain
-        self._last_applied = result.commit
+        self._checkpointer.confirm(step, decision.weights_digest, decision.optimizer_digest)
+        self._checkpointer.schedule(result.commit)
+        self._progress.record_step(result.commit)
         return summary
 
     def save_evaluated(self, value: float, *, next_step_started: bool) -> None:
         """Take a checkpoint of the state that was just evaluated for ``--keep-best``."""
-        self.checkpointer.record_evaluation(self.position, value)
-        last = self._last_committed()
+        self._checkpointer.record_evaluation(self.position, value)
+        last = self._progress.last_applied
         # The final state is saved in any case.
         if last is not None and self.position < self._driver.state.total:
-            self.checkpointer.save_evaluated(last, next_step_started=next_step_started)
+            self._checkpointer.save_evaluated(last, next_step_started=next_step_started)
 
     def finish(self) -> str | None:
         """Save the final checkpoint of the run.
@@ -184,49 +173,24 @@ class ReplicaManager:
         """
         # A slot of a step that was never committed may have changed the module buffers.
         self._flat.restore_buffers()
-        return self.checkpointer.save_final(self._final_step())
-
-    def _final_step(self) -> Committed | None:
-        """Return the step whose owners write the final checkpoint, or None to leave it to peers."""
-        state = self._driver.state
-        if self.position != state.total:
-            return None  # This worker does not have the final state.
-        if (last := self._last_committed()) is not None:
-            return last
-        is_from_peer = self._restored_step != state.total
-        if is_from_peer and len(state.ring) > 1:
-            return None  # A copy of the state does not name the owners, but its source has them.
-        # The workers that computed the step were lost before they had saved its result.
-        owners = (Range(worker=self._driver.worker, first=0, end=state.config.slots),)
-        return Committed(
-            step=state.total - 1,
-            generation=state.generation,
-            owners=owners,
-            decision=StepDecision(owners=owners),
-            chain=self.chain,
-            computed_again=0,
-        )
+        last = self._progress.final_step(self._driver.state)
+        if last is None:
+            return self._checkpointer.check_saved_by_peers()
+        return self._checkpointer.save_final(last)
 
     def close(self) -> None:
         """Remove the optimizer hook and stop writing checkpoints."""
         self._untracked_optimizers.close()
-        self.checkpointer.close()
+        self._checkpointer.close()
 
-    def _last_committed(self) -> Committed | None:
-        """Return the step that produced the current state, or None if the state was loaded."""
-        last = self._last_applied
-        if last is None:
-            return None
-        if last.step + 1 != self.position or last.chain != self.chain:
-            return None
-        return last
+    def delete_snapshots(self) -> None:
+        """Delete this node's in-memory snapshots, so that no worker restores them."""
+        self._checkpointer.delete_snapshots()
 
     def restore_saved_state(self) -> None:
         """Restore the latest checkpoint or snapshot, because no running worker has the state."""
-        restored = self.restorer.restore(self.position, self._driver.ledger)
-        self.position = restored.step
-        self.chain = restored.chain
-        self._restored_step = self.position
+        restored = self._restorer.restore(self.position, self._driver.ledger)
+        self._progress.record_load(restored.step, restored.chain, StateOrigin.RESTORE)
         self._load_script_state(restored.script)
 
     def load_peer_state(self, copy: StateCopy) -> None:
@@ -236,7 +200,7 @@ class ReplicaManager:
             RefusedByJob: If the state does not match the tracked objects, or if this worker's
                 weights have repeatedly differed from those of the other workers.
         """
-        self.checkpointer.wait()
+        self._checkpointer.wait()
         layout = Layout.decode(copy.layout)
         self._divergence.warn_or_evict(self.position, copy.step, layout)
         try:
@@ -249,17 +213,16 @@ class ReplicaManager:
             )
 
         self._flat.commit_buffers()
-        self.checkpointer.discard()
+        self._checkpointer.discard()
         self._driver.ledger.merge(copy.ledger)
         self.start_catching_up()
-        self.position = copy.step
-        self.chain = copy.chain
+        self._progress.record_load(copy.step, copy.chain, StateOrigin.PEER)
         self._driver.send(ev.StateLoaded(copy.step))
         self._load_script_state(copy.script)
 
     def reload_peer_state(self, copy: StateCopy) -> None:
         """Load a peer's state again, to undo the script's changes since :meth:`load_peer_state`."""
-        self.checkpointer.wait()
+        self._checkpointer.wait()
         serialization.load(self.tracked, Layout.decode(copy.layout), copy.memory)
         self._flat.commit_buffers()
 
@@ -268,7 +231,7 @@ class ReplicaManager:
 
         It publishes ``worker.caught_up`` when done.
         """
-        self._catching_up_since = time.monotonic()
+        self._catch_up.start()
 
     def _load_script_state(self, data: bytes) -> None:
         self._script_state.load(data, self.position)
@@ -284,25 +247,14 @@ class ReplicaManager:
     def copy_for_joining_workers(self, step: int) -> None:
         """Copy the state before ``step`` for the joining workers that have requested it."""
         self._flat.restore_buffers()
-        self.checkpointer.peer_copies.start(step, self.chain)
+        self._checkpointer.copy_for_joining_workers(step, self.chain)
 
     def report_digests(self, step: int) -> None:
         """Pass the digest of the weights to the ring, and at a checkpoint also the optimizers'."""
         digest, sketch = self.digests.finish()
         optimizer_digest = NO_DIGEST
-        if step in (self._driver.state.total, self.checkpointer.checkpoint_step):
+        if step in (self._driver.state.total, self._checkpointer.checkpoint_step):
             cpu_start = time.thread_time()
             optimizer_digest = self.digests.optimizer_digest()
-            self.checkpointer.add_stall(time.thread_time() - cpu_start)
+            self._checkpointer.add_stall(time.thread_time() - cpu_start)
         self._driver.send(ev.DigestComputed(step, digest, optimizer_digest, sketch))
-
-    def find_nan_parameter(self) -> str:
-        """Return the name of the first trained parameter that contains NaN, or an empty string.
-
-        Inf, buffers and frozen parameters are not checked, because masks legitimately contain
-        non-finite values.
-        """
-        for name, parameter in self.tracked.trained():
-            if parameter.detach().isnan().any():
-                return name
-        return ""

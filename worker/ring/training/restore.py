@@ -71,6 +71,7 @@ class ReplicaRestorer:
         schedule: The sample schedule of this run.
         memory_snapshots: The snapshots on this node.
         bus: The connection to the broker, or None without a launcher.
+        terms: Returns the run configuration, once this worker has registered.
         preloaded_steps: The number of completed steps in a state that the script has loaded itself.
 
     Attributes:
@@ -87,10 +88,12 @@ class ReplicaRestorer:
         *,
         memory_snapshots: BackgroundSnapshots,
         bus: BusThread | None,
+        terms: Callable[[], Terms | None],
         preloaded_steps: int,
     ) -> None:
         self._memory_snapshots = memory_snapshots
         self._bus = bus
+        self._terms = terms
         self._driver = driver
         self._tracked = tracked
         self._flat = flat
@@ -222,7 +225,7 @@ class ReplicaRestorer:
         announcement = msgspec.structs.replace(
             self._announcement(step, manifest.chain, skipped),
             checkpoint=manifest.checkpoint,
-            verified_steps=manifest.verified_steps_for(self._driver.terms),
+            verified_steps=manifest.verified_steps_for(self._terms()),
         )
         if manifest.step != step:
             announcement = msgspec.structs.replace(announcement, counted=manifest.step)

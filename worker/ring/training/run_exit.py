@@ -110,7 +110,7 @@ class RunExit:
                 generation=driver.state.generation,
                 step=driver.state.total,
                 state_hash=f"{self._replica.digests.final_digest():016x}",
-                nan_parameter=self._replica.find_nan_parameter(),
+                nan_parameter=self._replica.tracked.find_nan_parameter(),
                 interrupted=driver.state.run_interrupted,
                 save_error=save_error,
             )

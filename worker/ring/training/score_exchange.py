@@ -97,7 +97,8 @@ class ScoreExchange:
         self._steps: dict[str, int] = {}
         # The arrival time of the latest scores, by evaluation and worker.
         self._last_seen: dict[tuple[str, str], float] = {}
-        # The evaluations whose result is already in the event log.
+        # The evaluations whose result is already in the event log. A rollback keeps them: a key
+        # contains the rolling hash, so it recurs only after the same sequence of results.
         self._finished: set[str] = set()
         # The generation and the step of each restore. See `_is_voided`.
         self._restored: list[tuple[int, int]] = []

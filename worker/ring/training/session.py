@@ -57,6 +57,7 @@ class Session:
         loop, evaluator: These exist once the script has called ``Ring.steps``.
     """
 
+    # Distinguishes this `ActiveSession` from that of a script that only leases shards.
     has_ring = True
 
     def __init__(self, context: WorkerContext | None, state: State | None = None) -> None:
@@ -194,31 +195,22 @@ class Session:
             self.loop.job.request_leave(self.leave_reason)
         return self.loop.steps()
 
-    def report_failure(self, error: BaseException) -> None:
-        """Publish the script's exception once, with the step and slot in which it occurred.
+    def handle_failure(self, error: BaseException) -> None:
+        """Discard the state that the script's exception makes unsafe, and report the exception."""
+        if self.loop is not None and isinstance(error, Diverged):
+            self.loop.discard_diverged_state()
+        self._report_once(error)
 
-        After a divergence, also delete this node's in-memory snapshots.
-        """
+    def _report_once(self, error: BaseException) -> None:
+        """Publish an exception, unless it is the one that was published last."""
         if self._reported_error is error:
             return
         self._reported_error = error
 
-        loop = self.loop
-        worker = self.context.worker
-        if loop is None:
-            event = failure(error, worker=worker, incarnation=self.context.incarnation)
+        if self.loop is None:
+            event = failure(error, worker=self.context.worker, incarnation=self.context.incarnation)
         else:
-            # Unlike checkpoints, snapshots are not compared in full, so they may be wrong.
-            if isinstance(error, Diverged):
-                loop.replica.checkpointer.memory.invalidate()
-            event = failure(
-                error,
-                worker=worker,
-                incarnation=loop.driver.state.incarnation,
-                step=loop.index,
-                slot=loop.slots.failed_slot,
-                samples=loop.slots.samples,
-            )
+            event = self.loop.describe_failure(error)
         self._sink.post(event)
 
     def drain(self, reason: str) -> None:
@@ -252,7 +244,9 @@ class Session:
     def close(self, *, failed: bool) -> None:
         """End the session.
 
-        After a failure the broker connection stays open, so that the failure can be reported.
+        After a failure, the session stays current and its bus stays open, because the script may
+        still raise a different exception outside the ``with`` block. ``process_main`` reports the
+        exception that ends the script through this session, and then closes the bus.
         """
         if self.loop is not None:
             self.loop.close()
@@ -263,8 +257,7 @@ class Session:
 
         if self.return_shards is not None:
             self.return_shards()
-        if isinstance(self._sink, BusEventSink):
-            self._sink.close()
+        self._sink.close()
         if failed and self.bus is not None:
             return
         current_session.set_current(None)

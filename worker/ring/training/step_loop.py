@@ -48,8 +48,9 @@ from typing import Any, Literal, assert_never
 import torch
 
 from reknit._utils.errors import UsageError
+from reknit.events import WorkerFailed
 from reknit.worker.process import sigterm
-from reknit.worker.process.failure import Left
+from reknit.worker.process.failure import Left, failure
 from reknit.worker.ring.gradients.accumulation import Accumulation
 from reknit.worker.ring.gradients.flat_buffer import FlatPacker
 from reknit.worker.ring.protocol import events as ev
@@ -388,6 +389,21 @@ class StepLoop:
             self._exit.finish()
         else:
             self._exit.leave_running_job(last_step=self.index - 1)
+
+    def describe_failure(self, error: BaseException) -> WorkerFailed:
+        """Return the event for an exception, with the step and the slot in which it occurred."""
+        return failure(
+            error,
+            worker=self.driver.worker,
+            incarnation=self.driver.state.incarnation,
+            step=self.index,
+            slot=self.slots.failed_slot,
+            samples=self.slots.samples,
+        )
+
+    def discard_diverged_state(self) -> None:
+        """Delete this node's snapshots, which unlike checkpoints were not compared in full."""
+        self.replica.delete_snapshots()
 
     def close(self) -> None:
         """Stop all threads, close all sockets and remove all hooks."""

@@ -211,7 +211,7 @@ def test_survivor_writes_the_whole_final_checkpoint(
     with ThreadPoolExecutor(1) as pool:
         saved = pool.submit(harness.saving.save_final, LAST)
         wait_until(
-            lambda: harness.driver.save_activity() is SaveActivity.COMMITTING,
+            lambda: harness.saving.activity() is SaveActivity.COMMITTING,
             what="it waits for its peers",
         )
         for worker in lost:

@@ -15,22 +15,23 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
-from reknit._utils import log
+import msgspec
+
+from reknit._utils import log, msgpack_codec
 from reknit._utils.errors import WireError
 from reknit.events import Member
 from reknit.network.links import peer_connection
 from reknit.network.links.mutual_tls import MutualTls
 from reknit.network.links.peer_authentication import Hello, Refused
 from reknit.worker.process.cpu_priority import lower_thread_priority
+from reknit.worker.reduction import flat_layout
 from reknit.worker.ring.protocol import events as ev
 from reknit.worker.ring.runtime.driver import RingDriver
 
+from .admission import Admission, AdmissionPhase
 from .catch_up_server import BacklogLimit, default_backlog_limit
-from .result_reader import ResultReader
+from .result_reader import ResultReader, RollingHash
 from .state_transfer import MAX_FAILURES_KEPT, MAX_REQUEST_BYTES, StateFetcher
-
-# Generations are numbered from 1.
-_NO_GENERATION = 0
 
 _RETRY_DELAY = 0.1
 # The number of workers that are asked to resume the stream of results before the client starts
@@ -54,19 +55,58 @@ class _BacklogExceeded(peer_connection.Broken):
     """Raised when a joining worker has queued too many results that it has not applied yet."""
 
 
+# `ValueError` covers a member's address that cannot be parsed.
+_STREAM_ERRORS = (Refused, OSError, peer_connection.Broken, WireError, ValueError)
+
+
+class _StreamStart(msgspec.Struct, frozen=True):
+    """The source's first message."""
+
+    first_step: int = msgspec.field(name="from")
+    chain: int  # The rolling hash of all results before that step.
+
+
+class _StreamEnd(msgspec.Struct, frozen=True):
+    """The source's last message."""
+
+    last_step: int = msgspec.field(name="end")
+    generation: int  # The generation that admits this worker.
+
+
 class _StreamTask(NamedTuple):
     """The parameters of the next attempt to read a catch-up stream."""
 
     sources: list[Member]  # In order of preference.
-    generation: int
+    generation: int  # The latest generation when the attempt starts.
     is_admitted: bool  # This worker is already a member, and only needs the remaining results.
 
 
-class _RestartBackoff:
-    """Delays restarts of the catch-up exponentially if they recur."""
+class _Retries:
+    """The client thread's record of failed attempts, which selects the next source and delay."""
 
     def __init__(self) -> None:
+        self.rotation = 0  # Rotates the order in which the members are contacted.
+        self.failures = 0  # The failed attempts since a stream last ended normally.
+        self._gaps = 0
         self._restart_times: list[float] = []
+
+    def record_success(self) -> None:
+        """Record that a stream has ended normally."""
+        self.failures = 0
+        self._gaps = 0
+
+    def record_failure(self) -> None:
+        """Count a failed attempt, and move on to the next member."""
+        self.failures += 1
+        self.rotation += 1
+
+    def record_gap(self, num_sources: int) -> bool:
+        """Count a member that cannot resume the stream, and return whether to start over."""
+        self._gaps += 1
+        if self._gaps < min(num_sources, _MAX_GAPS):
+            return False
+        self._gaps = 0
+        return True
 
     def record_restart(self, reason: str) -> float:
         """Count a restart, warn if it is a repeated one, and return the seconds to wait."""
@@ -92,88 +132,80 @@ class CatchUpClient:
 
     The ring thread calls `follow` for each generation that excludes this worker, which starts the
     client thread. Once a generation admits the worker, it may call `wait_for_end`, and then calls
-    `stop`. The two threads synchronize through `_condition`. See ``catch_up_server`` for the
-    messages.
+    `stop`. `Admission` defines the phases. See ``catch_up_server`` for the messages.
 
     Args:
         limit: Limits the results that wait to be applied. By default it depends on the free memory
             at each restart.
+        rolling_hash: The transport's function that extends the rolling hash with a result.
     """
 
-    def __init__(self, driver: RingDriver, *, limit: BacklogLimit | None = None) -> None:
+    def __init__(
+        self,
+        driver: RingDriver,
+        *,
+        limit: BacklogLimit | None = None,
+        rolling_hash: RollingHash = flat_layout.rolling_hash,
+    ) -> None:
         self._driver = driver
         self._given_limit = limit
         # `follow` sets the actual limit.
         self._limit = BacklogLimit(0)
 
+        # Both threads modify these attributes only while they hold `_condition`.
         self._condition = threading.Condition()
+        self._admission = Admission()
         self._members: tuple[Member, ...] = ()
-        self._generation = 0
-        # While the client thread runs, only that thread uses the reader.
-        self._reader = ResultReader(driver)
-        # The step of the first result since the latest restart.
-        self._first_step = 0
-
-        self._running = False
+        self._followed_generation = 0  # The latest generation that excludes this worker.
+        self._thread: threading.Thread | None = None
+        # The connection is set up in this order: connected, authenticated, first step agreed.
+        self._sock: socket.socket | None = None
         self._source: Member | None = None
         self._streaming = False
-        self._sock: socket.socket | None = None
-        self._thread: threading.Thread | None = None
 
-        # The generation that admits this worker, once `wait_for_end` has been called.
-        self._admitting_generation = _NO_GENERATION
-        # All results before this generation have arrived.
-        self._complete_before = _NO_GENERATION
-        # No member can provide the results before this generation.
-        self._unavailable_before = _NO_GENERATION
-
-        # Rotates the order in which the members are contacted.
-        self._source_rotation = 0
-
-        self._backoff = _RestartBackoff()
-        # The number of consecutive attempts that have failed.
-        self._failure_count = 0
+        # While the client thread runs, only that thread modifies these attributes.
+        self._reader = ResultReader(driver, rolling_hash)
+        self._retries = _Retries()
+        # The step of the first result since the latest restart.
+        self._first_step = 0
         # The latest errors, for diagnostics.
         self.failures: list[str] = []
         # How often the client has started with a new copy of the state.
         self.restarts = 0
 
+        # Any thread sets this in `invalidate_state`, and the resulting restart clears it.
         self._state_invalid = False
         self._fetcher = StateFetcher(driver, on_mismatch=self.invalidate_state)
 
     # ------------------------------------------------------------------ Called from the ring thread
 
-    def follow(self, members: Sequence[Member], generation: int, last_step: int | None) -> None:
+    def follow(self, members: Sequence[Member], generation: int, next_step: int | None) -> None:
         """Start or continue catching up with the run.
 
         Call this for each membership that excludes this worker.
 
         Args:
             members: The members of that generation.
-            last_step: The latest result that this worker has without a gap, -1 if its initial state
-                is valid, or None if it needs a copy. This is ignored if the client is already
-                running.
+            next_step: The first step whose result this worker lacks, or None if it needs a copy of
+                the state. This is ignored if the client is already running.
         """
         with self._condition:
-            self._generation = generation
-            self._admitting_generation = _NO_GENERATION
-            if not self._running:
-                self._start(last_step)
+            was_stopped = self._is_stopped()
+            self._followed_generation = generation
+            self._admission.follow(generation)
+            if was_stopped:
+                self._start(next_step)
             self._set_members(members)
             self._fetcher.set_sources(self._members, generation)
 
-    def _start(self, last_step: int | None) -> None:
-        self._running = True
-        self._first_step = 0 if last_step is None else last_step + 1
-        if last_step is None:
+    def _start(self, next_step: int | None) -> None:
+        self._first_step = next_step or 0
+        if next_step is None:
             self._reader.forget_position()
         else:
-            self._reader.move_to(self._first_step, self._driver.state.chain)
+            self._reader.move_to(next_step, self._driver.state.chain)
         self._update_limit()
-        self._complete_before = _NO_GENERATION
-        self._unavailable_before = _NO_GENERATION
-        self._source_rotation = 0
-        self._backoff = _RestartBackoff()
+        self._retries = _Retries()
         self._state_invalid = False
 
         self._thread = threading.Thread(target=self._run, name="candidate", daemon=True)
@@ -194,17 +226,13 @@ class CatchUpClient:
             False if some results are unavailable or the wait was interrupted.
         """
         with self._condition:
-            self._admitting_generation = generation
+            self._admission.admit(generation)
             self._set_members(members)
-            while (
-                self._running
-                and self._complete_before < generation
-                and self._unavailable_before < generation
-            ):
+            while self._admission.phase is AdmissionPhase.ADMITTED:
                 if interrupted():
                     return False
                 self._condition.wait(_POLL_INTERVAL)
-            return self._complete_before >= generation
+            return self._admission.has_results_before(generation)
 
     def stop(self) -> None:
         """Stop catching up, and close all connections to peers.
@@ -212,7 +240,7 @@ class CatchUpClient:
         `follow` can be called again afterwards.
         """
         with self._condition:
-            self._running = False
+            self._admission.stop()
             # Otherwise a leaving source would wait for a reconnect.
             if self._streaming and self._sock is not None:
                 with contextlib.suppress(OSError):
@@ -255,93 +283,76 @@ class CatchUpClient:
         is invalid, or if several members cannot continue the stream before this worker is admitted.
         """
         lower_thread_priority()
-        self._failure_count = 0
-        gap_count = 0
-        while (task := self._next_task()) is not None:
-            source = task.sources[0]
+        while True:
+            # No restart follows a stream that has ended normally. See `invalidate_state`.
+            if self._state_invalid and self._retries.failures:
+                self._restart(
+                    "the received state does not match the results from the catch-up source"
+                )
+            task = self._next_task()
+            if task is None:
+                return
             try:
-                self._read_stream(source, task.generation, is_admitted=task.is_admitted)
-                self._failure_count = 0
-                gap_count = 0
-            except _BacklogExceeded as error:
-                self._record_failure(source, error)
+                self._read_stream(task.sources[0], is_admitted=task.is_admitted)
+            except _STREAM_ERRORS as error:
+                self._prepare_retry(task, error)
+            else:
+                self._retries.record_success()
+
+    def _prepare_retry(self, task: _StreamTask, error: Exception) -> None:
+        """Record a failed attempt, and restart or pause if its error requires that."""
+        self._record_failure(task.sources[0], error)
+        if isinstance(error, _BacklogExceeded):  # The source is not at fault.
+            self._restart(str(error))
+            return
+
+        self._retries.record_failure()
+        with self._condition:
+            self._admission.record_failure(task.generation)
+        has_tried_all = self._retries.failures % len(task.sources) == 0
+        if isinstance(error, _StreamGap):
+            if not task.is_admitted and self._retries.record_gap(len(task.sources)):
                 self._restart(str(error))
-            except _StreamGap as error:
-                self._record_failure(source, error)
-                self._failure_count += 1
-                gap_count += 1
-                self._source_rotation += 1
-                if gap_count >= min(len(task.sources), _MAX_GAPS) and not task.is_admitted:
-                    self._restart(str(error))
-                    gap_count = 0
-            except (
-                Refused,
-                OSError,
-                peer_connection.Broken,
-                WireError,
-                KeyError,
-                TypeError,
-                ValueError,
-            ) as error:
-                self._record_failure(source, error)
-                self._failure_count += 1
-                self._source_rotation += 1
-                if self._state_invalid:
-                    self._restart(
-                        "the received state does not match the results from the catch-up source"
-                    )
-                elif self._failure_count % len(task.sources) == 0:
-                    self._pause(_RETRY_DELAY)
+        elif has_tried_all and not self._state_invalid:
+            self._pause(_RETRY_DELAY)
 
     def _next_task(self) -> _StreamTask | None:
         """Wait until this worker needs results from a peer. Return None if the client stops."""
         with self._condition:
-            while self._running:
-                is_admitted = self._admitting_generation != _NO_GENERATION
-                if self._is_idle():
-                    self._condition.wait()
-                elif is_admitted and not self._can_resume():
-                    self._give_up_on_generation()
-                else:
-                    sources = peer_connection.spread(
-                        self._members, self._driver.worker, self._source_rotation
-                    )
-                    return _StreamTask(sources, self._generation, is_admitted)
-            return None
+            while True:
+                match self._admission.phase:
+                    case AdmissionPhase.STOPPED:
+                        return None
+                    case AdmissionPhase.FOLLOWING if self._members:
+                        return self._make_task(is_admitted=False)
+                    case AdmissionPhase.ADMITTED if self._can_resume():
+                        return self._make_task(is_admitted=True)
+                    case AdmissionPhase.ADMITTED:
+                        self._admission.give_up()
+                        self._condition.notify_all()
+                    case _:  # Only a new generation can create further work.
+                        self._condition.wait()
+
+    def _make_task(self, *, is_admitted: bool) -> _StreamTask:
+        sources = peer_connection.spread(self._members, self._driver.worker, self._retries.rotation)
+        return _StreamTask(sources, self._admission.generation, is_admitted)
 
     def _can_resume(self) -> bool:
-        """Return whether a member that was not tried yet could continue the stream."""
-        return self._failure_count < len(self._members) and self._reader.next_step is not None
-
-    def _give_up_on_generation(self) -> None:
-        """Make `wait_for_end` return False, and wait for a different generation."""
-        admitting_generation = self._admitting_generation
-        self._unavailable_before = admitting_generation
-        self._condition.notify_all()
-        self._condition.wait_for(
-            lambda: self._is_stopped() or self._admitting_generation != admitting_generation
-        )
-        self._failure_count = 0
-
-    def _is_idle(self) -> bool:
-        """Return whether there is no member to contact, or all needed results have arrived."""
-        if not self._members and not self._admitting_generation:
-            return True
-        has_stream_ended = self._complete_before > _NO_GENERATION
-        return has_stream_ended and self._complete_before >= max(
-            self._generation, self._admitting_generation
-        )
+        """Return whether a member that was not tried since the admission could continue."""
+        has_untried_member = self._admission.failed_attempts < len(self._members)
+        return has_untried_member and self._reader.next_step is not None
 
     def _is_stopped(self) -> bool:
-        return not self._running
+        return self._admission.phase is AdmissionPhase.STOPPED
 
-    def _read_stream(self, source: Member, generation: int, *, is_admitted: bool) -> None:
+    def _read_stream(self, source: Member, *, is_admitted: bool) -> None:
         """Connect to a peer and receive its all-reduce results until the stream ends.
 
         Raises an error if the connection breaks.
         """
         driver = self._driver
         context = self._driver.context
+        generation = self._followed_generation
         hello = Hello(
             context.job, "feed", generation, driver.worker, driver.state.incarnation, source.worker
         )
@@ -349,7 +360,7 @@ class CatchUpClient:
             source,
             hello,
             context.secret,
-            cancelled=lambda: not self._running,
+            cancelled=self._is_stopped,
             on_socket=self._on_connected,
             tls=MutualTls.of(context),
         ) as sock:
@@ -359,7 +370,8 @@ class CatchUpClient:
                 self._source = source
             try:
                 self._request_stream(sock, is_admitted=is_admitted)
-                self._streaming = True
+                with self._condition:
+                    self._streaming = True
                 while self._handle_message(sock, peer_connection.receive(sock)):
                     pass
             finally:
@@ -372,8 +384,9 @@ class CatchUpClient:
         """Agree with the source on the first step of the stream."""
         peer_connection.send(sock, {"after": self._reader.last_step})
         reply = peer_connection.receive(sock, MAX_REQUEST_BYTES)
-        first = int(reply["from"])
-        chain = int(reply["chain"])
+        start: _StreamStart = msgpack_codec.typed(reply, _StreamStart)
+        first = start.first_step
+        chain = start.chain
 
         if self._reader.last_step is None and not is_admitted:
             self._adopt_new_stream(first, chain)
@@ -386,7 +399,7 @@ class CatchUpClient:
     def _on_connected(self, sock: socket.socket) -> None:
         with self._condition:
             self._sock = sock
-            if self._state_invalid or not self._running:
+            if self._state_invalid or self._is_stopped():
                 peer_connection.shutdown(sock)
 
     def _adopt_new_stream(self, first: int, chain: int) -> None:
@@ -410,13 +423,14 @@ class CatchUpClient:
         if "result" in message:
             self._receive_result(sock, message)
         elif "end" in message:
-            if int(message["end"]) != self._reader.last_step:
+            end: _StreamEnd = msgpack_codec.typed(message, _StreamEnd)
+            if end.last_step != self._reader.last_step:
                 raise peer_connection.Broken(
-                    f"ended after step {message['end']}, but the last received step is "
+                    f"ended after step {end.last_step}, but the last received step is "
                     f"{self._reader.last_step}"
                 )
             with self._condition:
-                self._complete_before = int(message["generation"])
+                self._admission.record_stream_end(end.generation)
                 self._condition.notify_all()
             return False
         elif "cut" in message:
@@ -456,7 +470,7 @@ class CatchUpClient:
     def _restart(self, reason: str) -> None:
         """Restart with a new copy of the training state, with exponential backoff if it recurs."""
         self._fetcher.cancel()
-        seconds = self._backoff.record_restart(reason)
+        seconds = self._retries.record_restart(reason)
         with self._condition:
             self._reader.forget_position()
             self._state_invalid = False
@@ -467,22 +481,20 @@ class CatchUpClient:
     def _pause(self, seconds: float) -> None:
         """Sleep for `seconds`, or until the client is stopped or the membership changes."""
         with self._condition:
-            generations = (self._generation, self._admitting_generation)
+            admission = self._admission
+            before = (admission.phase, admission.generation)
 
             def has_changed() -> bool:
-                return (
-                    self._is_stopped()
-                    or (self._generation, self._admitting_generation) != generations
-                )
+                return self._is_stopped() or (admission.phase, admission.generation) != before
 
             self._condition.wait_for(has_changed, seconds)
 
     def invalidate_state(self) -> None:
         """Restart the catch-up because this worker's weights are wrong.
 
-        This is thread-safe and takes no lock. It breaks the current or the next connection, after
-        which `_run` restarts. If the stream has already ended, this worker has been admitted, and
-        the ring's handshake makes it sync instead.
+        This is thread-safe and takes no lock. It sets a flag that `_run` checks between attempts,
+        and shuts down the socket to end the current attempt. If the stream has already ended, this
+        worker has been admitted, and the ring's handshake makes it sync instead.
         """
         self._state_invalid = True
         peer_connection.shutdown(self._sock)

@@ -394,8 +394,7 @@ class _Stream:
         changed = self._changed.wait(peer_connection.KEEPALIVE_INTERVAL)
         with driver.lock:
             result = self._queue.popleft() if self._queue else None
-            termination = self._termination_reason
-            end = self._end
+            phase = self._phase
             latest = self._next_step - 1
             if result is None:
                 self._changed.clear()
@@ -407,11 +406,12 @@ class _Stream:
                 with driver.lock:
                     self._driver.pool.drop_hold(result)
             return True
-        if termination:
-            peer_connection.send(sock, {"cut": termination})
+        if phase is _Phase.TERMINATED:
+            peer_connection.send(sock, {"cut": self._termination_reason})
             return False
-        if end is not None:
-            last_step, generation = end
+        if phase is _Phase.ENDING:
+            assert self._end is not None
+            last_step, generation = self._end
             peer_connection.send(sock, {"end": last_step, "generation": generation})
             self._ended_cleanly = True
             return False

@@ -3,14 +3,19 @@
 from __future__ import annotations
 
 import socket
+from collections.abc import Callable
 from typing import Any
 
 from reknit._utils import msgpack_codec
+from reknit._utils.large_buffers import Buffer
 from reknit.network.links import peer_connection
 from reknit.worker.reduction.flat_layout import Shape
 from reknit.worker.ring.collective.step_agreement import Committed
 from reknit.worker.ring.protocol.tasks import Result
 from reknit.worker.ring.runtime.driver import RingDriver
+
+RollingHash = Callable[[int, Shape, Buffer], int]
+"""Extends the rolling hash of the earlier results with the next result."""
 
 
 class ResultReader:
@@ -21,10 +26,11 @@ class ResultReader:
         chain: The rolling hash before that step.
     """
 
-    def __init__(self, driver: RingDriver) -> None:
+    def __init__(self, driver: RingDriver, rolling_hash: RollingHash) -> None:
         self.next_step: int | None = None
         self.chain = 0
         self._driver = driver
+        self._rolling_hash = rolling_hash
         self._shape = driver.state.shape
 
     @property
@@ -43,11 +49,16 @@ class ResultReader:
 
     def receive(self, sock: socket.socket, message: dict[str, Any]) -> Result:
         """Receive the bytes that follow a result's header. Raise `Broken` if it is not the next."""
-        committed: Committed = msgpack_codec.decode(message["result"], Committed)
-        if "shape" in message:
-            self._shape = Shape.decode(bytes(message["shape"]))
+        try:
+            announced_size = int(message["bytes"])
+            committed: Committed = msgpack_codec.decode(message["result"], Committed)
+            if "shape" in message:
+                self._shape = Shape.decode(bytes(message["shape"]))
+        except (KeyError, TypeError, ValueError) as error:
+            raise peer_connection.Broken(f"a result's header is malformed: {error}") from error
+
         size = self._shape.nbytes
-        if committed.step != self.next_step or int(message["bytes"]) != size:
+        if committed.step != self.next_step or announced_size != size:
             raise peer_connection.Broken(
                 f"received {message['bytes']} bytes for step {committed.step}, expected {size} "
                 f"bytes for the step after {self.last_step}"
@@ -56,7 +67,7 @@ class ResultReader:
         buffer = self._driver.pool.take(self._shape)
         try:
             peer_connection.receive_into(sock, buffer.data)
-            chain = self._driver.rolling_hash(self.chain, self._shape, buffer)
+            chain = self._rolling_hash(self.chain, self._shape, buffer)
             if committed.decision.chain != self.chain or committed.chain != chain:
                 raise peer_connection.Broken(
                     f"the result of step {committed.step} does not match the rolling hash"

@@ -44,8 +44,15 @@ MAX_FAILURES_KEPT = 16
 class _Unavailable(Exception):
     """Raised when this worker cannot provide its training state.
 
-    The argument is the reply to the requester.
+    Attributes:
+        reason: The explanation for the requester.
+        is_permanent: Whether no other worker can provide the state either.
     """
+
+    def __init__(self, reason: str, *, is_permanent: bool = False) -> None:
+        super().__init__(reason)
+        self.reason = reason
+        self.is_permanent = is_permanent
 
 
 class StateServer(SideServer):
@@ -71,7 +78,8 @@ class StateServer(SideServer):
             if copy is None:
                 copy = self._wait_for_copy(sock, min_step)
         except _Unavailable as error:
-            peer_connection.send(sock, error.args[0])
+            kind = "never" if error.is_permanent else "cannot"
+            peer_connection.send(sock, {kind: error.reason})
         else:
             _send(sock, copy)
 
@@ -110,18 +118,17 @@ class StateServer(SideServer):
         """Raise `_Unavailable` if this worker cannot provide the requested copy of its state."""
         driver = self._driver
         if driver.state.closed:
-            raise _Unavailable({"cannot": "this worker is shutting down"})
+            raise _Unavailable("this worker is shutting down")
         if request.error:
-            kind = "never" if request.permanent else "cannot"
-            raise _Unavailable({kind: request.error})
+            raise _Unavailable(request.error, is_permanent=request.permanent)
         if request.started:
             return
         if driver.state.training_step is None or driver.state.syncing:
-            raise _Unavailable({"cannot": "this worker has no training state to send"})
+            raise _Unavailable("this worker has no training state to send")
         has_finished = driver.state.training_step >= driver.state.total
         is_too_old = driver.state.training_step < request.min_step
         if has_finished and is_too_old:
-            raise _Unavailable({"cannot": f"stopped training at step {driver.state.training_step}"})
+            raise _Unavailable(f"stopped training at step {driver.state.training_step}")
 
 
 def _send(sock: socket.socket, copy: StateCopy) -> None:
@@ -262,7 +269,7 @@ class StateFetcher:
                 # The thread need not wake up: a rejected copy is either no longer needed, or is
                 # followed by a new `fetch`.
                 request.early_copy = None
-                self._accept(copy)
+                self._handle_copy(copy)
 
     def stop(self) -> None:
         """Stop the thread that fetches the training state.
@@ -318,7 +325,7 @@ class StateFetcher:
     def _receive(self, source: Member, generation: int, min_step: int) -> None:
         copy = self._request_copy(source, generation, min_step)
         with self._condition:
-            self._accept(copy)
+            self._handle_copy(copy)
 
     def _request_copy(self, source: Member, generation: int, min_step: int) -> StateCopy:
         """Download a copy of the training state from one peer, verify its hash, and return it."""
@@ -356,10 +363,11 @@ class StateFetcher:
             if self._cancelled():
                 peer_connection.shutdown(sock)
 
-    def _accept(self, copy: StateCopy) -> None:
-        """Pass a fetched training state to the protocol if it is recent and valid.
+    def _handle_copy(self, copy: StateCopy) -> None:
+        """Drop, defer, reject or deliver a fetched state. `_condition` must be held.
 
-        `_condition` must be held.
+        A copy is dropped if it is unwanted or too old, deferred if its expected rolling hash is not
+        known yet, and rejected if that hash differs. Otherwise it is offered to the protocol.
         """
         request = self._request
         if request is None or copy.step < request.min_step:

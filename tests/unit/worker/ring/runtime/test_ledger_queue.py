@@ -87,3 +87,23 @@ def test_acknowledgment_from_before_a_rewind_keeps_the_repeated_step() -> None:
     queue.flush()
     acknowledgments[1]()
     assert queue.empty
+
+
+def test_rewind_during_a_flush_keeps_the_repeated_step() -> None:
+    owners = (Range(worker="a", first=0, end=1),)
+
+    def add(step: int, generation: int) -> None:
+        commit = Committed(step, generation, owners, StepDecision(owners=owners), 0, 0)
+        queue.add(Record(commit, None), publish=False)
+
+    def publish_record(event, on_stored) -> None:
+        if event.first == 5:
+            queue.rewind(3)
+            add(3, generation=3)
+        on_stored()
+
+    queue = LedgerQueue("r", 1, SimpleNamespace(publish_record=publish_record))
+    add(5, generation=1)
+    add(6, generation=2)
+    queue.flush()
+    assert not queue.empty

@@ -266,7 +266,7 @@ def test_slow_joining_worker_restarts_with_backoff_and_warns(fake_run, capfd):
     stderr = capfd.readouterr().err
     assert "cannot keep up with the run" in stderr
     assert "applies results more slowly" in stderr
-    assert len(c.client._backoff._restart_times) >= 2
+    assert len(c.client._retries._restart_times) >= 2
     c.pace = 0.0
     fake_run.halt()
     fake_run.caught_up(c)
