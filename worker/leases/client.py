@@ -266,7 +266,7 @@ class LeaseSession:
         self.bus = BusThread(context.endpoint, context.worker)
         self.bus.start(timeout=BROKER_TIMEOUT)
 
-    def report_failure(self, error: BaseException) -> None:
+    def handle_failure(self, error: BaseException) -> None:
         """Publish an event that reports an exception raised by the script."""
         context = self.context
         self.bus.post(

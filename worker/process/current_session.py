@@ -41,7 +41,7 @@ class ActiveSession(Protocol):
     def bus(self) -> BusThread | None:
         """The connection to the broker, or None without a launcher."""
 
-    def report_failure(self, error: BaseException) -> None:
+    def handle_failure(self, error: BaseException) -> None:
         """Publish an event that reports an exception raised by the training script."""
 
     def drain(self, reason: str) -> None:

@@ -56,8 +56,10 @@ def intercept(
 
     It may return a replacement.
     """
-    send = driver.send
-    driver.send = lambda event: send((before(event) or event) if isinstance(event, kind) else event)
+    send = driver.handle_event
+    driver.handle_event = lambda event: send(
+        (before(event) or event) if isinstance(event, kind) else event
+    )
 
 
 def context(worker: str, **overrides: object) -> WorkerContext:

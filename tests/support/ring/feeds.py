@@ -127,13 +127,13 @@ class Script:
         driver = self.driver
         match work:
             case Begin(step):
-                driver.send(ev.StepStarted(step))
+                driver.handle_event(ev.StepStarted(step))
             case Load(copy):
                 self.weights = np.frombuffer(bytes(copy.memory), np.float32).copy()
                 self.loads.append(copy.step)
                 self._check(copy.step)
-                driver.send(ev.StateLoaded(copy.step))
-                driver.send(ev.StepStarted(copy.step))
+                driver.handle_event(ev.StateLoaded(copy.step))
+                driver.handle_event(ev.StepStarted(copy.step))
             case Apply(step, result):
                 self.gate.wait()
                 if self.pace:
@@ -141,7 +141,7 @@ class Script:
                 self.weights = self.reference.apply(self.weights, result.buffer.view(np.float32))
                 self.applied.append(step)
                 self._check(step + 1)
-                driver.send(ev.StepStarted(step + 1))
+                driver.handle_event(ev.StepStarted(step + 1))
             case Copy(step):
                 self._copy(step)
             case _:
@@ -149,7 +149,7 @@ class Script:
 
     def _copy(self, step: int) -> None:
         driver = self.driver
-        driver.send(ev.CopyStarted(step))
+        driver.handle_event(ev.CopyStarted(step))
         self.copied.append(step)
         copy = StateCopy(
             step,
@@ -158,7 +158,7 @@ class Script:
             memoryview(self.weights.tobytes()),
             b"ledger",
         )
-        driver.send(ev.CopyFinished(self.corrupt(copy)))
+        driver.handle_event(ev.CopyFinished(self.corrupt(copy)))
 
     def _check(self, step: int) -> None:
         self.reference.until(step)
@@ -167,8 +167,8 @@ class Script:
 
     def stop(self) -> None:
         self.gate.set()
-        self.driver.send(ev.Closed())
-        self.driver.send(ev.Failed(SystemExit()))
+        self.driver.handle_event(ev.Closed())
+        self.driver.handle_event(ev.Failed(SystemExit()))
         if self.thread.ident is not None:
             self.thread.join(10)
 
@@ -189,8 +189,8 @@ class FakeMember(Script):
     ) -> None:
         super().__init__(name, reference, pace=pace, weights=reference.before(start))
         reference.until(start)
-        self.driver.send(ev.StateRestored(start, reference.chains[start]))
-        self.driver.enter("compute")
+        self.driver.handle_event(ev.StateRestored(start, reference.chains[start]))
+        self.driver.set_phase("compute")
         self.catch_up_server = CatchUpServer(self.driver, limit=limit or BacklogLimit(1 << 30))
         self.state_server = StateServer(self.driver)
         self.listener = Listener("job", name, SECRET, "127.0.0.1", self._arrived)
@@ -210,7 +210,7 @@ class FakeMember(Script):
         buffer = self.driver.pool.take()
         buffer[:] = self.reference.result(step).view(np.uint8)
         result = Result(buffer, self.reference.committed(step), self.reference.shape)
-        self.driver.send(ev.CatchUpResultReceived(result))
+        self.driver.handle_event(ev.CatchUpResultReceived(result))
         self.catch_up_server.stream_result(result)
 
     def wait_for(self, step: int) -> None:
@@ -315,7 +315,7 @@ class FakeRun:
 
     def _enter_phase(self, phase: str) -> None:
         for member in list(self.members.values()):
-            member.driver.enter(phase)
+            member.driver.set_phase(phase)
 
     def go(self, pace: float = 0.0) -> None:
         self._running = True
@@ -359,7 +359,9 @@ class FakeRun:
 
     def follow(self, joining_worker: FakeJoiningWorker, held: int | None = None) -> None:
         joining_worker.client.follow(
-            [m.member for m in self.members.values()], self.generation, held
+            [m.member for m in self.members.values()],
+            self.generation,
+            None if held is None else held + 1,
         )
 
     def world_with(self, joining_worker: FakeJoiningWorker) -> None:

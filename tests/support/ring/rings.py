@@ -163,7 +163,7 @@ class FakeWorker:
         )
         self.driver.attach_network(self.ring_thread)
         self.listener = self.ring_thread.listener
-        self.driver.send(
+        self.driver.handle_event(
             ev.Initialized(
                 int.from_bytes(hashlib.sha256(self.weights.tobytes()).digest()[:8], "little")
             )
@@ -203,12 +203,12 @@ class FakeWorker:
         """Simulate SIGKILL by closing all sockets without a goodbye."""
         self.outcome = "killed"
         self.ring_thread.close()
-        self.driver.send(ev.Failed(SystemExit()))
+        self.driver.handle_event(ev.Failed(SystemExit()))
         self.thread.join()
 
     def close(self) -> None:
         self.ring_thread.close()
-        self.driver.send(ev.Failed(SystemExit()))
+        self.driver.handle_event(ev.Failed(SystemExit()))
         self.thread.join(5)
 
     def _main(self) -> None:
@@ -228,22 +228,22 @@ class FakeWorker:
                     self.registered.append((driver.state.incarnation, last_step))
                 case Restore():
                     self.chain = 0
-                    driver.send(ev.StateRestored(0, 0))
+                    driver.handle_event(ev.StateRestored(0, 0))
                 case Load(state):
                     self._load(bytes(state.memory))
                     self.chain = state.chain
                     self.driver.ledger.merge(state.ledger)
                     self.note(f"load {state.step}", self.weights)
-                    driver.send(ev.StateLoaded(state.step))
-                    driver.send(ev.StepStarted(state.step))
+                    driver.handle_event(ev.StateLoaded(state.step))
+                    driver.handle_event(ev.StepStarted(state.step))
                 case Begin(step):
-                    driver.send(ev.StepStarted(step))
+                    driver.handle_event(ev.StepStarted(step))
                 case Verify() | Audit():
                     self._compare(work)
                 case Copy(step):
-                    driver.send(ev.CopyStarted(step))
+                    driver.handle_event(ev.CopyStarted(step))
                     raw = memoryview(self._state())
-                    driver.send(
+                    driver.handle_event(
                         ev.CopyFinished(
                             StateCopy(step, self.chain, b"", raw, self.driver.ledger.export())
                         )
@@ -264,7 +264,7 @@ class FakeWorker:
                     self.applied.append(step)
                     self.note(f"apply {step}", self.weights)
                     self.on_phase("applied", step)
-                    driver.send(ev.StepStarted(step + 1))
+                    driver.handle_event(ev.StepStarted(step + 1))
                 case Leave(reason):
                     self.outcome = f"left: {reason}"
                     return
@@ -281,7 +281,7 @@ class FakeWorker:
         self.on_phase("verify", step)
         self.note(f"verify {step}", self.weights)
         digest = int(self.digest[:16], 16) or 1
-        driver.send(
+        driver.handle_event(
             ev.DigestComputed(
                 step, digest, optimizer_digest=digest if step == driver.state.total else 0
             )
@@ -295,7 +295,7 @@ class FakeWorker:
         buffer[: len(right)] = right
         if audited and self.driver.is_audited(step, slot):
             self._report_audit(step, slot, right)
-        self.driver.send(ev.SlotsComputed(step, self.slot_sum(slot, buffer)))
+        self.driver.handle_event(ev.SlotsComputed(step, self.slot_sum(slot, buffer)))
 
     def slot_sum(self, slot: int, buffer: np.ndarray) -> SlotSum:
         """Return a slot's buffer in the form that this worker's transport reads."""
@@ -304,7 +304,7 @@ class FakeWorker:
 
     def _report_audit(self, step: int, slot: int, held: np.ndarray) -> None:
         """Report the digest of a slot that is computed redundantly."""
-        self.driver.send(ev.SlotAudited(step, slot, 1, digest_of(held)))
+        self.driver.handle_event(ev.SlotAudited(step, slot, 1, digest_of(held)))
 
     def _slot(self, step: int, slot: int) -> np.ndarray:
         """Return the contents of a slot's buffer."""
@@ -332,7 +332,7 @@ class FakeWorker:
 
     def diagnostics(self) -> str:
         """Return a one-line summary of the worker's state for debugging hangs."""
-        x, protocol = self.driver.state, self.driver.protocol
+        x, protocol = self.driver.state, self.driver._protocol
         load = protocol.joining.pending_load
         return (
             f"{self.name}.{x.incarnation} outcome={self.outcome!r} error={self.error} "

@@ -43,7 +43,7 @@ class OverlapHarness:
         self.stock(slots)
         self.warnings: list[str] = []
         self.broken: list[int] = []
-        self.shared.network.abort_links = lambda before: self.broken.append(before - 1)
+        self.shared._network.abort_links = lambda before: self.broken.append(before - 1)
         self.sums = SlotSums(self.flat, self.shared.pool, Downloads(), keep_on_device=False)
         self.overlap = BackwardOverlap(
             self.flat, self.sums, self.shared, self.warnings.append, enabled=enabled
@@ -57,12 +57,12 @@ class OverlapHarness:
         """Start the next step and its all-reduce."""
         self.step += 1
         with self.shared.lock:
-            self.shared.protocol.log.release_slots()
-            self.shared.protocol.log.step, self.shared.protocol.log.owners = (
+            self.shared._protocol.log.release_slots()
+            self.shared._protocol.log.step, self.shared._protocol.log.owners = (
                 self.step,
                 (Range(worker="a", first=0, end=self.slots),),
             )
-        self.shared.send(ev.StepStarted(self.step))
+        self.shared.handle_event(ev.StepStarted(self.step))
         self.shared.partial_slot.start_all_reduce(7)
 
     def slot(self, script: Script, slot: int = 0, *, full: bool = True) -> np.ndarray:
@@ -74,14 +74,14 @@ class OverlapHarness:
         self.early_chunks.append(self.ready_chunks())
         if self.flat.update_layout():
             self.overlap.layout_changed()
-            self.shared.send(ev.SlotShapeChanged(self.flat.shape))
+            self.shared.handle_event(ev.SlotShapeChanged(self.flat.shape))
             self.cut = self.flat.shape.chunks()
             self.stock(self.slots)
         buffer, copied = self.overlap.end()
         total = collect(
             self.flat, self.sums, 1.0 if full else 0.5, slot, into=buffer, copied=copied
         )
-        self.shared.send(ev.SlotsComputed(self.step, total))
+        self.shared.handle_event(ev.SlotsComputed(self.step, total))
         self.overlap.submitted()
         return total.buffer
 

@@ -165,7 +165,7 @@ class BackgroundSnapshots:
             snapshot = pending.copy.result()
             if problem := check(snapshot):
                 _log.debug("skipped an in-memory snapshot", step=snapshot.step, reason=problem)
-            snapshot.stream_position = pending.script
+            snapshot.script_state = pending.script
             ledger = self._export_ledger()
 
             with self._files.lock:

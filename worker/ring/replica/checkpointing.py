@@ -149,9 +149,9 @@ class Checkpointer:
         run = self._driver.context.run
         match event:
             case CheckpointRequested():
-                self._driver.send(ev.CheckpointDue(event.at_step))
+                self._driver.handle_event(ev.CheckpointDue(event.at_step))
             case CheckpointCommitted() if run_of(event.checkpoint) == run:
-                self._driver.send(ev.Saved(event.step))
+                self._driver.handle_event(ev.Saved(event.step))
             case CheckpointRestored() if event.run == run and event.checkpoint:
                 self._committer.record_resume(event.checkpoint)
             case CheckpointFailed() if not is_final_checkpoint(event.checkpoint):
@@ -179,7 +179,7 @@ class Checkpointer:
     def _announce(self, event: CheckpointCommitted | CheckpointFailed) -> None:
         self._driver.sink.post(event)
         if isinstance(event, CheckpointCommitted):
-            self._driver.send(ev.Saved(event.step))
+            self._driver.handle_event(ev.Saved(event.step))
             notice = f"checkpoint of step {event.step} written without the broker: {event.path}"
         else:
             notice = f"checkpoint failed: {event.reason}"
@@ -388,7 +388,7 @@ class Checkpointer:
     ) -> PendingCheckpoint:
         """Return the checkpoint that the committer writes from this worker's copy."""
         terms = self._terms()
-        snapshot.stream_position = script
+        snapshot.script_state = script
         files = flat_files(snapshot, assignment.files, assignment.chunk_bytes)
         sizes = [entry.size for entry in snapshot.layout.entries]
         return PendingCheckpoint(

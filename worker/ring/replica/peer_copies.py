@@ -38,23 +38,23 @@ class PeerCopies:
         """Start to copy the state before ``step``, whose rolling hash is ``chain``."""
         generation = self._driver.state.generation
         ledger = self._export_ledger()
-        self._driver.send(ev.CopyStarted(step))
+        self._driver.handle_event(ev.CopyStarted(step))
         try:
             script = self._export_script()
             future = self._snapshotter.begin(
                 step, chain=chain, generation=generation, for_joining_workers=True
             )
         except StateError as error:  # Every other worker would fail in the same way.
-            self._driver.send(ev.CopyFailed(str(error), permanent=True))
+            self._driver.handle_event(ev.CopyFailed(str(error), permanent=True))
             return
         future.add_done_callback(lambda finished: self._serve_copy(finished, ledger, script))
 
     def _serve_copy(self, finished: Future[Snapshot], ledger: bytes, script: bytes) -> None:
         error = finished.exception()
         if error is not None:  # The joining workers then try a different source.
-            self._driver.send(ev.CopyFailed(f"the snapshot failed: {error}"))
+            self._driver.handle_event(ev.CopyFailed(f"the snapshot failed: {error}"))
             return
         snapshot = finished.result()
         layout = snapshot.layout.encode()
         copy = StateCopy(snapshot.step, snapshot.chain, layout, snapshot.memory, ledger, script)
-        self._driver.send(ev.CopyFinished(copy))
+        self._driver.handle_event(ev.CopyFinished(copy))

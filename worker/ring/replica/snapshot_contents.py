@@ -38,7 +38,7 @@ def seal(file: SnapshotFile, snapshot: Snapshot, ledger: bytes) -> None:
     description = msgpack_codec.encode(
         _Description(
             layout=snapshot.layout.encode(),
-            script=snapshot.stream_position,
+            script=snapshot.script_state,
             ledger=ledger,
             chain=snapshot.chain,
             checksum=_checksum(snapshot.memory),
@@ -92,7 +92,7 @@ def read(pair: FilePair, part: Part, *, copy: bool = False) -> tuple[Snapshot, b
         generation=part.generation,
         layout=Layout.decode(description.layout),
         memory=memory,
-        stream_position=description.script,
+        script_state=description.script,
     )
     return snapshot, description.ledger
 

@@ -83,5 +83,5 @@ class PeerServers:
             )
         except WireError:
             return
-        self._driver.send(ev.DeathsReported(deaths))
+        self._driver.handle_event(ev.DeathsReported(deaths))
         peer_connection.send(sock, {"ok": True})

@@ -120,7 +120,7 @@ class RingThread(Network):
     def on_world(self, world: WorldChanged, trace: str = "") -> None:
         """Pass a membership change to the protocol and to the file server."""
         self._servers.on_world(world)
-        self._driver.send(ev.MembershipChanged(world, trace))
+        self._driver.handle_event(ev.MembershipChanged(world, trace))
 
     def hand_over(self, timeout: float) -> None:
         """Wait up to `timeout` seconds to send pending data and ledger records before an exit."""
@@ -133,7 +133,7 @@ class RingThread(Network):
 
     def close(self) -> None:
         """Stop all threads and release all resources. This method is idempotent."""
-        self._driver.send(ev.Closed())
+        self._driver.handle_event(ev.Closed())
         if self._thread.is_alive() and self._thread is not threading.current_thread():
             self._thread.join()
         self.catch_up_client.stop()
@@ -191,10 +191,10 @@ class RingThread(Network):
                 if isinstance(operation, op.Stop):
                     break
                 if (reply := self._reply_to(operation)) is not None:
-                    driver.send(reply)
+                    driver.handle_event(reply)
                 self._download_for_joining_workers()
         except Exception as error:  # noqa: BLE001 - The training thread must raise any error instead of waiting forever.
-            driver.send(ev.Failed(error))
+            driver.handle_event(ev.Failed(error))
         finally:
             self.links.abort()
 

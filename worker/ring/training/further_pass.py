@@ -42,7 +42,7 @@ def further_pass(step: Step, slots: SlotRunner, flat: FlatPacker) -> Generator[A
     all_processed = True
     try:
         for slot in range(used):
-            slots.driver.enter("evaluate")
+            slots.driver.set_phase("evaluate")
             batch = slots.begin_slot(step, index, slot)
             if slots.batches.size:
                 yield batch
@@ -74,6 +74,6 @@ def further_pass(step: Step, slots: SlotRunner, flat: FlatPacker) -> Generator[A
         step.set_result(None, ordered_means(metrics), step.nonfinite)
 
     slots.reset_failure_context()
-    slots.driver.enter("user")
+    slots.driver.set_phase("user")
     step.passes += 1
     slots.batches.seed_after_micro_batches(index, step.passes)

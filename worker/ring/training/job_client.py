@@ -84,17 +84,17 @@ class JobEventListener:
                     self.event_log = received.event_log
                 self._on_membership(event, received.trace)
             case ShardsPlanned():
-                driver.send(
+                driver.handle_event(
                     ev.PlanReceived(SlotPlan(event.generation, event.version, event.ranges))
                 )
             case WorkerLeaving(unsaved=True):
-                driver.send(ev.PeerLeaving(event.worker, event.incarnation))
+                driver.handle_event(ev.PeerLeaving(event.worker, event.incarnation))
             case JobStopRequested():
                 # The request is for this run, because the subscription started when this worker
                 # did.
-                driver.send(ev.RunStopRequested())
+                driver.handle_event(ev.RunStopRequested())
             case WorkerRefused() if self._is_this_worker(event):
-                driver.send(ev.Failed(RefusedByJob(event.reason)))
+                driver.handle_event(ev.Failed(RefusedByJob(event.reason)))
             case AgentJoined(
                 is_reregistration=True, run=driver.context.run, node=driver.context.node
             ):
@@ -107,7 +107,7 @@ class JobEventListener:
                 # A run can fail after its last step, and the script may still call `ring.evaluate`.
                 failed_after_training = event.outcome == "failed" and driver.state.finished
                 if not failed_after_training:
-                    driver.send(ev.RunEnded(f"the run has ended: {event.outcome}"))
+                    driver.handle_event(ev.RunEnded(f"the run has ended: {event.outcome}"))
             case _:
                 self._checkpointer.on_event(event)
 
@@ -152,7 +152,9 @@ class JobEventListener:
                 "two workers have no majority to decide which is correct, so the run resumes "
                 "from its latest checkpoint"
             )
-            driver.send(ev.Failed(Diverged(f"{event.worker} reported: {event.reason}", hint=hint)))
+            driver.handle_event(
+                ev.Failed(Diverged(f"{event.worker} reported: {event.reason}", hint=hint))
+            )
 
 
 class JobClient:
@@ -275,7 +277,7 @@ class JobClient:
 
     def request_leave(self, reason: str) -> None:
         """Request a graceful leave. The step loop then raises ``Left`` at a step boundary."""
-        self._driver.send(ev.LeaveRequested(reason))
+        self._driver.handle_event(ev.LeaveRequested(reason))
 
     def wait_until_released(self, timeout: float) -> None:
         """Wait up to ``timeout`` seconds until the job removes this worker from its membership."""

@@ -116,9 +116,11 @@ class LoopBuilder:
         """Return the loop for a script whose own state already has ``preloaded_steps`` steps."""
         checkpointer = self._build_checkpointer(preloaded_steps)
         restorer = self._build_restorer(checkpointer, preloaded_steps)
-        self._driver.send(ev.Initialized(self._initial_digest(), restorer.restorable_step()))
+        self._driver.handle_event(
+            ev.Initialized(self._initial_digest(), restorer.restorable_step())
+        )
         if preloaded_steps:
-            self._driver.send(ev.ResumeStepDeclared(preloaded_steps))
+            self._driver.handle_event(ev.ResumeStepDeclared(preloaded_steps))
 
         meter = HeartbeatMeter(self._driver, self._batches.schedule, lambda: restorer.store_error)
         self._registration.record_code_and_data()

@@ -158,7 +158,7 @@ def report_failure(error: BaseException) -> None:
     session = current_session.current()
     if session is not None:
         # This does nothing if the session has already reported the error.
-        session.report_failure(error)
+        session.handle_failure(error)
         _flush(session)
         return
 

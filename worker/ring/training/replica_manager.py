@@ -115,7 +115,7 @@ class ReplicaManager:
             self._checkpointer.start_snapshot(step, previous)
         self._checkpointer.guard_copies(step)
 
-        self._driver.send(ev.StepStarted(step))
+        self._driver.handle_event(ev.StepStarted(step))
         if is_replaying:
             self._catch_up.finish_if_current(step)
 
@@ -217,7 +217,7 @@ class ReplicaManager:
         self._driver.ledger.merge(copy.ledger)
         self.start_catching_up()
         self._progress.record_load(copy.step, copy.chain, StateOrigin.PEER)
-        self._driver.send(ev.StateLoaded(copy.step))
+        self._driver.handle_event(ev.StateLoaded(copy.step))
         self._load_script_state(copy.script)
 
     def reload_peer_state(self, copy: StateCopy) -> None:
@@ -236,7 +236,7 @@ class ReplicaManager:
     def _load_script_state(self, data: bytes) -> None:
         self._script_state.load(data, self.position)
         if self._batches.is_exhausted():
-            self._driver.send(ev.DataExhausted(self.position))
+            self._driver.handle_event(ev.DataExhausted(self.position))
 
     def _refuse(self, reason: str, error: StateError) -> NoReturn:
         """Publish why this worker cannot take part in the run, and raise `RefusedByJob`."""
@@ -257,4 +257,4 @@ class ReplicaManager:
             cpu_start = time.thread_time()
             optimizer_digest = self.digests.optimizer_digest()
             self._checkpointer.add_stall(time.thread_time() - cpu_start)
-        self._driver.send(ev.DigestComputed(step, digest, optimizer_digest, sketch))
+        self._driver.handle_event(ev.DigestComputed(step, digest, optimizer_digest, sketch))

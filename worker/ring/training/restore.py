@@ -229,7 +229,7 @@ class ReplicaRestorer:
         )
         if manifest.step != step:
             announcement = msgspec.structs.replace(announcement, counted=manifest.step)
-        self._driver.send(ev.StateRestored(step, manifest.chain, announcement=announcement))
+        self._driver.handle_event(ev.StateRestored(step, manifest.chain, announcement=announcement))
         return RestoredState(step, manifest.chain, checkpoint.index.script)
 
     def _use_initial_state(self, preloaded_steps: int, skipped: tuple[str, ...]) -> RestoredState:
@@ -253,7 +253,9 @@ class ReplicaRestorer:
         announcement = None
         if preloaded_steps or is_restart:
             announcement = self._announcement(preloaded_steps, chain, skipped)
-        self._driver.send(ev.StateRestored(preloaded_steps, chain, announcement=announcement))
+        self._driver.handle_event(
+            ev.StateRestored(preloaded_steps, chain, announcement=announcement)
+        )
         return RestoredState(preloaded_steps, chain)
 
     def _announcement(
@@ -341,10 +343,10 @@ class ReplicaRestorer:
         ledger.merge(records)
 
         announcement = self._announcement(snapshot.step, snapshot.chain, skipped, memory=True)
-        self._driver.send(
+        self._driver.handle_event(
             ev.StateRestored(snapshot.step, snapshot.chain, saved=False, announcement=announcement)
         )
-        return RestoredState(snapshot.step, snapshot.chain, snapshot.stream_position)
+        return RestoredState(snapshot.step, snapshot.chain, snapshot.script_state)
 
     def _resume_step(self, manifest: Manifest) -> int:
         """Return the step of this run's schedule at which training resumes from a checkpoint."""

@@ -60,7 +60,7 @@ class Ring:
         if error is not None and is_script_error(error):
             # Report the error before the connections close, so that the other workers learn the
             # cause.
-            self._session.report_failure(error)
+            self._session.handle_failure(error)
         try:
             if graceful:
                 self._session.leave_loop()

@@ -87,7 +87,7 @@ class RunExit:
         """Notify the ring that the script will not run the step ``index``."""
         self._replica.begin_step(index)
         self._replica.before_micro_batches(index)
-        self._driver.enter("finish")
+        self._driver.set_phase("finish")
 
     def finish(self) -> None:
         """Save the final checkpoint, and publish ``worker.finished``.

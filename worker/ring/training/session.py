@@ -45,7 +45,7 @@ class Session:
 
     The constructor connects to the broker, and `run` registers the worker and starts training, at
     most once. At the end of the block, ``Ring`` calls `leave_loop` after a normal exit or
-    `report_failure` after an error of the script, and then always `close`.
+    `handle_failure` after an error of the script, and then always `close`.
 
     Args:
         context: The worker's configuration from its agent, or None for a single worker without a
@@ -196,13 +196,7 @@ class Session:
         return self.loop.steps()
 
     def handle_failure(self, error: BaseException) -> None:
-        """Discard the state that the script's exception makes unsafe, and report the exception."""
-        if self.loop is not None and isinstance(error, Diverged):
-            self.loop.discard_diverged_state()
-        self._report_once(error)
-
-    def _report_once(self, error: BaseException) -> None:
-        """Publish an exception, unless it is the one that was published last."""
+        """Publish the script's exception once, and discard the state if it has diverged."""
         if self._reported_error is error:
             return
         self._reported_error = error
@@ -210,6 +204,8 @@ class Session:
         if self.loop is None:
             event = failure(error, worker=self.context.worker, incarnation=self.context.incarnation)
         else:
+            if isinstance(error, Diverged):
+                self.loop.discard_diverged_state()
             event = self.loop.describe_failure(error)
         self._sink.post(event)
 

@@ -131,7 +131,7 @@ class SlotRunner:
     def submit_empty(self, index: int, slot: int) -> None:
         """Pass a zero gradient to the ring in place of a micro-batch."""
         zeros = self._sums.zeros(slot, self.driver.state.slot_shape)
-        self.driver.send(ev.SlotsComputed(index, zeros))
+        self.driver.handle_event(ev.SlotsComputed(index, zeros))
 
     def compute(self, step: Step, index: int, slot: int, *, orphan: bool) -> Generator[Any]:
         """Compute one micro-batch and submit its gradient.
@@ -166,7 +166,7 @@ class SlotRunner:
                 yield batch
         except GeneratorExit:  # The script gets this slot again if it iterates over the step again.
             self.overlap.cancel()
-            self.driver.send(ev.SlotAbandoned(slot))
+            self.driver.handle_event(ev.SlotAbandoned(slot))
             raise
 
         for hook in self.hooks:
@@ -245,7 +245,7 @@ class SlotRunner:
         for partial_sum in sums:
             notes = [self._notes.pop(slot) for slot in partial_sum.slots]
             nonempty = tuple(note for note in notes if not _is_empty(note))
-            self.driver.send(
+            self.driver.handle_event(
                 ev.SlotsComputed(self._sums_step, partial_sum, nonempty, urgent=urgent)
             )
         if self.current is None:
@@ -261,10 +261,10 @@ class SlotRunner:
 
         long_seek = self.batches.needs_long_seek(index, slot)
         if long_seek:  # A worker in this phase is not considered hung.
-            self.driver.enter("sync")
+            self.driver.set_phase("sync")
         batch = self.batches.fetch(index, slot)
         if long_seek:
-            self.driver.enter("compute")
+            self.driver.set_phase("compute")
 
         # The samples of a stream are known only now.
         self.samples = self.batches.samples(index, slot)
@@ -331,7 +331,7 @@ class SlotRunner:
         shape = self._transport.buffer_shape(self._shape)
         with driver.lock:
             has_submitted = bool(driver.state.computed) and index == driver.state.step
-            driver.send(ev.SlotShapeChanged(shape))
+            driver.handle_event(ev.SlotShapeChanged(shape))
         if has_submitted or self._sums:
             difference = flat_layout.schema_difference(shape.schema, previous.schema)
             raise UnsupportedInRingMode(
@@ -418,7 +418,9 @@ class SlotRunner:
             gradient = gradient_digest(
                 self._flat.gradient_layout, recorder.scale / self._micro_batch
             )
-        self.driver.send(ev.SlotAudited(index, slot, self._batch_digest or 0, gradient, caught))
+        self.driver.handle_event(
+            ev.SlotAudited(index, slot, self._batch_digest or 0, gradient, caught)
+        )
 
     def apply_local_sum(self, index: int, used: int) -> tuple[StepSummary, list[SlotNote]]:
         """Write the mean gradient of this worker's slots to ``.grad``, without an all-reduce."""

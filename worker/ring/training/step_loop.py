@@ -147,7 +147,7 @@ class StepLoop:
         first = self._next_task(None)
         assert isinstance(first, Begin), f"a run must start with {first}"
         self.index = first.step
-        self.driver.send(ev.LoopEntered(first.step))
+        self.driver.handle_event(ev.LoopEntered(first.step))
 
         while self.index < self.driver.state.total:
             sigterm.reinstall_handler()
@@ -208,7 +208,7 @@ class StepLoop:
                 case Begin(index):  # A peer's state was loaded.
                     if index != step.index:
                         # The script has skipped the steps in between.
-                        self.driver.send(ev.LoopEntered(index))
+                        self.driver.handle_event(ev.LoopEntered(index))
                     step.index = index
                 case Done():
                     raise self._exit.finish_with_peers()
@@ -331,7 +331,7 @@ class StepLoop:
         self._stage = "after"
         for hook in self.hooks:
             hook.after_micro_batches(step, summary)
-        self.driver.enter("user")
+        self.driver.set_phase("user")
 
     # The end of the run. All workers that finish it have the state after the last committed step.
 
@@ -376,7 +376,7 @@ class StepLoop:
         self.index = self.current.index
         if self.current.complete:
             self.index += 1
-        driver.send(ev.LoopLeft())
+        driver.handle_event(ev.LoopLeft())
         self._exit.begin_finishing(self.index)
         try:
             # A step with these empty slots is never committed. It only signals to the peers that
@@ -461,15 +461,15 @@ class StepLoop:
         """Make heartbeats and failure reports show that this worker is evaluating ``samples``."""
         self.raise_if_ended()
         self.slots.reset_failure_context(samples)
-        self.driver.enter("evaluate")
+        self.driver.set_phase("evaluate")
 
     def report_back_in_script(self) -> None:
         """Make heartbeats show that the script's code runs again after :meth:`report_busy`."""
         self.slots.samples = ()
         if self.stage == "end":
-            self.driver.enter("finish")
+            self.driver.set_phase("finish")
         else:
-            self.driver.enter("user")
+            self.driver.set_phase("user")
 
     def raise_if_ended(self) -> None:
         """Raise the error that stopped the ring thread, or ``Left`` if this worker has left."""

@@ -159,7 +159,7 @@ def flat_files(
     files = {}
     for number in numbers:
         if number == INDEX_NUMBER:
-            index = Index(layout=snapshot.layout, script=snapshot.stream_position)
+            index = Index(layout=snapshot.layout, script=snapshot.script_state)
             files[number] = memoryview(index.encode())
         else:
             first, end = chunk_span(snapshot.layout.total, chunk_bytes, number)

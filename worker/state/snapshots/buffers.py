@@ -113,7 +113,7 @@ class Snapshot:
         generation: The generation in which the snapshot was taken.
         layout: The offset of each tensor in the serialized state.
         memory: The serialized state, starting at the offset `offset`.
-        stream_position: The serialized position in a stream.
+        script_state: The serialized ``ScriptState``, which is the position in an iterable dataset.
         seconds: Seconds that the snapshot cost the training, including the CPU time of the copy.
         offset: The offset of `memory` in the serialized state.
         digests: The digests of the weights and of the optimizer state, or 0 if unknown.
@@ -124,7 +124,7 @@ class Snapshot:
     generation: int
     layout: Layout
     memory: memoryview
-    stream_position: bytes = b""
+    script_state: bytes = b""
     seconds: float = 0.0
     offset: int = 0
     digests: tuple[int, int] = (0, 0)

@@ -186,7 +186,7 @@ def test_failure_is_reported_through_current_session(make_agent: Make, tmp_path:
         from reknit.worker.process import current_session
         class Current:
             bus = None
-            def report_failure(self, error):
+            def handle_failure(self, error):
                 open("reported.txt", "w").write(repr(error))
         current_session.set_current(Current())
         raise ValueError("boom")

@@ -70,7 +70,7 @@ def test_faulty_joining_worker_is_evicted_in_its_first_steps(rings, others):
     wait_until(lambda: all(w.driver.state.generation == 2 for w in rings.workers.values()))
     plan = SlotPlan(2, 1, split(SLOTS, [*others, "new"]))
     for worker in rings.workers.values():
-        worker.driver.send(ev.PlanReceived(plan))
+        worker.driver.handle_event(ev.PlanReceived(plan))
     wait_until(lambda: isinstance(new.error, RefusedByJob), what="the new worker is evicted")
     # Each worker reaches the verdict in its own thread, so the new worker can fail before another
     # one reports it.
@@ -98,7 +98,7 @@ def test_joining_worker_checks_itself_while_it_catches_up(
     new = FakeWorker("new", slots=SLOTS, total=3000, seed=7)
     new.wrong_from = 0 if faulty_while_catching_up else 3000
     rings.add(new)
-    wait_until(lambda: old.driver.protocol.source.requests)
+    wait_until(lambda: old.driver._protocol.source.requests)
     start = old.driver.state.step
     for step in range(start + 1, start + 4 + idle_steps):
         gate, previous = old.pause_at(step), gate
@@ -113,7 +113,7 @@ def test_joining_worker_checks_itself_while_it_catches_up(
     start += idle_steps
     rings.world(["a", "new"], planned=True)
     for worker in old, new:
-        worker.driver.send(ev.PlanReceived(SlotPlan(2, 1, split(SLOTS, ["a", "new"]))))
+        worker.driver.handle_event(ev.PlanReceived(SlotPlan(2, 1, split(SLOTS, ["a", "new"]))))
     old.pause_at(start + 20)
     gate.set()
     wait_until(lambda: old.paused)

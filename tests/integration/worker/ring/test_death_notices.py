@@ -46,7 +46,7 @@ def send_death_notices(rings: Rings, dead: str) -> None:
     def all_notified() -> bool:
         notices.poll(rings.latest)
         return all(
-            dead in w.driver.protocol.membership.dead
+            dead in w.driver._protocol.membership.dead
             for w in rings.workers.values()
             if not w.outcome
         )
@@ -85,8 +85,8 @@ def test_replacement_does_not_inherit_main_process_role(rings: Rings) -> None:
     rings.world("abcd")
     rings.finish("abcd")
     replacement, survivor = (rings.workers[name].driver for name in "ab")
-    replacement.protocol.membership.incarnation += 1
-    survivor.protocol.membership.bypassed = ("a",)
+    replacement._protocol.membership.incarnation += 1
+    survivor._protocol.membership.bypassed = ("a",)
     for driver in (replacement, survivor):
         listener = JobEventListener(driver, SimpleNamespace(on_world=lambda *_: None), None, None)
         listener.on_event(SimpleNamespace(event=rings.latest, trace="", event_log="log"))

@@ -71,7 +71,7 @@ def test_joining_worker_corrupted_before_admission_resyncs(make_ring):
         lambda: (
             ring.events(WorkerDiverged)
             and not driver.state.syncing
-            and driver.protocol.joining.has_state
+            and driver._protocol.joining.has_state
             and driver.state.training_step == driver.state.step
         ),
         what="the divergence is detected and the worker has caught up again",
@@ -149,7 +149,7 @@ def test_random_flips_deaths_and_joins_never_give_wrong_result(make_ring, seed):
         if rng.random() < 0.5 and len(ring.names) > 2:
             victim = rng.choice(ring.names)
             if any(
-                ring[n].driver.protocol.joining.has_state and ring[n].driver.state.step > 0
+                ring[n].driver._protocol.joining.has_state and ring[n].driver.state.step > 0
                 for n in ring.names
                 if n != victim
             ):

@@ -60,7 +60,7 @@ class Harness:
         )
         if term is None:  # A launcher marks the directory that the nodes share.
             RunRecords(directory, driver.context.job).mark(driver.context.run, has_term=False)
-        driver.protocol.membership.enter_ring(world(1, *map(member, "wvs")))
+        driver._protocol.membership.enter_ring(world(1, *map(member, "wvs")))
         self.saving = Checkpointer(
             driver,
             tracked,
@@ -186,7 +186,7 @@ def test_parts_of_two_writers_form_the_state(tmp_path: Path, finite: bool) -> No
 def finishing(directory: Path, worker: str) -> Harness:
     harness = Harness(directory, worker=worker)
     harness.use_small_chunks()
-    harness.driver.protocol.log.step = harness.driver.state.total
+    harness.driver._protocol.log.step = harness.driver.state.total
     return harness
 
 

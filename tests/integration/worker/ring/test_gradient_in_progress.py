@@ -67,7 +67,7 @@ class EarlyWorker(FakeWorker):
         buffer[:] = 0xAB
         if not self.driver.partial_slot.begin(step, self.slot_sum(slot, buffer)):
             buffer[:] = right
-            self.driver.send(ev.SlotsComputed(step, self.slot_sum(slot, buffer)))
+            self.driver.handle_event(ev.SlotsComputed(step, self.slot_sum(slot, buffer)))
             return
         self.overlapped.append((step, slot))
         is_wrong = step in self.wrong_steps
@@ -84,7 +84,7 @@ class EarlyWorker(FakeWorker):
             buffer = self.driver.pool.take()
             buffer[:] = right
         buffer[EARLY * SIZE :] = right[EARLY * SIZE :]
-        self.driver.send(ev.SlotsComputed(step, self.slot_sum(slot, buffer)))
+        self.driver.handle_event(ev.SlotsComputed(step, self.slot_sum(slot, buffer)))
         self.driver.partial_slot.end()
 
     def gate_at(self, step: int, pieces: int) -> threading.Event:

@@ -26,7 +26,7 @@ def test_workers_can_leave_paused_run(rings):
     wait_until(lambda: a.driver.state.step > 2 and b.driver.state.step > 2)
     rings.world(["a", "b"], status="paused")
     for worker in (a, b):
-        worker.driver.send(ev.LeaveRequested("drain"))
+        worker.driver.handle_event(ev.LeaveRequested("drain"))
     wait_until(lambda: a.outcome.startswith("left") and b.outcome.startswith("left"))
 
 
@@ -35,12 +35,12 @@ def test_workers_that_leave_together_have_identical_state(rings):
     rings.world(["a", "b", "c"])
     wait_until(lambda: all(w.driver.state.step > 2 for w in workers))
     for worker in workers:
-        worker.driver.send(ev.LeaveRequested("stop"))
+        worker.driver.handle_event(ev.LeaveRequested("stop"))
 
     def over() -> bool:
         # Like the membership service, remove workers that were drained before the others asked to
         # leave.
-        staying = [w.name for w in workers if not w.driver.protocol.leaving.drained]
+        staying = [w.name for w in workers if not w.driver._protocol.leaving.drained]
         if staying and len(staying) < len(workers[0].driver.state.world.members):
             rings.world(staying)
         return all(w.outcome for w in workers)
@@ -82,10 +82,10 @@ def test_last_worker_with_state_stays_until_joining_worker_has_synced(rings, ins
             lambda: a.ring_thread.catch_up_server.clients == ("b",), what="b has a catch-up stream"
         )
     with a.driver.lock:
-        a.driver.send(ev.LeaveRequested("drain"))
+        a.driver.handle_event(ev.LeaveRequested("drain"))
         then = a.driver.state.step
     wait_until(lambda: a.driver.state.step > then + 20, what="a keeps training")
-    assert (a.driver.protocol.leaving.drained, a.outcome) == (False, "")
+    assert (a.driver._protocol.leaving.drained, a.outcome) == (False, "")
     gate.set()
 
     def caught_up() -> bool:
@@ -98,7 +98,7 @@ def test_last_worker_with_state_stays_until_joining_worker_has_synced(rings, ins
 
     wait_until(caught_up, what="b has caught up")
     rings.world(["a", "b"], planned=True)
-    wait_until(lambda: a.driver.protocol.leaving.drained, what="b has the slots")
+    wait_until(lambda: a.driver._protocol.leaving.drained, what="b has the slots")
     rings.world(["b"], planned=True)
     wait_until(lambda: a.outcome.startswith("left"), what="a has left")
     then = b.driver.state.step
@@ -115,16 +115,18 @@ def test_last_worker_does_not_hand_slots_to_drained_worker(rings):
     rings.world(["a", "b"])
     wait_until(lambda: a.driver.state.step > 2)
     for worker in (a, b):
-        worker.driver.send(ev.PlanReceived(SlotPlan(1, 9, (Range(worker="a", first=0, end=4),))))
-    wait_until(lambda: not b.driver.protocol.log.own_slots(), what="b has no slots")
-    b.driver.send(ev.LeaveRequested("drain"))
-    wait_until(lambda: b.driver.protocol.leaving.drained, what="b is idle")
-    a.driver.send(ev.LeaveRequested("drain"))
+        worker.driver.handle_event(
+            ev.PlanReceived(SlotPlan(1, 9, (Range(worker="a", first=0, end=4),)))
+        )
+    wait_until(lambda: not b.driver._protocol.log.own_slots(), what="b has no slots")
+    b.driver.handle_event(ev.LeaveRequested("drain"))
+    wait_until(lambda: b.driver._protocol.leaving.drained, what="b is idle")
+    a.driver.handle_event(ev.LeaveRequested("drain"))
     wait_until(
-        lambda: a.outcome or a.driver.protocol.leaving.drained,
+        lambda: a.outcome or a.driver._protocol.leaving.drained,
         what="a has stopped the run or handed over its slots",
     )
-    assert (a.driver.protocol.leaving.drained, a.outcome) == (False, "done")
+    assert (a.driver._protocol.leaving.drained, a.outcome) == (False, "done")
 
 
 def test_workers_can_leave_after_processing_paused_generation(rings):
@@ -133,11 +135,11 @@ def test_workers_can_leave_after_processing_paused_generation(rings):
     wait_until(lambda: a.driver.state.step > 2 and b.driver.state.step > 2)
     rings.world(["a", "b"], status="paused")
     wait_until(
-        lambda: all(w.driver.protocol.membership.last_skipped_generation == 2 for w in (a, b)),
+        lambda: all(w.driver._protocol.membership.last_skipped_generation == 2 for w in (a, b)),
         what="both workers have processed the generation",
     )
     for worker in (a, b):
-        worker.driver.send(ev.LeaveRequested("drain"))
+        worker.driver.handle_event(ev.LeaveRequested("drain"))
     wait_until(lambda: a.outcome.startswith("left") and b.outcome.startswith("left"))
 
 
@@ -147,8 +149,8 @@ def test_evicted_worker_leaves_immediately_while_catching_up(rings):
     wait_until(lambda: a.driver.state.step > 2 and b.driver.state.step > 2)
     rings.world(["a"])
     wait_until(
-        lambda: b.registered and b.driver.protocol.joining.catching_up, what="b is catching up"
+        lambda: b.registered and b.driver._protocol.joining.catching_up, what="b is catching up"
     )
-    b.driver.send(ev.LeaveRequested("drain"))
+    b.driver.handle_event(ev.LeaveRequested("drain"))
     wait_until(lambda: b.outcome.startswith("left"), what="b has left")
     assert a.outcome == ""

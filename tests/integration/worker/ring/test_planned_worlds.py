@@ -83,8 +83,8 @@ def test_broken_link_triggers_pending_switch_immediately(rings):
     wait_until(lambda: c.paused)
     rings.world(list("abc"), planned=True)
     assert {
-        a.driver.protocol.membership.pending_world.generation,
-        b.driver.protocol.membership.pending_world.generation,
+        a.driver._protocol.membership.pending_world.generation,
+        b.driver._protocol.membership.pending_world.generation,
     } == {2}
     a.ring_thread.links.following.abort()
     wait_until(lambda: b.driver.state.generation == 2, what="b has detected the break and switched")
@@ -111,8 +111,8 @@ def test_drained_worker_leaves_at_switch(rings):
     b = workers[1]
     rings.world(list("abc"))
     wait_until(lambda: b.driver.state.step > 3)
-    b.driver.send(ev.LeaveRequested("drain"))
-    wait_until(lambda: b.driver.protocol.leaving.drained)
+    b.driver.handle_event(ev.LeaveRequested("drain"))
+    wait_until(lambda: b.driver._protocol.leaving.drained)
     rings.world(list("ac"), planned=True)
     wait_until(lambda: b.outcome.startswith("left"))
     assert set(rings.finish(list("ac"))) == {baseline(TOTAL)}

@@ -145,8 +145,8 @@ def test_drained_worker_leaves_at_step_boundary(rings, baseline):
     later = rings.workers["c"].pause_at(6)
     gate.set()
     b = rings.workers["b"]
-    b.driver.send(ev.LeaveRequested("drain"))
-    wait_until(lambda: b.driver.protocol.leaving.drained)
+    b.driver.handle_event(ev.LeaveRequested("drain"))
+    wait_until(lambda: b.driver._protocol.leaving.drained)
     rings.world(["a", "c"])
     later.set()
     wait_until(lambda: b.outcome.startswith("left"))
@@ -179,7 +179,7 @@ def test_membership_changes_leak_no_threads_or_descriptors(rings):
     first, last = counts[: len(counts) // 2], counts[len(counts) // 2 :]
     assert max(f for f, _ in last) <= max(f for f, _ in first) + 2
     assert max(t for _, t in last) <= max(t for _, t in first) + 2
-    assert rings.workers["a"].driver.protocol.recovery.connections == changes
+    assert rings.workers["a"].driver._protocol.recovery.connections == changes
     assert not any(w.error for w in rings.workers.values())
 
 

@@ -55,7 +55,7 @@ def leave_with(session: Session, error: BaseException) -> None:
 def test_error_is_reported_once_before_session_closes(session: Session, calls: list[Any]) -> None:
     boom = ValueError("boom")
     leave_with(session, boom)
-    session.report_failure(boom)  # The process also reports the error after it ends the script.
+    session.handle_failure(boom)  # The process also reports the error after it ends the script.
     event, closed = calls
     assert isinstance(event, WorkerFailed)
     assert (event.error, event.incarnation, event.step, event.slot, event.samples) == (

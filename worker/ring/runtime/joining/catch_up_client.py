@@ -412,7 +412,7 @@ class CatchUpClient:
 
         _log.debug("catching up with the run", step=first, times=self.restarts)
         self._fetcher.cancel()
-        self._driver.send(ev.CatchUpRestarted(first, chain))
+        self._driver.handle_event(ev.CatchUpRestarted(first, chain))
         self._fetcher.fetch(first, chain)
 
     def _handle_message(self, sock: socket.socket, message: dict[str, Any]) -> bool:
@@ -442,7 +442,7 @@ class CatchUpClient:
     def _receive_result(self, sock: socket.socket, message: dict[str, Any]) -> None:
         result = self._reader.receive(sock, message)
         self._fetcher.record_chain_after(result.commit.step, result.commit.chain)
-        self._driver.send(ev.CatchUpResultReceived(result))
+        self._driver.handle_event(ev.CatchUpResultReceived(result))
         self._check_backlog(result.shape.nbytes)
 
     def _check_backlog(self, size: int) -> None:
@@ -475,7 +475,9 @@ class CatchUpClient:
             self._reader.forget_position()
             self._state_invalid = False
         # This releases the queued results.
-        self._driver.send(ev.CatchUpRestarted(self._driver.state.step, self._driver.state.chain))
+        self._driver.handle_event(
+            ev.CatchUpRestarted(self._driver.state.step, self._driver.state.chain)
+        )
         self._pause(seconds)
 
     def _pause(self, seconds: float) -> None:

@@ -93,7 +93,7 @@ class StateServer(SideServer):
         request = CopyRequest(min_step)
         memory = self._prepare()  # noqa: F841 - The reference keeps the memory mapped.
         last_sent = time.monotonic()
-        driver.send(ev.CopyRequested(request))
+        driver.handle_event(ev.CopyRequested(request))
         try:
             while True:
                 with driver.lock:
@@ -109,7 +109,7 @@ class StateServer(SideServer):
                     peer_connection.send(sock, {"at": driver.state.training_step or 0})
                     last_sent = time.monotonic()
         finally:
-            driver.send(ev.CopyRequestWithdrawn(request))
+            driver.handle_event(ev.CopyRequestWithdrawn(request))
         with self._lock:
             self._copies.add(request.copy)
         return request.copy

@@ -138,7 +138,7 @@ def test_graceful_reconfiguration_recomputes_nothing(rings, baseline):
     assert set(rings.finish(["a", "b"])) == {baseline}
     done = rings.workers["a"].computed + rings.workers["b"].computed
     assert len(done) == len(set(done))
-    assert rings.workers["a"].driver.protocol.recovery.connections == 2
+    assert rings.workers["a"].driver._protocol.recovery.connections == 2
 
 
 @pytest.mark.parametrize("seed", range(int(os.environ.get("REKNIT_STORMS", "2"))))

@@ -224,7 +224,7 @@ def test_ring_recovers_while_a_training_thread_is_busy(rings: Rings) -> None:
     wait_until(lambda: rings.workers["a"].paused)
     rings.workers["c"].kill()
     rings.world("ab")
-    wait_until(lambda: rings.workers["a"].driver.protocol.membership.nodes.keys() == {"a", "b"})
+    wait_until(lambda: rings.workers["a"].driver._protocol.membership.nodes.keys() == {"a", "b"})
     gate.set()
     assert_reference_weights(rings, "ab")
 
@@ -240,7 +240,7 @@ def test_fatal_error_reaches_a_training_thread_that_waits_for_a_peer(
     second.pause_at(5)
     rings.world("ab")
     wait_until(waiting.is_set)
-    first.driver.send(ev.Failed(error := RuntimeError("refused")))
+    first.driver.handle_event(ev.Failed(error := RuntimeError("refused")))
     wait_until(lambda: first.error is error)
 
 

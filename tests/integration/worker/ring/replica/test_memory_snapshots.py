@@ -103,7 +103,7 @@ def test_another_worker_on_node_restores_identical_state(memory: SnapshotStore) 
     one.die()
     sealed, ledger = other.snapshots.loader.load(memory.latest())
     assert serialization.digest(other.tracked) == one.digests[sealed.step]
-    assert (sealed.chain, sealed.stream_position, ledger) == (70 + sealed.step, b"script", LEDGER)
+    assert (sealed.chain, sealed.script_state, ledger) == (70 + sealed.step, b"script", LEDGER)
 
 
 def test_snapshot_of_uncommitted_step_is_ignored(memory: SnapshotStore) -> None:

@@ -260,12 +260,12 @@ def test_last_verified_step_is_not_before_worker_started() -> None:
 
 def test_joining_worker_is_unproven_until_its_slot_is_compared() -> None:
     driver = exchange("a", slots=8, total=100)
-    auditing = driver.protocol.audit
+    auditing = driver._protocol.audit
     assert not auditing.unproven
     auditing.reset_for_sync()
     for step, mine in ((0, False), (1, True)):
         assert auditing.unproven
-        driver.protocol.log.step = step
+        driver._protocol.log.step = step
         if mine:
             auditing.record(step, 0, 1, 1)
         auditing.advance_schedule(

@@ -42,10 +42,10 @@ def test_slot_is_compared_only_when_its_batch_was_digested_before_the_script_had
     with reknit.join(state) as ring, monkeypatch.context() as patch:
         step = next(ring.steps(torch.ones(1, 1), micro_batch=1, slots=1))
         loop: Any = ring._session.loop
-        send = loop.driver.send
+        send = loop.driver.handle_event
         patch.setattr(
             loop.driver,
-            "send",
+            "handle_event",
             lambda e: sent.append(e) if isinstance(e, ev.SlotAudited) else send(e),
         )
         patch.setattr(loop.driver, "is_audited", lambda *_: selected_at_start)

@@ -77,7 +77,7 @@ def test_worker_with_latest_result_needs_no_state_copy(fake_run):
     fake_run.advance(5)
     c = fake_run.add_joining()
     c.weights = fake_run.members["m0"].weights
-    c.driver.send(ev.StateRestored(5, fake_run.reference.chains[5]))
+    c.driver.handle_event(ev.StateRestored(5, fake_run.reference.chains[5]))
     fake_run.follow(c, held=4)
     wait_until(lambda: c.client.source)
     fake_run.advance(4)
@@ -89,7 +89,7 @@ def test_worker_with_latest_result_needs_no_state_copy(fake_run):
 def test_new_worker_at_step_zero_needs_no_state_copy(fake_run):
     c = fake_run.add_joining()
     c.weights = fake_run.reference.fresh()
-    c.driver.send(ev.StateRestored(0, 0))
+    c.driver.handle_event(ev.StateRestored(0, 0))
     fake_run.follow(c, held=-1)
     wait_until(lambda: c.client.source)
     fake_run.advance(4)
@@ -103,7 +103,7 @@ def test_results_queue_up_while_script_is_busy(fake_run):
     c = fake_run.add_joining()
     c.client._given_limit = None  # Derive the limit from the free memory.
     c.weights = fake_run.members["m0"].weights
-    c.driver.send(ev.StateRestored(5, fake_run.reference.chains[5]))
+    c.driver.handle_event(ev.StateRestored(5, fake_run.reference.chains[5]))
     c.gate.clear()
     fake_run.follow(c, held=4)
     wait_until(lambda: c.client.source)
@@ -119,7 +119,7 @@ def test_worker_resyncs_when_its_last_result_is_stale_or_wrong(fake_run, chain):
     fake_run.advance(5)
     c = fake_run.add_joining()
     with c.driver.lock:
-        c.driver.protocol.log.step, c.driver.protocol.log.chain = (
+        c.driver._protocol.log.step, c.driver._protocol.log.chain = (
             (3, fake_run.reference.chains[3]) if chain == "right" else (5, 1234)
         )
     fake_run.follow(c, held=c.driver.state.step - 1)

@@ -166,7 +166,7 @@ def test_disconnect_without_bye_counts_as_interrupted(fake_run):
 
 
 def test_member_without_state_rejects_clients(fake_run):
-    fake_run.members["m0"].driver.send(ev.CatchUpRestarted(0, 0))
+    fake_run.members["m0"].driver.handle_event(ev.CatchUpRestarted(0, 0))
     with call(fake_run.members["m0"].member) as sock:
         peer_connection.send(sock, {"after": None})
         with pytest.raises(peer_connection.Broken):
@@ -179,11 +179,11 @@ def test_resyncing_member_disconnects_its_clients(fake_run):
     sock, _ = open_stream(member.member)
     with sock:
         fake_run.reference.until(5)
-        member.driver.send(ev.CatchUpRestarted(5, fake_run.reference.chains[5]))
+        member.driver.handle_event(ev.CatchUpRestarted(5, fake_run.reference.chains[5]))
         result = Result(
             member.driver.pool.take(), fake_run.reference.committed(5), fake_run.reference.shape
         )
-        member.driver.send(ev.CatchUpResultReceived(result))
+        member.driver.handle_event(ev.CatchUpResultReceived(result))
         member.catch_up_server.stream_result(result)
         assert next_message(sock) == {
             "cut": "the results are not consecutive: step 5 follows step 2"

@@ -35,7 +35,7 @@ class SyncingWorker:
         self.fetcher = StateFetcher(self.driver)
 
     def start(self, members: list[Member], at_least: int = 0) -> None:
-        self.driver.send(ev.CatchUpRestarted(at_least, 0))
+        self.driver.handle_event(ev.CatchUpRestarted(at_least, 0))
         self.fetcher.set_sources(members, 1)
         self.fetcher.fetch(at_least)
 
@@ -44,10 +44,10 @@ class SyncingWorker:
         it.
         """
         try:
-            wait_until(lambda: self.driver.protocol.joining.pending_load is not None, seconds)
+            wait_until(lambda: self.driver._protocol.joining.pending_load is not None, seconds)
         except AssertionError:
             raise AssertionError(str(self.fetcher.failures)) from None
-        copy = self.driver.protocol.joining.pending_load
+        copy = self.driver._protocol.joining.pending_load
         assert copy is not None
         self.reference.until(copy.step)
         assert digest(np.frombuffer(copy.memory, np.float32)) == self.reference.digests[copy.step]
@@ -130,7 +130,7 @@ def test_one_copy_serves_several_syncing_workers(fake_run):
         fake_run.advance(1)
         for number, syncing in enumerate(several, 1):
             syncing.start([member.member], at_least=3)
-            wait_until(lambda n=number: len(member.driver.protocol.source.requests) == n)
+            wait_until(lambda n=number: len(member.driver._protocol.source.requests) == n)
         fake_run.advance(2)
         for syncing in several:
             assert syncing.wait().step == 3
@@ -142,7 +142,7 @@ def test_one_copy_serves_several_syncing_workers(fake_run):
 
 def test_members_serve_state_after_last_step(fake_run, syncing):
     for m in fake_run.members.values():
-        m.driver.protocol.log.total = 3
+        m.driver._protocol.log.total = 3
     fake_run.advance(3)
     syncing.start(members(fake_run), at_least=3)
     assert syncing.wait().step == 3
@@ -151,7 +151,7 @@ def test_members_serve_state_after_last_step(fake_run, syncing):
 def test_syncing_member_does_not_serve_state(fake_run, syncing):
     fake_run.advance(2)
     for name in ("m0", "m1", "m2", "m3"):
-        fake_run.members[name].driver.send(ev.CatchUpRestarted(2, 0))
+        fake_run.members[name].driver.handle_event(ev.CatchUpRestarted(2, 0))
     syncing.start(members(fake_run))
     assert syncing.wait().step == 2
     assert set(copied(fake_run)) == {"m4"}
@@ -205,8 +205,8 @@ def test_fetch_tries_another_member_when_copy_fails(fake_run, syncing):
     first = fake_run.members[first_source(fake_run)]
 
     def fails(step: int) -> None:
-        first.driver.send(ev.CopyStarted(step))
-        first.driver.send(ev.CopyFailed("the copy failed: no space"))
+        first.driver.handle_event(ev.CopyStarted(step))
+        first.driver.handle_event(ev.CopyFailed("the copy failed: no space"))
 
     first._copy = fails  # type: ignore[method-assign]
     syncing.start(members(fake_run))
@@ -218,8 +218,8 @@ def test_permanent_copy_failure_is_not_retried(fake_run, syncing):
     fake_run.advance(2)
     for m in fake_run.members.values():
         m._copy = lambda step, m=m: (
-            m.driver.send(ev.CopyStarted(step)),
-            m.driver.send(ev.CopyFailed("a socket", permanent=True)),
+            m.driver.handle_event(ev.CopyStarted(step)),
+            m.driver.handle_event(ev.CopyFailed("a socket", permanent=True)),
         )
     syncing.start(members(fake_run))
     wait_until(lambda: syncing.driver.state.error is not None)
@@ -255,7 +255,7 @@ def test_received_state_is_freed_after_loading(fake_run, syncing, monkeypatch):
     fake_run.advance(1)
     syncing.start(members(fake_run))
     step = syncing.wait().step
-    syncing.driver.send(ev.StateLoaded(step))
+    syncing.driver.handle_event(ev.StateLoaded(step))
     gc.collect()
     assert len(made) == 1
     wait_until(lambda: made[0]() is None)

@@ -29,8 +29,8 @@ def test_no_copy_is_made_for_disconnected_client(fake_run):
     hello = Hello("job", "state", 1, "c", 1, "m0")
     with peer_connection.connect(member.member, hello, SECRET, cancelled=lambda: False) as sock:
         peer_connection.send(sock, {"at_least": 5})
-        wait_until(lambda: member.driver.protocol.source.requests)
-    wait_until(lambda: not member.driver.protocol.source.requests)
+        wait_until(lambda: member.driver._protocol.source.requests)
+    wait_until(lambda: not member.driver._protocol.source.requests)
     fake_run.advance(6)
     assert member.copied == []
 
@@ -41,13 +41,13 @@ def test_closing_server_cancels_pending_transfers(fake_run):
     hello = Hello("job", "state", 1, "c", 1, "m0")
     with peer_connection.connect(member.member, hello, SECRET, cancelled=lambda: False) as sock:
         peer_connection.send(sock, {"at_least": 5})
-        wait_until(lambda: member.driver.protocol.source.requests)
+        wait_until(lambda: member.driver._protocol.source.requests)
         thread = threading.Thread(target=member.close)
         thread.start()
         thread.join(10)
         assert not thread.is_alive()
         del fake_run.members["m0"]
-    assert not member.driver.protocol.source.requests
+    assert not member.driver._protocol.source.requests
 
 
 @pytest.mark.parametrize(
@@ -62,22 +62,22 @@ def test_invalid_request_closes_connection(fake_run, message):
         peer_connection.send(sock, message)
         with pytest.raises(peer_connection.Broken):
             peer_connection.receive(sock)
-    assert fake_run.members["m0"].driver.protocol.source.requests == []
+    assert fake_run.members["m0"].driver._protocol.source.requests == []
 
 
 def test_copy_invalidated_during_load_is_not_used(fake_run):
     driver = exchange("c", fake_run.reference.shape)
-    driver.send(ev.CatchUpRestarted(3, 0))
+    driver.handle_event(ev.CatchUpRestarted(3, 0))
     first = StateCopy(3, 0, b"", memoryview(b""), b"")
     assert driver.offer_state(first)
     # Catch-up restarts while the script is loading the first copy.
-    driver.send(ev.CatchUpRestarted(7, 0))
+    driver.handle_event(ev.CatchUpRestarted(7, 0))
     assert not driver.offer_state(first)
     second = dataclasses.replace(first, step=8)
     assert driver.offer_state(second)
-    driver.send(ev.StateLoaded(3))
+    driver.handle_event(ev.StateLoaded(3))
     assert driver.state.syncing
-    assert driver.protocol.joining.pending_load is second
-    driver.send(ev.StateLoaded(8))
+    assert driver._protocol.joining.pending_load is second
+    driver.handle_event(ev.StateLoaded(8))
     assert not driver.state.syncing
     assert driver.state.training_step == 8
