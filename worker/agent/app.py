@@ -7,7 +7,6 @@ the resulting actions.
 from __future__ import annotations
 
 import asyncio
-import functools
 import itertools
 import os
 import signal
@@ -35,10 +34,6 @@ from reknit.events.heartbeats import INTERVAL, RESTART_MODE_INTERVAL
 from reknit.network.gossip.config import TRAIN
 from reknit.network.gossip.dissemination import GossipEvent
 from reknit.worker.process import agent_channel, liveness_lock
-from reknit.worker.process.preloading import channel as import_channel
-from reknit.worker.process.preloading.record import TORCH
-from reknit.worker.process.preloading.standby import StandbyPlan
-from reknit.worker.process.script_runner import WorkerSpec
 
 from . import endpoints, procfs
 from .bandwidth import Bandwidth
@@ -61,35 +56,30 @@ from .decision.broker_outage import OutageReporter
 from .decision.decide import decide
 from .decision.inputs import (
     EventReceived,
-    Forked,
-    ForkFailed,
     Input,
-    Registered,
     SaveEnded,
     Signaled,
     StartupCompleted,
     Ticked,
 )
-from .decision.state import AgentConfig, AgentState, Health, initial_state, next_incarnation
+from .decision.state import AgentConfig, AgentState, Health, initial_state
 from .forkserver import Forkserver
 from .gossip_transport import GossipTransport
 from .group_saver import GroupSaver
 from .health_check import HealthCheck
-from .import_records import StandbyRole
 from .local_workers import LocalWorkers
 from .node_reporter import HeartbeatSources, NodeReporter
-from .node_resources import worker_capacity
 from .output import Console
 from .process_factory import ProcessFactory
-from .rank_handle import RankProcess
 from .ranks import Ranks
+from .registration import NodeAddresses, NodeRegistration, gossip_epoch
 from .ring_saver import RingSaver
 from .saver import Saver
 from .snapshot_store import SnapshotStore
 from .standby_driver import StandbyDriver
-from .standbys import AgentCallbacks, Standbys
 from .tracing import TracingPublisher
-from .worker_process import ForkedProcess, WorkerProcess, worker_spec
+from .worker_launcher import LaunchCallbacks, WorkerLauncher
+from .worker_process import ForkedProcess, WorkerProcess
 
 # Seconds between two scans of the process table and of the node's free resources.
 _PROCESS_SCAN_SECONDS = 1.0
@@ -101,11 +91,6 @@ _FLUSH_SECONDS = 5.0
 _RECOVERY_HEAD_START = 0.15
 
 _FORKSERVER_STOP_TIMEOUT = 2.0
-# A gossip epoch is the sequence number of the node's registration, plus the run's generation base
-# shifted by this many bits. A new event log restarts the sequence numbers, but has a higher base:
-# with the base 1000, the sequence number 7 gives 65,536,007. The parts are added and never decoded,
-# so a sequence number may exceed 16 bits.
-_EPOCH_BASE_SHIFT = 16
 
 
 class Agent:
@@ -118,8 +103,8 @@ class Agent:
     actions to `_perform`. A slow action runs as a task, and dispatches its outcome as a new input.
     All methods run on the event loop's thread, so the state needs no lock.
 
-    The agent registers by publishing `node.joined`, and repeats that if a new event log continues
-    the run. It exchanges events and heartbeats only with the log of its latest registration.
+    `WorkerLauncher` starts the processes, and `NodeRegistration` announces the node. The agent
+    exchanges events and heartbeats only with the event log of its latest registration.
     """
 
     def __init__(
@@ -127,15 +112,14 @@ class Agent:
     ) -> None:
         self._context = context
         self._console = console
-        self._threads_per_worker = threads
         self._state = _initial_state(context)
         self._tasks = Tasks()
         self._ended: asyncio.Future[End] = asyncio.get_running_loop().create_future()
 
         # The connection to the job.
         self._bus: Bus | None = None
-        self._event_log = ""  # The incarnation of the log with which this agent has registered.
-        self._spec = JobSubmitted(run="", script="")
+        self._registration = NodeRegistration(context, forkserver.will, threads, self._dispatch)
+        self._spec: JobSubmitted | None = None
         self._world: WorldChanged | None = None
         self._subscribed_workers: set[str] = set()
         self._publisher = TracingPublisher(context.node, context.run)
@@ -161,10 +145,10 @@ class Agent:
             context, self._snapshots, self._workers.running, self._dispatch, self._post
         )
         self._saver = self._create_saver()
-        self._standbys = self._create_standbys()
+        self._launcher = self._create_launcher(threads)
         self._standby_driver = StandbyDriver(
             context,
-            self._standbys,
+            self._launcher.standbys,
             ranks=self._ranks,
             workers=self._workers,
             forkserver=forkserver,
@@ -172,16 +156,9 @@ class Agent:
         )
 
         sources = HeartbeatSources(
-            self._bandwidth, self._gossip, self._snapshots, self._ranks, self._standbys
+            self._bandwidth, self._gossip, self._snapshots, self._ranks, self._launcher.standbys
         )
         self._reporter = NodeReporter(context, self._workers, sources, self._report)
-
-    @property
-    def _has_registered(self) -> bool:
-        return self._state.joined_seq > 0
-
-    def _is_registered_with(self, event_log: str) -> bool:
-        return event_log == self._event_log
 
     def _create_gossip(self) -> GossipTransport:
         context = self._context
@@ -203,18 +180,29 @@ class Agent:
             fork,
             self._post,
             world=lambda: self._world,
-            event_log=lambda: self._event_log,
+            event_log=lambda: self._registration.event_log,
         )
 
-    def _create_standbys(self) -> Standbys:
-        callbacks = AgentCallbacks(
-            fork=self._fork_standby,
-            start_forkserver=self._start_shared_forkserver,
-            is_shared=functools.partial(self._forkserver.has_shared, ready=True),
-            publish=self._publish_imports,
+    def _create_launcher(self, threads_per_worker: int) -> WorkerLauncher:
+        callbacks = LaunchCallbacks(
+            tasks=self._tasks,
+            state=lambda: self._state,
+            dispatch=self._dispatch,
+            post=self._post,
             report=self._report,
+            monitor=self._monitor,
         )
-        return Standbys(self._context, callbacks)
+        return WorkerLauncher(
+            self._context,
+            forkserver=self._forkserver,
+            factory=self._factory,
+            workers=self._workers,
+            ranks=self._ranks,
+            snapshots=self._snapshots,
+            publisher=self._publisher,
+            threads_per_worker=threads_per_worker,
+            agent=callbacks,
+        )
 
     async def run(self) -> int:
         """Supervise the workers until the node leaves the job, and return the agent's exit code."""
@@ -231,6 +219,10 @@ class Agent:
             await asyncio.wait(awaited, return_when=asyncio.FIRST_COMPLETED)
             if startup.done():
                 ticker = asyncio.create_task(self._tick_forever(startup.result()))
+                awaited = {ticker, self._ended}
+                await asyncio.wait(awaited, return_when=asyncio.FIRST_COMPLETED)
+                if not self._ended.done():
+                    ticker.result()  # Raise its error, because no deadline expires without ticks.
             end = await self._ended
             if self._bus is not None and not await self._bus.flush(_FLUSH_SECONDS):
                 self._report(
@@ -270,19 +262,12 @@ class Agent:
         await endpoints.serve_output(bus, context.job, context.node, self._workers.logs)
         if problem := liveness_lock.unsupported_reason():
             self._workers.liveness_locks.disable(problem)
-        if problem := await self._gossip.open(context.host):
-            self._report(problem)
-        if context.mode != "ring":
-            with suppress(OSError):  # Reserving the ports of the ranks reports the cause.
-                self._liveness_server = await endpoints.open_liveness_port(context.host)
 
-        self._event_log = bus.event_log_id
-        self._ranks.use_event_log(self._event_log)
-        bus.add_new_log_callback(bus.discard_unsent)
-        seq = await bus.publish(context.job, self._registration(bus, is_reregistration=False))
-        self._state = replace(self._state, joined_seq=seq)
-        self._update_last_will(seq)
-        await self._start_gossip(bus, seq)
+        addresses = await self._open_ports()
+        self._ranks.use_event_log(bus.event_log_id)
+        seq = await self._registration.register(bus, addresses)
+        if addresses.gossip:
+            self._gossip.start(await gossip_epoch(bus, context.job, seq))
         await bus.follow(
             self._on_event,
             job=context.job,
@@ -295,60 +280,19 @@ class Agent:
         self._tasks.start(self._standby_driver.maintain(lambda: self._state, self._reporter))
         return bus
 
-    async def _start_gossip(self, bus: Bus, seq: int) -> None:
-        """Start to gossip with an epoch above that of the node's earlier agents, in any log."""
-        if not self._gossip.address:
-            return
-        latest = await bus.last(self._context.job, JobSubmitted)
-        base = 0
-        if latest is not None and isinstance(latest.event, JobSubmitted):
-            base = latest.event.generation_base
-        self._gossip.start((base << _EPOCH_BASE_SHIFT) + seq)
-
-    def _registration(self, bus: Bus, *, is_reregistration: bool) -> AgentJoined:
+    async def _open_ports(self) -> NodeAddresses:
         context = self._context
+        if problem := await self._gossip.open(context.host):
+            self._report(problem)
+        if context.mode != "ring":
+            with suppress(OSError):  # Reserving the ports of the ranks reports the cause.
+                self._liveness_server = await endpoints.open_liveness_port(context.host)
         liveness = ""
         if self._liveness_server is not None:
             liveness = join(*self._liveness_server.sockets[0].getsockname()[:2])
-        return AgentJoined(
-            node=context.node,
-            run=context.run,
-            host=context.host,
-            pid=os.getpid(),
-            nproc=context.nproc,
-            client_id=bus.client_id,
-            labels=context.labels,
-            gossip_address=self._gossip.address,
-            probe_address=self._bandwidth.open(),
-            liveness_address=liveness,
-            identity=context.identity,
-            capacity=worker_capacity(self._threads_per_worker),
-            is_reregistration=is_reregistration,
+        return NodeAddresses(
+            gossip=self._gossip.address, probe=self._bandwidth.open(), liveness=liveness
         )
-
-    def _update_last_will(self, seq: int) -> None:
-        if self._forkserver.will is not None:
-            self._forkserver.will.enable(seq)
-
-    def _maintain_registration(self, bus: Bus, received: Received) -> None:
-        """Register with each event log that opens the run after this agent has started."""
-        context = self._context
-        match received.event:
-            case JobSubmitted(run=context.run):
-                is_new_log = not self._is_registered_with(received.event_log)
-                if is_new_log or received.seq > self._state.joined_seq:
-                    self._event_log = received.event_log
-                    # This value is provisional, until the registration returns as an event.
-                    self._state = replace(self._state, joined_seq=received.seq)
-                    bus.post(context.job, self._registration(bus, is_reregistration=True))
-            case AgentJoined(
-                is_reregistration=True,
-                node=context.node,
-                host=context.host,
-                pid=self._state.config.pid,
-            ):
-                self._update_last_will(received.seq)
-                self._dispatch(Registered(received.seq, time.monotonic()))
 
     def _track_run(self, event: Event) -> None:
         """Keep the run's submission and its latest membership."""
@@ -358,10 +302,15 @@ class Agent:
             case WorldChanged(run=self._context.run):
                 if self._world is None or event.generation >= self._world.generation:
                     self._world = event
-                # During a partition, two logs can each start an attempt. The ranks may commit
-                # checkpoints for this log only if it confirms the attempt that they belong to.
-                if event.generation == self._ranks.generation:
-                    self._ranks.use_event_log(self._event_log)
+
+    def _authorize_commits(self, event: Event) -> None:
+        """Let the ranks commit checkpoints for the current log once it confirms their attempt.
+
+        During a partition, two logs can each start an attempt.
+        """
+        match event:
+            case WorldChanged(run=self._context.run, generation=self._ranks.generation):
+                self._ranks.use_event_log(self._registration.event_log)
 
     def _is_leaving(self) -> bool:
         return self._state.is_exiting
@@ -379,15 +328,16 @@ class Agent:
     def _on_event(self, received: Received) -> None:
         event = received.event
         assert self._bus is not None
-        self._maintain_registration(self._bus, received)
+        self._registration.on_event(self._bus, received)
         self._track_run(event)
-        if not self._is_registered_with(received.event_log):
+        self._authorize_commits(event)
+        if not self._registration.is_registered_with(received.event_log):
             return  # This log has not continued the run, so its events concern other nodes.
         match event:
             case AgentJoined(run=self._context.run) if event.gossip_address:
                 self._gossip.meet([split(event.gossip_address)])
         self._saver.on_event(event)
-        self._standbys.on_event(event)
+        self._launcher.standbys.on_event(event)
         self._bandwidth.on_event(event)
         self._ranks.on_event(event)
         self._publisher.on_event(event, received.trace)
@@ -410,7 +360,7 @@ class Agent:
             self._saver.on_heartbeat(heartbeat, time.monotonic())
 
     def _on_signal(self, number: int) -> None:
-        if not self._has_registered:
+        if not self._registration.has_registered:
             # The node has not joined yet, so there is nothing to publish.
             self._perform(End(128 + number))
             return
@@ -458,7 +408,7 @@ class Agent:
         heartbeat = self._reporter.heartbeat()
         self._bandwidth.measure(heartbeat.rtt)
         # A log that has not continued this run may have a different node with the same name.
-        if self._is_registered_with(bus.event_log_id):
+        if self._registration.is_registered_with(bus.event_log_id):
             await bus.send_heartbeat(self._context.job, heartbeat)
 
     def _on_gossip(self, event: GossipEvent) -> None:
@@ -508,7 +458,7 @@ class Agent:
             case Post():
                 self._post(action)
             case Fork():
-                self._tasks.start(self._fork(action))
+                self._tasks.start(self._launcher.fork(action))
             case StartRanks():
                 self._start_ranks(action)
             case PrepareStandbys(nodes=nodes, workers=workers):
@@ -534,7 +484,7 @@ class Agent:
     def _post(self, action: Post) -> None:
         """Publish an event, or drop it if this agent is not registered with the current log."""
         assert self._bus is not None
-        if self._is_registered_with(self._bus.event_log_id):
+        if self._registration.is_registered_with(self._bus.event_log_id):
             self._publisher.post(self._bus, self._context.job, action)
 
     async def _check_health(self) -> None:
@@ -563,86 +513,16 @@ class Agent:
     def _fail(self, message: str) -> None:
         self._perform(End(1, message))
 
-    def _start_store(self, world: WorldChanged) -> None:
-        listener = self._ranks.store_socket(world)
-        if listener is None:
-            return
-        context = self._context
-        is_seeded = context.seed >= 0  # Seeding imports torch before the recording starts.
-        is_unrecorded = not context.preload and not context.ranks.no_python
-        if is_seeded or is_unrecorded:
-            self._start_shared_forkserver(TORCH)  # No recorder will see the import of torch.
-        self._factory.start_store(listener, on_error=self._fail)
-
     def _start_ranks(self, action: StartRanks) -> None:
-        self._ranks.use_event_log(self._event_log)
+        assert self._spec is not None  # A run's submission precedes its memberships in the log.
+        self._ranks.use_event_log(self._registration.event_log)
         if action.serve_store:
-            self._start_store(action.world)
+            self._launcher.start_store(action.world, on_error=self._fail)
         try:
             self._standby_driver.record_imports(action.world)
             self._ranks.start(action.world, self._spec, keep_ports=not action.serve_store)
         except (ReknitError, OSError) as error:
             self._fail(f"failed to start the ranks: {error}")
-
-    async def _fork(self, action: Fork) -> None:
-        """Create a worker's process, and dispatch `Forked` or `ForkFailed`."""
-        worker = action.worker
-        is_rank = self._context.mode != "ring"
-        # In restart mode, the process may get the device of any previous rank.
-        predecessor = None if is_rank else worker
-        if orphans := await self._workers.orphan_killer.wait_for_exit(predecessor):
-            reason = f"PID {min(orphans)} may still hold its device"
-            self._dispatch(ForkFailed(worker, reason, time.monotonic()))
-            return
-
-        async with self._factory.lock:
-            await self._factory.recover_forkserver_locked()
-            if not self._state.in_attempt:
-                await self._factory.stop_store_locked()
-            wall_ms = time.time_ns() // 1_000_000
-            incarnation = next_incarnation(wall_ms, action.fork_count, action.last_incarnation)
-            oom_kills = procfs.oom_kills()
-            port = None
-            try:
-                if is_rank:
-                    port = self._ranks.ports.reserve(worker)
-                process = await self._activate_or_fork(action, incarnation)
-            except (OSError, EOFError) as error:
-                if port is not None:
-                    port.close()
-                if isinstance(error, EOFError | ConnectionError):
-                    self._forkserver.mark_lost()
-                reason = f"{type(error).__name__}: {error}"
-                self._dispatch(ForkFailed(worker, reason, time.monotonic()))
-                return
-
-        self._monitor(worker, process, incarnation, oom_kills)
-        address = ""
-        if port is not None and process.channel is not None:
-            rank = RankProcess(process.channel, port, incarnation)
-            self._ranks.add(worker, rank)
-            address = rank.address
-        elif self._context.preload:
-            self._standbys.start_recording(
-                worker, StandbyRole(device=action.device), process.imports
-            )
-        self._dispatch(Forked(worker, incarnation, process.handle.pid, time.monotonic(), address))
-
-    async def _activate_or_fork(self, action: Fork, incarnation: int) -> ForkedProcess:
-        """Activate the worker's standby, or fork a new process if it has none."""
-        device = None
-        trace = ""
-        if self._context.mode == "ring":
-            device = action.device
-            trace = self._publisher.startup_trace(action.worker)
-        spec = self._worker_spec(action, incarnation, trace)
-
-        standby = self._standbys.take(action.worker, device)
-        if standby is None:
-            return await self._factory.fork_worker_locked(spec, self._standbys.shared_modules)
-        activation = import_channel.Activate(spec.context, spec.low_priority)
-        import_channel.send(standby.imports, activation)
-        return standby
 
     def _monitor(
         self, worker: str, process: ForkedProcess, incarnation: int, oom_kills: procfs.OomKills
@@ -653,38 +533,8 @@ class Agent:
         self._tasks.start(self._subscribe_heartbeats(worker))
         running.attach(asyncio.get_running_loop(), lambda: self._on_exit(worker, running))
 
-    def _worker_spec(self, action: Fork, incarnation: int, trace: str = "") -> WorkerSpec:
-        return worker_spec(
-            self._context,
-            action,
-            incarnation,
-            threads=self._threads_per_worker,
-            sources=self._forkserver.sources,
-            trace=trace,
-            memory=self._snapshots.shared_paths(),
-        )
-
     def _report(self, text: str) -> None:
         self._console.report(self._context.node, text)
-
-    # --- Callbacks of the standbys ---
-
-    async def _fork_standby(
-        self, worker: str, role: StandbyRole, plan: StandbyPlan
-    ) -> ForkedProcess:
-        action = Fork(worker, fork_count=0, last_incarnation=0, device=role.device)
-        async with self._factory.lock:
-            spec = replace(self._worker_spec(action, incarnation=0), standby=plan)
-            return await self._factory.fork_worker_locked(spec, self._standbys.shared_modules)
-
-    def _publish_imports(self, event: Event) -> None:
-        context = self._context
-        self._post(Post(event, f"imports/{context.run}/{context.node}/{self._ranks.generation}"))
-
-    def _start_shared_forkserver(self, modules: tuple[str, ...]) -> None:
-        """Start the forkserver for some modules in the background, unless it exists."""
-        if self._context.mode != "ring" and not self._forkserver.has_shared(modules, ready=False):
-            self._tasks.start(self._factory.share(modules))
 
     # --- Shutdown ---
 
@@ -692,7 +542,7 @@ class Agent:
         for running in list(self._workers.running.values()):
             running.kill()
         self._tasks.cancel()
-        self._standbys.close()
+        self._launcher.standbys.close()
         if not await asyncio.to_thread(self._forkserver.stop, _FORKSERVER_STOP_TIMEOUT):
             self._report(
                 f"PID {self._forkserver.guard_pid} not reaped: the orphan guard is still waiting "

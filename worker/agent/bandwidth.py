@@ -46,6 +46,7 @@ class Bandwidth:
         self._listener: Listener | None = None
         self._unmeasured: dict[str, str] = {}  # The probe addresses, by node.
         self._is_suspended = False  # True while the ring is training and must not be disturbed.
+        self._is_closed = False
         self._pool = ThreadPoolExecutor(1, thread_name_prefix=_PURPOSE)
 
     def open(self) -> str:
@@ -80,7 +81,7 @@ class Bandwidth:
 
     def measure(self, nodes: Iterable[str]) -> None:
         """Start to measure, in the background, those of the nodes that have not been measured."""
-        if self._is_suspended:
+        if self._is_suspended or self._is_closed:
             return
         for node in nodes:
             if node in self._unmeasured:
@@ -90,7 +91,7 @@ class Bandwidth:
 
     def close(self) -> None:
         """Cancel pending bandwidth measurements and stop serving bandwidth probes."""
-        self._is_suspended = True
+        self._is_closed = True
         self._pool.shutdown(wait=False, cancel_futures=True)
         self._server.close()
         if self._listener is not None:
@@ -102,14 +103,21 @@ class Bandwidth:
 
     def _probe(self, peer: Member) -> None:
         context = self._context
-        hello = Hello(context.job, _PURPOSE, 0, context.node, 0, peer.node)
+        hello = Hello(
+            job=context.job,
+            purpose=_PURPOSE,
+            generation=0,
+            worker=context.node,
+            incarnation=0,
+            to=peer.node,
+        )
         with (
             contextlib.suppress(OSError, ReknitError),
             peer_connection.connect(
                 peer,
                 hello,
                 context.secret,
-                cancelled=lambda: self._is_suspended,
+                cancelled=lambda: self._is_suspended or self._is_closed,
                 tls=self._tls,
             ) as sock,
         ):

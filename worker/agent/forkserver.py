@@ -8,6 +8,7 @@ and forks further ones that have (see `shared_forkserver`).
 
 from __future__ import annotations
 
+import enum
 import functools
 import multiprocessing
 import os
@@ -24,6 +25,7 @@ from pathlib import Path
 from time import monotonic, sleep
 
 from reknit._compat import stdlib_internals
+from reknit.events import Mode
 from reknit.worker.process.preloading.record import TORCH
 from reknit.worker.process.script_runner import WorkerSpec
 from reknit.worker.restart import rank_process, store
@@ -32,10 +34,18 @@ from reknit.worker.ring.training import process_main
 from . import procfs, shared_forkserver
 from .last_will import LastWill
 from .orphan_guard import AGENT_PID, AGENT_SCRATCH, AGENT_WILL, sweep
-from .preload import PRELOAD, TEMPORARY
+from .preload import MODULES_VARIABLE, TEMPORARY
 from .shared_forkserver import SharedForkserver
 
-_PRELOAD = "reknit.worker.agent.preload"
+_PRELOAD_MODULE = "reknit.worker.agent.preload"
+_GUARD_EXIT_TIMEOUT = 10.0
+
+
+class _LostProcess(enum.Enum):
+    """The kind of forkserver that has died."""
+
+    BASE = enum.auto()  # Or its orphan guard. All forkservers must be replaced.
+    SHARED = enum.auto()  # The base forkserver can fork a replacement.
 
 
 @dataclass(slots=True)
@@ -58,19 +68,19 @@ class Forkserver:
     """Controls the forkserver, which starts the workers, and its parent, the orphan guard.
 
     Call `ensure_running` first and `stop` last. Forks block, and must not run concurrently (see
-    `ProcessFactory`). Once `lost` is set, call `try_recover_shared`. If that returns False, wait
-    with `wait_for_guard_exit`, and then call `recover`.
+    `ProcessFactory`). `fork`, `check_not_lost` and `take_exit_code` set `lost` when they find that
+    a forkserver has died, and `recover_if_lost` replaces it.
 
     Args:
         will: The message that the guard publishes if the agent dies.
-        preload_torch: Whether the base forkserver imports torch, as it does in ring mode.
+        mode: The training mode. Only in ring mode does the base forkserver import torch.
     """
 
-    def __init__(self, will: LastWill | None = None, *, preload_torch: bool = True) -> None:
+    def __init__(self, will: LastWill | None = None, *, mode: Mode) -> None:
         self.will = will
-        self._preload_torch = preload_torch
+        self._mode = mode
         self._context = multiprocessing.get_context("forkserver")
-        self._context.set_forkserver_preload([_PRELOAD])
+        self._context.set_forkserver_preload([_PRELOAD_MODULE])
         self._stopped = False
         # The shared forkservers, by the modules that they import.
         self._shared: dict[tuple[str, ...], SharedForkserver] = {}
@@ -82,10 +92,6 @@ class Forkserver:
     def lost(self) -> bool:
         """Whether a forkserver has exited unexpectedly, and has not been replaced yet."""
         return self._lost
-
-    def mark_lost(self) -> None:
-        """Record that a fork has found the forkserver dead."""
-        self._lost = True
 
     @property
     def guard_pid(self) -> int | None:
@@ -109,16 +115,16 @@ class Forkserver:
             AGENT_WILL: will,
             AGENT_SCRATCH: stdlib_internals.temp_dir(),
         }
-        if not self._preload_torch and PRELOAD not in os.environ:
+        if self._mode != "ring" and MODULES_VARIABLE not in os.environ:
             # A script may set environment variables before it imports torch, so its first start
             # imports torch itself.
-            variables[PRELOAD] = f"{rank_process.__name__},{store.__name__}"
+            variables[MODULES_VARIABLE] = f"{rank_process.__name__},{store.__name__}"
         if "PYTHONHASHSEED" not in os.environ:
             # Make `hash()` of strings, and thus set order, identical on all nodes and after a
             # resume.
             variables["PYTHONHASHSEED"] = "0"
         hidden_from_scripts = set(variables)
-        if self._preload_torch:
+        if self._mode == "ring":
             # A ring worker passes the seed on to its subprocesses. A rank gets the environment
             # that it would have under torchrun.
             hidden_from_scripts.discard("PYTHONHASHSEED")
@@ -140,7 +146,7 @@ class Forkserver:
         shared: tuple[str, ...] = (),
         no_python: bool = False,
     ) -> ProcessHandle:
-        """Fork a ring worker, or a rank process if ``channel`` is given.
+        """Fork a ring worker or a rank process, depending on the mode.
 
         Waits until the forkserver is ready.
 
@@ -158,7 +164,7 @@ class Forkserver:
         out, out_end = self._context.Pipe(duplex=False)
         err, err_end = self._context.Pipe(duplex=False)
         try:
-            if channel is None:
+            if self._mode == "ring":
                 process = self._context.Process(
                     target=process_main.main, args=(spec, out_end, err_end, imports)
                 )
@@ -168,7 +174,9 @@ class Forkserver:
                     target=target, args=(spec, out_end, err_end, channel, imports)
                 )
             self._start(process, shared)
-        except BaseException:
+        except BaseException as error:
+            if isinstance(error, EOFError | ConnectionError):
+                self._lost = True
             out.close()
             err.close()
             raise
@@ -189,17 +197,18 @@ class Forkserver:
         Raises the same errors as ``fork``.
         """
         process = self._context.Process(target=main)
-        shared = () if self._preload_torch else TORCH
+        shared = () if self._mode == "ring" else TORCH
         self._start(process, shared)
         return process
 
-    def share(self, modules: tuple[str, ...]) -> SharedForkserver:
-        """Return the forkserver that imports ``modules``, and start it if necessary.
+    def ensure_shared_running(self, modules: tuple[str, ...]) -> None:
+        """Start the forkserver that imports ``modules`` if necessary.
 
-        Raises the errors of ``fork``.
+        The base forkserver forks the one for torch, which forks all further ones. This may
+        therefore start the one for torch first. Raises the errors of ``fork``.
         """
-        if self.has_shared(modules, ready=False):
-            return self._shared[modules]
+        if self.is_running(modules):
+            return
 
         address = str(Path(stdlib_internals.temp_dir(), f"sock-{secrets.token_hex(6)}"))
         status, child_status = self._context.Pipe()
@@ -218,58 +227,69 @@ class Forkserver:
             if row is not None:
                 self._base_pid = row.parent
         self._shared[modules] = SharedForkserver(address, process, status)
-        return self._shared[modules]
 
-    def has_shared(self, modules: tuple[str, ...], *, ready: bool) -> bool:
-        """Return whether a forkserver for ``modules`` runs and, if ``ready``, has loaded them.
+    def is_running(self, modules: tuple[str, ...]) -> bool:
+        """Return whether a forkserver for ``modules`` runs. It may still be importing them.
 
         This is true for an empty tuple, which needs only the base forkserver.
         """
         if not modules:
             return True
         server = self._shared.get(modules)
-        if server is None or not server.is_running:
-            return False
-        return not ready or server.status.poll()
+        return server is not None and server.is_running
+
+    def is_ready(self, modules: tuple[str, ...]) -> bool:
+        """Return whether a forkserver for ``modules`` runs and has imported them."""
+        if not modules:
+            return True
+        return self.is_running(modules) and self._shared[modules].status.poll()
 
     def _start(self, process: ForkServerProcess, shared: tuple[str, ...]) -> None:
         if not shared:
             process.start()
             return
-        base = stdlib_internals.switch_forkserver(self.share(shared).address)
+        self.ensure_shared_running(shared)
+        base = stdlib_internals.switch_forkserver(self._shared[shared].address)
         try:
             process.start()
         finally:
             stdlib_internals.switch_forkserver(base)
 
     def check_not_lost(self) -> None:
-        """Raise ``EOFError`` if a forkserver has died.
-
-        Only the fork of a worker may recover from that.
-        """
-        if self._lost or not self._is_guard_alive():
+        """Raise ``EOFError`` if `lost` is set, and set it first if the orphan guard has died."""
+        if not self._is_guard_alive():
+            self._lost = True
+        if self._lost:
             raise EOFError("the forkserver has exited")
 
-    def try_recover_shared(self) -> bool:
-        """Recover from the loss of shared forkservers, if the base forkserver is still running.
+    async def recover_if_lost(self) -> None:
+        """Make forks possible again if `lost` is set. Call this from the main thread."""
+        import asyncio  # noqa: PLC0415 - The agent starts the forkserver before this slow import.
 
-        On success, this forgets the dead forkservers, clears `lost` and returns True. The next fork
-        replaces them.
-        """
-        if all(server.is_running for server in self._shared.values()):
-            return False
-        if self._base_pid is None or procfs.is_ending(self._base_pid):
-            return False
-        self._shared = {
-            modules: server for modules, server in self._shared.items() if server.is_running
-        }
+        if not self._lost:
+            return
+        if self._find_lost_process() is _LostProcess.SHARED:
+            # The next fork that needs a dead forkserver replaces it.
+            self._shared = {
+                modules: server for modules, server in self._shared.items() if server.is_running
+            }
+        else:
+            await asyncio.to_thread(self._wait_for_guard_exit, _GUARD_EXIT_TIMEOUT)
+            self._restart_base()
         self._lost = False
-        return True
+
+    def _find_lost_process(self) -> _LostProcess:
+        if all(server.is_running for server in self._shared.values()):
+            return _LostProcess.BASE
+        if self._base_pid is None or procfs.is_ending(self._base_pid):
+            return _LostProcess.BASE
+        return _LostProcess.SHARED
 
     def take_exit_code(self, handle: ProcessHandle) -> int | None:
         """Return a worker's exit status or negated signal number, or None if it is running.
 
-        The exit status can be read only once.
+        The exit status can be read only once. If the worker's forkserver has died, this sets
+        `lost` and reports SIGKILL.
         """
         if not wait([handle.process.sentinel], 0):
             return None
@@ -284,11 +304,8 @@ class Forkserver:
         handle.process.join(timeout=1.0)
         return code
 
-    def recover(self) -> None:
-        """Restart the orphan guard and the forkserver.
-
-        Call this from the main thread, after `wait_for_guard_exit`.
-        """
+    def _restart_base(self) -> None:
+        """Restart the orphan guard and the base forkserver."""
         tracker = stdlib_internals.resource_tracker_pid()
         if not self._is_guard_alive():
             # A guard that was killed did not clean up, and its orphans have been reparented to the
@@ -296,7 +313,6 @@ class Forkserver:
             sweep(frozenset(pid for pid in (tracker, self.guard_pid) if pid), seconds=1.0)
         self.ensure_running()
         self._shared = {}
-        self._lost = False
 
     def stop(self, seconds: float) -> bool:
         """Stop the orphan guard, the forkserver and their descendants. Returns False on timeout."""
@@ -306,13 +322,13 @@ class Forkserver:
         if self.guard_pid:
             with suppress(ProcessLookupError):
                 os.kill(self.guard_pid, signal.SIGUSR1)
-        ended = self.wait_for_guard_exit(seconds)
+        ended = self._wait_for_guard_exit(seconds)
         # The agent exits with `os._exit`, which skips multiprocessing's own cleanup of this
         # directory.
         shutil.rmtree(stdlib_internals.temp_dir(), ignore_errors=True)
         return ended
 
-    def wait_for_guard_exit(self, seconds: float) -> bool:
+    def _wait_for_guard_exit(self, seconds: float) -> bool:
         """Wait up to `seconds` for the orphan guard to exit. Returns False on timeout."""
         deadline = monotonic() + seconds
         while self._is_guard_alive():

@@ -60,7 +60,7 @@ _Reply = int | None
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class _RunningSaver:
+class _RunningSave:
     """The task that supervises this node's saver. It returns the reason for a failure, or None."""
 
     leader: str
@@ -92,7 +92,7 @@ class GroupSaver(Saver):
         super().__init__(context, snapshots, fork, post)
         self._ranks = ranks
         self._loop = asyncio.get_running_loop()
-        self._saver: _RunningSaver | None = None  # None unless it is running.
+        self._running_save: _RunningSave | None = None  # None unless it is running.
         self._leading = asyncio.Lock()
         snapshots.on_request = self._on_request
 
@@ -115,14 +115,14 @@ class GroupSaver(Saver):
         request = _Lead(addresses, after_failure)
         if not await self._request_all({leader: addresses[leader]}, request, IDLE_TIMEOUT):
             return f"node {leader} failed to start the save on all nodes"
-        if self._saver is None and self._snapshots.is_unsaved(after_failure=after_failure):
+        if self._running_save is None and self._snapshots.is_unsaved(after_failure=after_failure):
             return "the save has failed, or has started without this node"
         return await self._wait_for_saver()
 
     async def _wait_for_saver(self) -> str | None:
         """Wait until no saver runs. Return why the last one has failed, if it has."""
         problem = None
-        while (saver := self._saver) is not None:  # Another leader may replace the saver.
+        while (saver := self._running_save) is not None:  # Another leader may replace the saver.
             await asyncio.wait([saver.task])
             problem = "a node stopped responding" if saver.task.cancelled() else saver.task.result()
         return problem
@@ -167,14 +167,14 @@ class GroupSaver(Saver):
             case _Lead():
                 # No requester gets a reply before its own saver has been started.
                 async with self._leading:
-                    if self._saver is None:
+                    if self._running_save is None:
                         has_started = await self._lead(request)
                         if not has_started:
                             return None
             case _Join(group=group):
                 # Nodes that disagree about an unresponsive node choose different leaders. The
                 # lexicographically smallest leader takes precedence.
-                if self._saver is not None and self._saver.leader < group.nodes[0]:
+                if self._running_save is not None and self._running_save.leader < group.nodes[0]:
                     return None
                 self._start(group, listener=None)
         return latest.generation
@@ -197,24 +197,25 @@ class GroupSaver(Saver):
 
     def _start(self, group: SaverGroup, listener: socket.socket | None) -> asyncio.Task[str | None]:
         """Start this node's saver, canceling a running one. Only the leader has a `listener`."""
-        if self._saver is not None:
-            self._saver.task.cancel()
+        if self._running_save is not None:
+            self._running_save.task.cancel()
         task = asyncio.create_task(self._run(group, listener))
         task.add_done_callback(self._on_ended)
-        self._saver = _RunningSaver(group.nodes[0], task)
+        self._running_save = _RunningSave(group.nodes[0], task)
         self._ranks.announce_saver("running")
         return task
 
     def _on_ended(self, task: asyncio.Task[str | None]) -> None:
         """Report a saver's outcome to the ranks, unless a later saver has replaced it."""
-        if self._saver is None or self._saver.task is not task:
+        if self._running_save is None or self._running_save.task is not task:
             return
-        self._saver = None
-        if task.cancelled() or task.result() is not None:
+        self._running_save = None
+        if task.cancelled() or task.exception() is not None or task.result() is not None:
             self._ranks.announce_saver("failed")
         else:
             self._ranks.announce_saver("succeeded")
 
     async def _run(self, group: SaverGroup, listener: socket.socket | None) -> str | None:
-        request = GroupSave(self._context, group, self._ranks.attachment(), listener)
+        address = self._snapshots.listen()
+        request = GroupSave(self._context, group, self._ranks.attachment(address), listener)
         return await self._run_process(request, after_failure=group.after_failure)

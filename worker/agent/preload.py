@@ -21,7 +21,7 @@ from reknit.worker.process.script_misuse import print_notice
 
 from .orphan_guard import AGENT_PID, AGENT_SCRATCH, AGENT_WILL, start_guard
 
-PRELOAD = "REKNIT_PRELOAD_MODULES"
+MODULES_VARIABLE = "REKNIT_PRELOAD_MODULES"
 """Environment variable with a comma-separated list of modules to preload instead of the default
 ones.
 """
@@ -59,8 +59,8 @@ def _set_up_forkserver() -> None:
 
     process_title.set_title("reknit forkserver: importing modules")
     modules = list(WARM)
-    if PRELOAD in os.environ:
-        modules = os.environ[PRELOAD].replace(",", " ").split()
+    if MODULES_VARIABLE in os.environ:
+        modules = os.environ[MODULES_VARIABLE].replace(",", " ").split()
     for name in os.environ.pop(TEMPORARY, "").split(","):
         os.environ.pop(name, None)
 

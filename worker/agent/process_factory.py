@@ -21,7 +21,6 @@ from .forkserver import Forkserver
 from .worker_process import ForkedProcess, LivenessLocks
 
 _SLOW_LOADING_SECONDS = 30.0  # A fork that takes longer is reported on the console.
-_GUARD_EXIT_TIMEOUT = 10.0
 _STORE_EXIT_TIMEOUT = 5.0
 
 
@@ -59,7 +58,7 @@ class ProcessFactory:
         async with self.lock:
             with suppress(OSError, EOFError):  # The next fork of a worker reports the cause.
                 self._forkserver.check_not_lost()
-                await asyncio.to_thread(self._forkserver.share, modules)
+                await asyncio.to_thread(self._forkserver.ensure_shared_running, modules)
 
     async def fork_worker_locked(self, spec: WorkerSpec, shared: tuple[str, ...]) -> ForkedProcess:
         """Fork a worker or a standby that inherits the modules ``shared``.
@@ -113,14 +112,17 @@ class ProcessFactory:
                 return await asyncio.to_thread(self._forkserver.fork_with_torch, main)
 
         # A cancellation must not release the lock while the thread is forking.
-        return await asyncio.shield(fork())
+        forking = asyncio.create_task(fork())
+        try:
+            return await asyncio.shield(forking)
+        except asyncio.CancelledError:
+            forking.add_done_callback(_kill_abandoned_process)
+            raise
 
     async def recover_forkserver_locked(self) -> None:
         """Replace the forkserver if it has died."""
         assert self.lock.locked()
-        if self._forkserver.lost and not self._forkserver.try_recover_shared():
-            await asyncio.to_thread(self._forkserver.wait_for_guard_exit, _GUARD_EXIT_TIMEOUT)
-            self._forkserver.recover()
+        await self._forkserver.recover_if_lost()
 
     def start_store(self, listener: socket.socket, on_error: Callable[[str], None]) -> None:
         """Start the TCPStore process in the background, and take ownership of ``listener``."""
@@ -128,7 +130,7 @@ class ProcessFactory:
         self._store_start.add_done_callback(lambda _: listener.close())
 
     async def _fork_store(self, listener: socket.socket, on_error: Callable[[str], None]) -> None:
-        if not self._forkserver.has_shared(TORCH, ready=False):
+        if not self._forkserver.is_running(TORCH):
             # A script that never connects should not pay for an import of torch.
             await readable(listener)
         async with self.lock:
@@ -152,3 +154,8 @@ class ProcessFactory:
         if store is not None:
             store.kill()
             await asyncio.to_thread(store.join, _STORE_EXIT_TIMEOUT)
+
+
+def _kill_abandoned_process(forking: asyncio.Task[ForkServerProcess]) -> None:
+    if not forking.cancelled() and forking.exception() is None:
+        forking.result().kill()

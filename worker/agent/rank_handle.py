@@ -37,7 +37,14 @@ class RankStop:
     """Chooses a rank's stop signal, and defers it while the rank saves its state.
 
     Only `request` and `send_deferred_signal` send anything. The other methods record what the rank
-    has reported.
+    has reported. The usual sequences are:
+
+    - Graceful stop: `request` sends a message. When the rank has saved, the agent calls
+      `mark_saved`, `observe_loop` and `send_deferred_signal`. The rank then counts as outside its
+      loop, so no SIGKILL follows the signal.
+    - Forced stop: `request` sends the signal immediately.
+    - External SIGTERM: `observe_loop` records it, and `send_deferred_signal` sends it back to the
+      rank. The phase remains `NOT_REQUESTED`.
     """
 
     def __init__(self, channel: socket.socket) -> None:
@@ -127,7 +134,7 @@ class RankProcess:
         channel: The control socket.
         reserved_socket: Reserved for the store of rank 0, or for TensorFlow's server.
         started_at: Monotonic time at which the script was started; None while the process is idle.
-        progress: The latest periodic report.
+        latest_report: The latest periodic report.
         training: The rates and the idle time that are derived from the reports.
         error: The exception that the script raised before any stop request.
         unsaved_result: Why the final checkpoint is not durable.
@@ -140,7 +147,7 @@ class RankProcess:
     reserved_socket: socket.socket
     incarnation: int
     started_at: float | None = None
-    progress: Progress | None = None
+    latest_report: Progress | None = None
     training: RankProgress = dataclasses.field(default_factory=RankProgress)
     final_stall: FinalStall = dataclasses.field(default_factory=FinalStall)
     error: RankError | None = None
@@ -162,12 +169,43 @@ class RankProcess:
     @property
     def stack(self) -> str:
         """The latest Python stack that the rank has reported, which may be empty."""
-        return "" if self.progress is None else self.progress.stack
+        return "" if self.latest_report is None else self.latest_report.stack
 
     def observe_loop(self, message: agent_channel.Looping) -> None:
         """Record that the script has entered or left `state.loop()`."""
         self.stop.observe_loop(message)
         self.training.observe_looping(time.monotonic(), looping=message.looping)
+
+    def mark_started(self) -> None:
+        """Record that the process starts to run the script."""
+        self.started_at = time.monotonic()
+
+    def attach(self, step_counter_fd: int) -> None:
+        """Record that the script uses `reknit.State`, and take ownership of its step counter."""
+        self.step_counter_fd = step_counter_fd
+        self.attached = True
+
+    def observe_error(self, error: RankError) -> None:
+        """Record the script's exception, unless a stop request may have caused it."""
+        if self.stop.phase is StopPhase.NOT_REQUESTED:
+            self.error = error
+            self.final_stall.freeze(time.monotonic())
+
+    def start_final_save(self) -> None:
+        """Record that the rank is writing a final checkpoint."""
+        self.is_saving = True
+
+    def end_final_save(self) -> None:
+        """Record that the final save has ended."""
+        self.is_saving = False
+
+    def observe_replication(self, message: agent_channel.ReplicationChanged) -> None:
+        """Record whether the replication of snapshots is failing."""
+        self.replication_error = message.error
+
+    def observe_result(self, message: agent_channel.ResultChanged) -> None:
+        """Record whether the final checkpoint is durable."""
+        self.unsaved_result = message.error
 
     def end_loop(self) -> None:
         """Record that the rank runs no further step, because it waits to be stopped."""
@@ -175,7 +213,7 @@ class RankProcess:
 
     def observe_progress(self, progress: Progress, now: float) -> None:
         """Record a periodic report of the rank."""
-        self.progress = progress
+        self.latest_report = progress
         self.final_stall.observe(now, progress)
         self.training.observe_report(now, progress.collective_count, progress.metrics)
 
@@ -189,7 +227,7 @@ class RankProcess:
         """
         assert self.started_at is not None
         self.training.observe_counter(step_counter.read(self.step_counter_fd))
-        stall = None if self.progress is None else self.progress.stall
+        stall = None if self.latest_report is None else self.latest_report.stall
         stall = self.training.observe_idle_time(stall, time.monotonic(), stall_after)
         if stall is not None:
             stall = msgspec.structs.replace(stall, stack=self.stack)

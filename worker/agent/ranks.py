@@ -1,4 +1,4 @@
-"""The agent's I/O in restart mode: starts and stops ranks, and handles their control messages.
+"""The agent's I/O in restart mode: starts and stops ranks, and forwards the job's events to them.
 
 ``decision/ranks.py`` decides when ranks start and stop.
 """
@@ -13,8 +13,6 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 
-import msgspec
-
 from reknit.checkpoint.naming import generation_of, run_of
 from reknit.config.child_process_env import AgentContext
 from reknit.events import (
@@ -23,13 +21,11 @@ from reknit.events import (
     Event,
     JobSubmitted,
     NodeProgress,
-    NumericalChecks,
     NumericalFaultReported,
     ReductionServerJoined,
     ReductionServerLeft,
     SizeLimited,
     UsableSizesReported,
-    Waits,
     WorkerHeartbeat,
     WorldChanged,
 )
@@ -43,51 +39,29 @@ from reknit.worker.restart.environment import (
 
 from .decision.actions import Post
 from .decision.inputs import (
-    Blocked,
     Exited,
     Input,
-    RankConnecting,
-    RestartRequested,
-    SnapshotsChanged,
 )
 from .import_records import StandbyRole
-from .progress import node_progress
+from .rank_attachment import AttachmentState, LocalAttempt
 from .rank_events import RankEvents
-from .rank_handle import RankProcess, StopPhase
+from .rank_group import RankGroup
+from .rank_handle import RankProcess
+from .rank_messages import RankMessageHandler
 from .rank_output import STDIN, RankOutput
 from .rank_ports import RankPorts
-from .run_progress import RunProgress
 from .snapshot_store import SnapshotStore
 from .worker_process import WorkerProcess
-
-# The rank that waits least in collectives is the likeliest straggler. But rank 0 also waits least
-# while it evaluates alone, so a heartbeat includes the stack of the next candidate too.
-_STACKS_PER_HEARTBEAT = 2
-
-
-@dataclasses.dataclass(slots=True)
-class _Attempt:
-    """The latest attempt that this node has started. The defaults apply before the first one."""
-
-    events: RankEvents
-    spec: JobSubmitted
-    generation: int = 0
-    node_of_rank: Sequence[str] = ()
-    local_workers: Sequence[str] = ()  # In rank order.
-    numerical_checks: NumericalChecks = dataclasses.field(default_factory=NumericalChecks)
-    snapshot_spares: tuple[tuple[str, str], ...] = ()
-    is_resize_deferred: bool = False
 
 
 class Ranks:
     """Manages the rank processes of one node in restart mode.
 
     A process passes through `ports.reserve`, `add` (idle), `start` (running the script), optionally
-    `stop`, and `on_exit`. Its control messages update its `RankProcess`, and may become reducer
-    inputs or events. A rank is *attached* once its script uses ``reknit.State``.
+    `stop`, and `on_exit`. A rank is *attached* once its script uses ``reknit.State``.
 
-    This object outlives the ranks, and passes what it knows about the run to each new attempt in
-    `attachment`. All methods run on the agent's event loop.
+    `RankGroup` holds the processes, `RankMessageHandler` handles their control messages, and
+    `AttachmentState` keeps what later attempts must know. All methods run on the event loop.
 
     Args:
         context: The agent's configuration.
@@ -109,25 +83,21 @@ class Ranks:
         self._context = context
         self._options = context.ranks
         self._running = running
-        self._dispatch = dispatch
         self._post = post
         self._snapshots = snapshots
 
         # This node's processes and resources.
-        self._processes: dict[str, RankProcess] = {}
+        self._group = RankGroup(running)
         self.ports = RankPorts(context)
         self._cpus_by_gpu: list[tuple[int, ...]] = []
 
-        # What the ranks of later attempts must know about the run.
-        self._run_progress = RunProgress(context.run)
-        self._event_log = ""
-        self._servers: dict[str, ReductionServerJoined] = {}
-        self._resume_tests: dict[str, agent_channel.ResumeTestProgress] = {}  # By worker.
-
-        self._attempt = _Attempt(RankEvents(context.run, 0, post), JobSubmitted(run="", script=""))
+        self._attachment = AttachmentState(context.run, snapshots)
+        self._messages = RankMessageHandler(
+            self._group, self._attachment, snapshots, self.output, dispatch
+        )
 
     def __contains__(self, worker: str) -> bool:
-        return worker in self._processes
+        return worker in self._group.processes
 
     async def find_cpus(self) -> None:
         """Determine the CPUs of each local rank, if ``--numa-binding`` is set.
@@ -156,77 +126,60 @@ class Ranks:
 
     def add(self, worker: str, process: RankProcess) -> None:
         """Start receiving control messages from a newly forked rank process."""
-        self._processes[worker] = process
+        self._group.processes[worker] = process
         process.channel.setblocking(False)
-        asyncio.get_running_loop().add_reader(process.channel, self._receive, worker)
+        asyncio.get_running_loop().add_reader(process.channel, self._messages.receive, worker)
 
     # --- Events of the job ---
 
     def on_event(self, event: Event) -> None:
         """Track the progress of the run, and forward the events that concern the ranks."""
-        self._run_progress.on_event(event)
+        self._attachment.on_event(event)
         run = self._context.run
         match event:
             case CheckpointCommitted() if run_of(event.checkpoint) == run:
                 self._release_superseded(generation_of(event.checkpoint))
             case CheckpointRequested():
-                self._send_to_attached(agent_channel.SaveRequested(event.at_step))
+                self._group.send_to_attached(agent_channel.SaveRequested(event.at_step))
             case NumericalFaultReported() if event.run == run:
-                self._prepare_rollback(event)
+                self._group.prepare_rollback(event)
             case UsableSizesReported() | SizeLimited() if event.run == run:
                 self._on_size_event(event)
             case ReductionServerJoined() | ReductionServerLeft() if event.run == run:
-                self._on_server_event(event)
+                self._group.send_to_attached(agent_channel.ServerChanged(event))
 
     def _release_superseded(self, checkpoint_generation: int) -> None:
         """On a spare node, free the snapshots once a later attempt has committed a checkpoint."""
-        if self._context.mode == "restart" and checkpoint_generation > self._attempt.generation:
+        if self._context.mode == "restart" and checkpoint_generation > self._group.generation:
             for name in self._snapshots.paths():
                 self._snapshots.release(name)
 
     def _on_size_event(self, event: UsableSizesReported | SizeLimited) -> None:
-        if event.generation != self._attempt.generation:
+        attempt = self._group.attempt
+        if attempt is None or event.generation != attempt.generation:
             return
         if isinstance(event, UsableSizesReported):
-            if event.excludes(len(self._attempt.node_of_rank)):
-                self._use_sigkill_for_stop()
-        elif event.is_deferred != self._attempt.is_resize_deferred:
-            self._attempt.is_resize_deferred = event.is_deferred
-            self._send_to_attached(agent_channel.ResizeDeferred(event.is_deferred))
-
-    def _on_server_event(self, event: ReductionServerJoined | ReductionServerLeft) -> None:
-        if isinstance(event, ReductionServerJoined):
-            self._servers[event.server] = event
-        elif event.server in self._servers and self._servers[event.server].address == event.address:
-            del self._servers[event.server]
-        self._send_to_attached(agent_channel.ServerChanged(event))
+            if event.excludes(len(attempt.node_of_rank)):
+                self._group.use_sigkill_for_stop()
+        elif event.is_deferred != attempt.is_resize_deferred:
+            attempt.is_resize_deferred = event.is_deferred
+            self._group.send_to_attached(agent_channel.ResizeDeferred(event.is_deferred))
 
     @property
     def generation(self) -> int:
         """The generation of the latest attempt that this node has started."""
-        return self._attempt.generation
+        return self._group.generation
 
     def use_event_log(self, event_log: str) -> None:
         """Set the event log on whose behalf the ranks commit checkpoints."""
-        self._event_log = event_log
-        self._send_to_attached(agent_channel.EventLogReplaced(event_log))
+        self._attachment.use_event_log(event_log)
+        self._group.send_to_attached(agent_channel.EventLogReplaced(event_log))
 
     def announce_saver(self, status: agent_channel.SaverStatus) -> None:
         """Notify the ranks that a saver has started or ended. The agent outlives the saver."""
-        self._send_to_attached(agent_channel.SaverChanged(status))
+        self._group.send_to_attached(agent_channel.SaverChanged(status))
         if status == "running":
-            self._report_snapshots()
-
-    def _report_snapshots(self) -> None:
-        are_saving = any(process.is_saving for process in self._processes.values())
-        self._dispatch_soon(SnapshotsChanged(time.monotonic(), are_saving))
-
-    def _send_to_attached(self, message: agent_channel.Message) -> None:
-        for process in self._processes.values():
-            if process.attached:
-                # The rank has died, or no longer reads messages because its loop has ended.
-                with suppress(OSError):
-                    agent_channel.send(process.channel, message)
+            self._messages.report_snapshots()
 
     # --- Starting and stopping ---
 
@@ -234,7 +187,7 @@ class Ranks:
         """Return a duplicate of the TCPStore's listening socket, if this node hosts the store."""
         if self._options.tf_config or not uses_agent_store(world):
             return None
-        master = self._processes.get(world.members[0].worker)
+        master = self._group.processes.get(world.members[0].worker)
         if master is None:
             return None
         return master.reserved_socket.dup()
@@ -254,24 +207,27 @@ class Ranks:
         """
         node_of_rank = [member.node for member in world.members]
         ranks = [rank for rank, node in enumerate(node_of_rank) if node == self._context.node]
-        self._attempt = _Attempt(
+        attempt = LocalAttempt(
             events=RankEvents(self._context.run, world.generation, self._post),
             spec=spec,
             generation=world.generation,
             node_of_rank=node_of_rank,
             local_workers=[world.members[rank].worker for rank in ranks],
+            rank_zero_worker=world.members[0].worker,
             numerical_checks=world.numerical_checks,
             snapshot_spares=world.snapshot_spares,
         )
+        self._group.start_attempt(attempt)
         if not keep_ports:
-            for worker in self._attempt.local_workers:
-                self._processes[worker].reserved_socket.close()
+            for worker in attempt.local_workers:
+                self._group.processes[worker].reserved_socket.close()
             if not uses_agent_store(world):
                 self.ports.release_master_port()
         for local_rank, rank in enumerate(ranks):
             self._start_rank(world, rank, local_rank)
 
     def _start_rank(self, world: WorldChanged, rank: int, local_rank: int) -> None:
+        attempt = self._group.started_attempt
         worker = world.members[rank].worker
         directory = self.output.directory_of(world.restarts, local_rank)
         environment = rank_environment(
@@ -287,25 +243,16 @@ class Ranks:
             environment=environment,
             local_rank=local_rank,
             streams=streams,
-            stall_after=self._stall_after,
-            require_hang_detection=self._attempt.spec.require_hang_detection,
+            stall_after=attempt.stall_after,
+            require_hang_detection=attempt.spec.require_hang_detection,
             cpus=numa_binding.cpus_of(self._cpus_by_gpu, local_rank),
         )
 
-        process = self._processes[worker]
-        process.started_at = time.monotonic()
+        process = self._group.processes[worker]
+        process.mark_started()
         descriptors = [self.output.console[stream] for stream in streams]
         with suppress(ConnectionError):  # The process has died, and its exit will be reported.
             agent_channel.send(process.channel, start, descriptors)
-
-    @property
-    def _stall_after(self) -> float:
-        # Reporting a stall is slow, so a rank waits for half of the shortest hang timeout before it
-        # reports one.
-        timeout = self._attempt.spec.hang_alert_after
-        if self._attempt.spec.stuck_after:
-            timeout = min(timeout, self._attempt.spec.stuck_after)
-        return timeout / 2
 
     def stop(
         self, worker: str, number: int, request: agent_channel.StopRequested, *, graceful: bool
@@ -319,8 +266,8 @@ class Ranks:
             graceful: Whether all ranks are healthy. If so, a script that uses ``State`` saves
                 before it gets the signal.
         """
-        self._receive_all(worker)
-        process = self._processes[worker]
+        self._messages.receive_all(worker)
+        process = self._group.processes[worker]
         process.final_stall.freeze(time.monotonic())
         process.stop.request(self._running[worker], number, request, graceful=graceful)
 
@@ -329,20 +276,17 @@ class Ranks:
 
         Called after a rank has failed.
         """
-        for worker in self._processes:
-            self._send_deferred_signal(worker)
-
-    def _send_deferred_signal(self, worker: str) -> None:
-        self._processes[worker].stop.send_deferred_signal(self._running[worker])
+        for worker in self._group.processes:
+            self._group.send_deferred_signal(worker)
 
     def on_exit(self, exited: Exited) -> Exited:
         """Remove a rank process that has exited, and add its error and last step to ``exited``."""
-        self._receive_all(exited.worker)
-        counter = step_counter.read(self._processes[exited.worker].step_counter_fd)
+        self._messages.receive_all(exited.worker)
+        counter = step_counter.read(self._group.processes[exited.worker].step_counter_fd)
         process = self._remove(exited.worker)
         has_completed = exited.code == 0 and process.started_at is not None
         if has_completed and not process.attached:
-            for flag in _flags_that_need_state(self._attempt.spec):
+            for flag in _flags_that_need_state(self._group.started_attempt.spec):
                 self.output.warn_once(
                     f"{flag} had no effect, because the script has not run a loop of reknit.State"
                 )
@@ -354,7 +298,7 @@ class Ranks:
             step = counter.step
             idle_seconds = exited.now - counter.step_at
         if process.started_at is not None:
-            self._attempt.events.publish_last_step(step, idle_seconds, counter)
+            self._group.started_attempt.events.publish_last_step(step, idle_seconds, counter)
         process.training.observe_counter(counter)
         lifetime = 0.0 if process.started_at is None else exited.now - process.started_at
         return dataclasses.replace(
@@ -371,7 +315,7 @@ class Ranks:
         )
 
     def _remove(self, worker: str) -> RankProcess:
-        process = self._processes.pop(worker)
+        process = self._group.processes.pop(worker)
         asyncio.get_running_loop().remove_reader(process.channel)
         process.close()
         return process
@@ -381,202 +325,19 @@ class Ranks:
         await asyncio.to_thread(self._snapshots.close)
         await self.output.flush()
 
-    # --- Heartbeats ---
+    # --- Reports ---
 
     def heartbeats(self) -> tuple[WorkerHeartbeat, ...]:
         """Return a heartbeat for each rank that is running."""
-        heartbeats = []
-        waits = self._waits()
-        for worker, process in self._processes.items():
-            if process.started_at is None:
-                continue
-            pid = self._running[worker].handle.pid
-            heartbeats.append(process.heartbeat(worker, pid, waits.get(worker), self._stall_after))
-        return tuple(heartbeats)
+        return self._group.heartbeats()
 
     def progress(self) -> NodeProgress | None:
         """Return the step and the metrics of the running ranks, or None if no rank is running."""
-        running = []
-        for worker in self._attempt.local_workers:
-            process = self._processes.get(worker)
-            if process is not None and process.started_at is not None:
-                running.append(process)
-        if running:
-            running[0].training.observe_counter(step_counter.read(running[0].step_counter_fd))
-        return node_progress([process.training for process in running])
+        return self._group.progress()
 
-    def _waits(self) -> dict[str, Waits]:
-        """Return each worker's time in collectives.
-
-        Stacks are large, so only the likeliest stragglers keep theirs.
-        """
-        waits: dict[str, Waits] = {}
-        for worker, process in self._processes.items():
-            if process.progress is not None and process.progress.waits is not None:
-                waits[worker] = process.progress.waits
-
-        def total_wait(worker: str) -> float:
-            return sum(window.waiting for window in waits[worker].windows)
-
-        for worker in sorted(waits, key=total_wait)[_STACKS_PER_HEARTBEAT:]:
-            waits[worker] = Waits(waits[worker].windows)
-        return waits
-
-    # --- Control messages ---
-
-    def _receive_all(self, worker: str) -> None:
-        while self._receive(worker):
-            pass
-
-    def _receive(self, worker: str) -> bool:
-        """Handle one control message from a rank process.
-
-        Returns False if no message was available.
-        """
-        process = self._processes[worker]
-        try:
-            message, descriptors = agent_channel.receive(process.channel)
-        except BlockingIOError:
-            return False
-        except EOFError:
-            asyncio.get_running_loop().remove_reader(process.channel)
-            return False
-        self._handle(worker, message, descriptors)
-        return True
-
-    def _handle(self, worker: str, message: agent_channel.Message, descriptors: list[int]) -> None:  # noqa: C901, PLR0912 - There is one case for each message.
-        process = self._processes[worker]
-        match message:
-            case agent_channel.Progress():
-                process.observe_progress(message, time.monotonic())
-                # Only a report after the signal counts, because the rank may have left the
-                # collective since its previous report.
-                if message.blocked and process.stop.phase is StopPhase.SIGNALED:
-                    self._dispatch_soon(Blocked(worker, time.monotonic()))
-            case agent_channel.FeatureDisabled(warning=warning):
-                self.output.warn_once(warning)
-            case agent_channel.Raised() if process.stop.phase is StopPhase.NOT_REQUESTED:
-                process.error = message.error
-                process.final_stall.freeze(time.monotonic())
-            case agent_channel.Connecting():
-                self._dispatch_soon(RankConnecting(worker, time.monotonic()))
-            case agent_channel.Attach():
-                process.step_counter_fd = descriptors[0]
-                self._attach(worker)
-            case agent_channel.HoldFile(name=name):
-                self._snapshots.hold(name, descriptors[0])
-            case agent_channel.Peers():
-                self._snapshots.peers = message
-                self._report_snapshots()
-            case agent_channel.FinalSaveStarted():
-                process.is_saving = True
-                self._report_snapshots()
-            case agent_channel.FinalSaveEnded(saved=saved):
-                process.is_saving = False
-                self._snapshots.mark_saved(saved)
-                self._report_snapshots()
-            case agent_channel.ReleaseFile(name=name):
-                self._snapshots.release(name)
-            case agent_channel.ReplicationChanged():
-                process.replication_error = message.error
-            case agent_channel.ResultChanged():
-                process.unsaved_result = message.error
-            case agent_channel.ResizeAllowed():
-                self._dispatch_soon(
-                    RestartRequested("the world size can now change", time.monotonic())
-                )
-            case _:
-                self._handle_stop_message(worker, message)
-
-    def _handle_stop_message(self, worker: str, message: agent_channel.Message) -> None:
-        """Handle the messages that can cause a stop signal. Any other one may carry an event."""
-        process = self._processes[worker]
-        events = self._attempt.events
-        match message:
-            case agent_channel.Looping():
-                process.observe_loop(message)
-                if not message.looping:
-                    self._send_deferred_signal(worker)
-            case agent_channel.ReadyToStop():
-                process.stop.mark_saved()
-                process.end_loop()
-                self._send_deferred_signal(worker)
-            case agent_channel.ResumeTestProgress():
-                self._resume_tests[worker] = message
-                if message.running is not None:
-                    process.stop.use_sigkill()
-                    process.end_loop()
-                    self._send_deferred_signal(worker)
-                    self._dispatch_soon(
-                        RestartRequested("--test-resume repeats some steps", time.monotonic())
-                    )
-            case agent_channel.SizesRestricted():
-                events.publish_sizes(message, is_rank_zero=self._is_rank_zero(worker))
-                if message.ends_attempt:
-                    self._use_sigkill_for_stop()
-            case agent_channel.FaultFound():
-                if (
-                    report := events.publish_fault(message, self._attempt.node_of_rank)
-                ) is not None:
-                    self._prepare_rollback(report)
-            case _:
-                events.forward(message)
-
-    def _is_rank_zero(self, worker: str) -> bool:
-        return (
-            self._attempt.node_of_rank[0] == self._context.node
-            and worker == self._attempt.local_workers[0]
-        )
-
-    def _prepare_rollback(self, report: NumericalFaultReported) -> None:
-        """Stop ranks that have a suspect state with SIGKILL, so that they cannot save it."""
-        if report.ends_attempt and report.generation == self._attempt.generation:
-            self._use_sigkill_for_stop()
-
-    def _use_sigkill_for_stop(self) -> None:
-        """Replace the stop signal of all started ranks with SIGKILL, and send it if pending."""
-        for worker, process in self._processes.items():
-            if process.started_at is not None:
-                process.stop.use_sigkill()
-                self._send_deferred_signal(worker)
-
-    def _dispatch_soon(self, trigger: Input) -> None:
-        # The reducer may be running now, because it asked to stop this process.
-        asyncio.get_running_loop().call_soon(self._dispatch, trigger)
-
-    def attachment(self) -> agent_channel.Attached:
-        """Return this node's snapshot files and checkpoint settings, for a rank or a saver."""
-        return agent_channel.Attached(
-            generation=self._attempt.generation,
-            files=self._snapshots.paths(),
-            address=self._snapshots.listen(),
-            checkpoint_steps=self._attempt.spec.checkpoint_every_steps,
-            checkpoint_seconds=self._attempt.spec.checkpoint_every_seconds,
-            servers=tuple(self._servers.values()),
-            on_resume_mismatch=self._attempt.spec.on_resume_mismatch,
-            test_resume=self._attempt.spec.test_resume,
-            reached_step=self._run_progress.reached_step,
-            event_log=self._event_log,
-            latest_checkpoint=self._run_progress.latest_checkpoint,
-            history=self._run_progress.history,
-            test_resume_at=self._attempt.spec.test_resume_at or None,
-            allow_dataset_change=self._attempt.spec.allow_dataset_change,
-            on_numerical_fault=self._attempt.spec.on_numerical_fault,
-            numerical_checks=self._attempt.numerical_checks,
-        )
-
-    def _attach(self, worker: str) -> None:
-        progress = self._resume_tests.get(worker, agent_channel.ResumeTestProgress())
-        attached = msgspec.structs.replace(
-            self.attachment(), resume_tests=progress, snapshot_spares=self._attempt.snapshot_spares
-        )
-        self._processes[worker].attached = True
-        with suppress(ConnectionError):
-            agent_channel.send(self._processes[worker].channel, attached)
-            if self._attempt.is_resize_deferred:
-                agent_channel.send(
-                    self._processes[worker].channel, agent_channel.ResizeDeferred(is_deferred=True)
-                )
+    def attachment(self, address: str) -> agent_channel.Attached:
+        """Describe the run and this node's snapshots, which it serves at `address`, for a saver."""
+        return self._attachment.for_node(self._group.attempt, address)
 
 
 def _flags_that_need_state(spec: JobSubmitted) -> list[str]:

@@ -55,7 +55,8 @@ class Saver(abc.ABC):
         self._post = post
         # The remaining pauses in seconds. All calls of `save` share this budget.
         self._retry_pauses = list(_RETRY_PAUSES)
-        # Once the retries are exhausted, later calls of `save` start no further attempt.
+        # Once the retries are exhausted, `_may_need_save` is false. `save` still calls the
+        # subclass, which may have to wait for a save that another node has started.
         self._has_given_up = False
 
     def on_event(self, event: Event) -> None:  # noqa: B027
@@ -74,7 +75,8 @@ class Saver(abc.ABC):
     async def save(self, *, after_failure: bool) -> str | None:
         """Make sure that a checkpoint has the latest complete snapshot.
 
-        Returns the reason if that has failed.
+        Returns the reason if that has failed. After one such failure, later calls start no further
+        attempt, so None means only that there is no new failure to report.
         """
         started_at = time.monotonic()
         while (problem := await self._try_to_save(after_failure=after_failure)) is not None:
@@ -86,7 +88,7 @@ class Saver(abc.ABC):
 
     @abc.abstractmethod
     async def _try_to_save(self, *, after_failure: bool) -> str | None:
-        """Make one attempt if a save is needed, and return the reason for its failure."""
+        """Make one attempt if `_may_need_save` allows it, and return the reason for its failure."""
 
     def _may_need_save(self, *, after_failure: bool) -> bool:
         return not self._has_given_up and self._snapshots.is_unsaved(after_failure=after_failure)

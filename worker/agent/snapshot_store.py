@@ -72,6 +72,10 @@ class SnapshotStore:
         self._server = SideServer(transfer.PURPOSE, serve, limit=_MAX_CONNECTIONS)
         self._listener: Listener | None = None
 
+    def set_peers(self, peers: Peers) -> None:
+        """Record the snapshot addresses of the nodes, as a rank has reported them."""
+        self.peers = peers
+
     def listen(self) -> str:
         """Start serving state snapshots to other nodes.
 

@@ -82,7 +82,7 @@ class StandbyDriver:
         """Return whether a new process would inherit other modules than the idle ones have."""
         shared = self._standbys.shared_modules
         is_outdated = any(process.shared != shared for process in self._workers.forked.values())
-        return is_outdated and self._forkserver.has_shared(shared, ready=True)
+        return is_outdated and self._forkserver.is_ready(shared)
 
     def dispatch_status(self) -> None:
         """In restart mode, report to the reducer whether the standbys are ready."""

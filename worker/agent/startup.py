@@ -58,7 +58,7 @@ def _run_agent(context: AgentContext) -> int:
     stdlib_internals.set_temp_dir(socket_directory.make())
     forkserver = Forkserver(
         LastWill.create(context.endpoint, context.job, context.node),
-        preload_torch=context.mode == "ring",
+        mode=context.mode,
     )
     forkserver.ensure_running()
 

@@ -24,6 +24,9 @@ AGENT = "REKNIT_AGENT"
 WORKER = "REKNIT_WORKER"
 REDUCTION_SERVER = "REKNIT_SERVER"
 
+# The value of `Endpoint.role` that selects the role of the credentials file.
+ROLE_OF_KEY = ""
+
 
 class Endpoint(msgspec.Struct, frozen=True, kw_only=True):
     """The broker's URL and the credentials for connecting to it."""

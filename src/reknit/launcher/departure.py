@@ -12,6 +12,7 @@ from reknit._utils.errors import MISSING_NODES_EXIT_CODE, ControlPlaneUnreachabl
 from reknit.bus.bus import Bus
 from reknit.deploy.job_reader import responding_nodes, run_service
 from reknit.deploy.notify import Notify
+from reknit.job.run.exit_code import NodeOutcome
 
 from .observer import RunObserver
 from .outcome import local_outcome, nodes_that_may_continue
@@ -151,7 +152,7 @@ class Departure:
         limit = f"up to {self._grace:g} s; press {key} to stop immediately"
         notify(f"{self._stop.reason}: {action} ({limit})")
 
-    async def determine_outcome(self, code: int, *, has_run_agent: bool) -> tuple[str, str]:
+    async def determine_outcome(self, code: int, *, has_run_agent: bool) -> tuple[NodeOutcome, str]:
         """Return this node's outcome and the reason for it, given the agent's exit code.
 
         The run's `job.finished` event has precedence. Without it, the outcome is inferred from the
@@ -210,7 +211,7 @@ class Departure:
             return _FINISH_TIMEOUT_WITH_PEERS
         return FINISH_EVENT_TIMEOUT
 
-    async def _outcome_with_peers(self, code: int, peers: set[str]) -> tuple[str, str]:
+    async def _outcome_with_peers(self, code: int, peers: set[str]) -> tuple[NodeOutcome, str]:
         """Return the outcome of an unfinished run in which other nodes still respond."""
         names = ", ".join(sorted(peers))
         if self._stop.fatal_error:
@@ -223,7 +224,7 @@ class Departure:
             return "stopped", self._stop.reason
         return "stopped", self._observer.status.stop_reason or "all nodes have left"
 
-    def _outcome_of_last_node(self, code: int) -> tuple[str, str]:
+    def _outcome_of_last_node(self, code: int) -> tuple[NodeOutcome, str]:
         """Return the outcome of an unfinished run in which no other node responds."""
         observer = self._observer
         end = local_outcome(
@@ -239,7 +240,7 @@ class Departure:
         if not unresponsive:
             return end.outcome, end.reason
 
-        outcome = "failed" if end.outcome == "failed" else "drained"
+        outcome: NodeOutcome = "failed" if end.outcome == "failed" else "drained"
         names = ", ".join(unresponsive)
         return outcome, f"{end.reason}; the job may continue on {names}, which did not respond"
 

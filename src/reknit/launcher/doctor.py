@@ -37,6 +37,8 @@ _MIN_DESCRIPTORS = 1024
 _MIN_SHARED_MEMORY_GIB = 0.25
 _MIN_DISK_GIB = 1.0
 _EARLIEST_PLAUSIBLE_TIME = 1_700_000_000  # November 2023.
+# In seconds. Importing torch from a network file system can take minutes.
+_TORCH_PROBE_TIMEOUT = 300.0
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -136,7 +138,18 @@ def _check_torch_features() -> list[CheckResult]:
     """Probe torch's private APIs in a subprocess, because a changed API could cause a crash."""
     command = [sys.executable, "-P", "-m", torch_features.__name__]
     environment = os.environ | {"GLOO_SOCKET_IFNAME": "lo"}
-    result = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
+    try:
+        result = subprocess.run(
+            command,
+            env=environment,
+            capture_output=True,
+            text=True,
+            timeout=_TORCH_PROBE_TIMEOUT,
+            check=False,
+        )
+    except subprocess.TimeoutExpired:
+        message = f"the probes timed out after {_TORCH_PROBE_TIMEOUT:g} s"
+        return [CheckResult("torch features", "fail", message)]
     if result.returncode:
         cause = result.stderr.strip().rpartition("\n")[2] or f"exit code {result.returncode}"
         return [

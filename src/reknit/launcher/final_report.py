@@ -2,13 +2,19 @@
 
 from __future__ import annotations
 
+import asyncio
 import functools
 
+from reknit._utils.errors import ReknitError
 from reknit._utils.output import Screen
 from reknit.bus.bus import Bus
+from reknit.checkpoint.deadline import in_thread, list_within
+from reknit.checkpoint.latest import candidates
+from reknit.deploy.job_reader import read_timeline
 from reknit.events import (
     JobFinished,
 )
+from reknit.job.report.timeline import Timeline
 
 from .command_line import repeat_command
 from .observer import RunObserver
@@ -24,6 +30,8 @@ from .summary import (
     numerical_fault_advice,
 )
 
+# Seconds for which the summary of a run waits for the whole event log.
+_TIMELINE_TIMEOUT = 3.0
 # The event categories needed for the summary of a run. They exclude the per-step events.
 _SUMMARY_AREAS = ("job", "node", "worker", "world", "checkpoint")
 
@@ -44,7 +52,13 @@ async def report_finished_run(
 
 
 async def print_summary(
-    bus: Bus, summary: RunSummary, launch: LaunchSpec, observer: RunObserver, screen: Screen
+    bus: Bus,
+    summary: RunSummary,
+    launch: LaunchSpec,
+    observer: RunObserver,
+    screen: Screen,
+    *,
+    hosts_broker: bool,
 ) -> None:
     """Replace the progress bar with this node's outcome, advice on what to do, and the goodput."""
     screen.status("")
@@ -56,9 +70,53 @@ async def print_summary(
     summary_lines += loss_spike_advice(status, command)
     summary_lines += numerical_fault_advice(status, command)
 
-    timeline = await observer.complete_timeline(bus)
+    timeline = await _complete_timeline(bus, observer, hosts_broker=hosts_broker)
     goodput = goodput_line(timeline, observer.status)
     # People and schedulers look for the cause of a failure at the end of the output.
     lines = goodput + summary_lines if outcome == "failed" else summary_lines + goodput
     for text, color in lines:
         screen.note(text, color)
+
+
+async def update_status_from_storage(observer: RunObserver, screen: Screen) -> None:
+    """Update the job's status if its latest checkpoint was saved while the broker was down.
+
+    Such checkpoints may be missing from the event log, so the checkpoint directory is listed.
+    In restart mode, the same applies to the checkpoint from which the run has resumed.
+    """
+    spec = observer.spec
+    is_ring = observer.status.mode == "ring"
+    if not (is_ring or spec.resume or observer.status.reported.step is not None):
+        return  # The script does not use `State`.
+    try:
+        listed = await in_thread(list_within, spec.checkpoint_dir, observer.status.job)
+    except ReknitError as error:
+        screen.note(
+            f"failed to list the checkpoints, so the summary may be out of date: {error}",
+            "yellow",
+        )
+        return
+
+    usable = candidates(
+        listed, run=spec.run, resume=spec.resume and not is_ring, after=spec.resume_run
+    )
+    latest = usable[0].manifest if usable else None
+    if latest is not None:
+        observer.on_checkpoint_found(latest, str(usable[0].path))
+
+
+async def _complete_timeline(
+    bus: Bus, observer: RunObserver, *, hosts_broker: bool
+) -> Timeline | None:
+    """Return the timeline, or None if reading the omitted events would be too expensive."""
+    if not observer.is_abridged:
+        return observer.timeline
+    if not hosts_broker and observer.spec.max_nodes > 1:
+        return None
+    try:
+        timeline, status = await asyncio.wait_for(
+            read_timeline(bus, observer.status.job), _TIMELINE_TIMEOUT
+        )
+    except (TimeoutError, ReknitError):
+        return None
+    return timeline if status.run == observer.status.run else None

@@ -27,6 +27,7 @@ from reknit._utils.errors import UsageError
 from reknit.config import host_list
 from reknit.config.host_discovery import HostSource
 from reknit.events import ListedHost
+from reknit.job.status.exit_status import signal_name
 
 RESOLVE_TIMEOUT = 5.0  # Seconds per host name. The system resolver's own timeout can be 30 seconds.
 _CONCURRENT_LOOKUPS = 32
@@ -85,6 +86,7 @@ async def _run_script(path: str, timeout: float) -> str:
         ) from error
     assert process.stdout is not None
     assert process.stderr is not None
+    code: int | None = None
     try:
         async with asyncio.timeout(timeout):
             stdout_bytes, stderr_bytes = await asyncio.gather(
@@ -94,7 +96,7 @@ async def _run_script(path: str, timeout: float) -> str:
     except TimeoutError:
         raise UsageError(f"the script timed out after {timeout:g} s", hint=hint) from None
     finally:
-        if process.returncode is None:
+        if code is None:  # Even if the script has exited, a child may still hold its pipes.
             with contextlib.suppress(ProcessLookupError):
                 os.killpg(process.pid, signal.SIGKILL)
             await process.wait()
@@ -103,7 +105,7 @@ async def _run_script(path: str, timeout: float) -> str:
         return _decode(stdout_bytes)
     message = f"exited with code {code}"
     if code < 0:
-        message = f"was killed by {signal.Signals(-code).name}"
+        message = f"was killed by {signal_name(code)}"
     if lines := stderr_bytes.decode(errors="replace").strip().splitlines():
         message += f": {lines[-1]}"
     raise UsageError(message, hint=hint)

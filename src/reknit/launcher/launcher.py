@@ -19,7 +19,6 @@ import functools
 import os
 import signal
 import time
-from typing import Any
 
 import msgspec
 import psutil
@@ -29,10 +28,10 @@ from reknit._utils.background_tasks import Tasks
 from reknit._utils.errors import (
     ReknitError,
     RunFailed,
-    UsageError,
 )
 from reknit._utils.output import Color, Screen
 from reknit.bus.bus import Bus, Received
+from reknit.config.child_process_env import ROLE_OF_KEY
 from reknit.config.home import JobDirectory, NodeRun, ProcessId
 from reknit.config.settings import usable_cores
 from reknit.deploy import process_supervisor, reduction_servers, rendezvous
@@ -42,6 +41,7 @@ from reknit.deploy.local_addresses import route_to
 from reknit.events import (
     CheckpointFailed,
     DrainRequested,
+    Event,
     JobFinished,
     JobStopRequested,
     JobSubmitted,
@@ -49,19 +49,23 @@ from reknit.events import (
     RunRefused,
     subscriptions,
 )
-from reknit.job.run.exit_code import NodeEnd, exit_code
+from reknit.job.run.exit_code import NodeEnd, NodeOutcome, exit_code
 from reknit.job.run.terms import SUPERSEDED, LeaseState
+from reknit.job.status.status import Status
 from reknit.telemetry import environment
 
 from .agent_exit import AgentExitPolicy
+from .agent_supervision import AgentSupervision, BrokerTimeout
 from .departure import FINISH_EVENT_TIMEOUT, Departure, StopCauses
-from .final_report import print_summary, report_finished_run
+from .final_report import print_summary, report_finished_run, update_status_from_storage
 from .host_list_reporter import HostListReporter
 from .log_recovery import LogRecovery
 from .observer import RunObserver
 from .outcome import verify_ledger
 from .preemption import PreemptionWatcher
 from .preflight import check_transport, oversubscription_warning
+from .run_display import RunDisplay
+from .run_file import RunFileWriter
 from .run_spec import (
     AGENT,
     ControlPlaneLocation,
@@ -80,14 +84,6 @@ from .summary import (
 from .term_lease import RunView, TermLease, broker_key
 
 LAUNCHER = "launcher"
-# Seconds between status checks.
-_POLL_INTERVAL = 0.25
-# Seconds between status checks in restart mode, which has no progress bar to update.
-_QUIET_POLL_INTERVAL = 2.0
-# Seconds for which the status checks stay frequent, to show the dashboard's URL promptly.
-_STARTUP_SECONDS = 10.0
-# Seconds that the agent may take to exit, beyond its grace period.
-_AGENT_EXIT_MARGIN = 10.0
 # Seconds that the remaining processes may take to exit after the agent.
 _SERVICE_GRACE = 5.0
 
@@ -105,15 +101,19 @@ class Launcher:
     `run` is called once, on the main thread, and passes through these phases:
 
     1. `_connect` starts or finds the broker.
-    2. `_request_or_join_run` determines `_spec` and `_node`.
+    2. `_request_or_join_run` determines `_joined_spec` and `_node`.
     3. `_execute_run` claims the run's term (its right to write checkpoints; see
        docs/design/runs.md), and supervises the agent until its final exit. If a competing run
        displaces this one before it has started, the launcher returns to phase 2 with a new run ID.
     4. `_conclude` determines this node's outcome and prints the summary.
     5. `_shut_down` stops the remaining processes. It also runs after an error in any other phase.
 
+    `_launch.spec` is the run that the command line requests. `_joined_spec` is the run that this
+    node takes part in, which another node may have submitted with different settings. They are
+    equal until phase 2.
+
     Signal handlers and background tasks request a stop by updating `_stop_causes`, and
-    `_supervise_agent` then stops the agent. A signal before phase 3, or a second signal, cancels
+    `AgentSupervision` then stops the agent. A signal before phase 3, or a second signal, cancels
     the main task instead. Only the event loop changes the launcher's fields.
     """
 
@@ -144,17 +144,19 @@ class Launcher:
         self._host_reporter: HostListReporter | None = None
         if launch.hosts is not None:
             self._host_reporter = HostListReporter(launch.hosts, notify=self._notify)
-        self._observer = RunObserver(launch.job, screen, self._plane, launch.node_settings.grace)
+        self._observer = RunObserver(launch.job, self._notify, self._display_event)
+        self._display = RunDisplay(self._observer, screen, self._plane, launch.node_settings.grace)
+        self._run_file = RunFileWriter(directory, self._warn)
         self._preemption = PreemptionWatcher(
             launch.node_settings.preempt_file, launch.node_settings.preempt_url, self._notify
         )
         self._bus: Bus | None = None
-        self._main_task: asyncio.Task[str] | None = None
+        self._main_task: asyncio.Task[NodeOutcome] | None = None
         self._background = Tasks()
 
         # This node's place in the run. Joining an existing run replaces the name and the spec.
         self._node = launch.node
-        self._spec = launch.spec
+        self._joined_spec = launch.spec
         # Whether this launcher has submitted or joined a run.
         self.has_joined_run = False
         self._lease: TermLease | None = None
@@ -171,14 +173,15 @@ class Launcher:
             self._observer,
             self._plane,
             self._stop_causes,
-            on_broker_timeout=lambda: self._give_up_on_broker(self._spec.join_timeout),
+            # The agent takes its timeout from the joined run.
+            on_broker_timeout=lambda: self._give_up_on_broker(self._joined_spec.join_timeout),
         )
         self._log_recovery = LogRecovery(
             launch.job,
             self._observer,
             self._stop_causes,
             self._background,
-            current_run=lambda: self._spec.run,
+            current_run=lambda: self._joined_spec.run,
             is_leaving=lambda: self._is_leaving,
             notify=self._notify,
         )
@@ -199,7 +202,7 @@ class Launcher:
             await self._shut_down()
         return self._exit_code(outcome)
 
-    async def _participate(self) -> str:
+    async def _participate(self) -> NodeOutcome:
         """Run all phases before the shutdown, and return this node's outcome."""
         self._preemption.check()
         if self._host_reporter is not None:
@@ -209,7 +212,9 @@ class Launcher:
         bus = await self._connect()
         self._bus = bus
         if self._location.endpoint is not None:
-            await self._plane.require_membership_service(bus, self._spec.join_timeout or None)
+            await self._plane.require_membership_service(
+                bus, self._joined_spec.join_timeout or None
+            )
         # Opening a run needs only this service. The other services start later, so that they do
         # not compete with it for the CPU.
         await self._plane.serve(("membership",))
@@ -262,7 +267,7 @@ class Launcher:
                 raise RunFailed(self._stop_causes.fatal_error)
         # After a stop signal, this raises `CancelledError`.
         joined_run: JoinedRun = entering.result()
-        self._spec = joined_run.spec
+        self._joined_spec = joined_run.spec
         self._node = joined_run.node
         self._observer.take_part_in(joined_run.spec, joined_run.node, joined_run.event_log)
         return joined_run
@@ -270,8 +275,8 @@ class Launcher:
     async def _execute_run(self, bus: Bus, joined_run: JoinedRun) -> _RunResult:
         """Claim the run's term, follow its events, and run the agent until its final exit."""
         # A joining node uses the run's transport.
-        if self._spec.transport != self._launch.spec.transport:
-            await check_transport(self._spec.transport, self._node)
+        if self._joined_spec.transport != self._launch.spec.transport:
+            await check_transport(self._joined_spec.transport, self._node)
         is_first_run = not self.has_joined_run
         self.has_joined_run = True
         self._record_processes()
@@ -290,7 +295,9 @@ class Launcher:
 
         # The launcher that runs the broker must know whether the workers of other nodes are still
         # leaving.
-        areas = None if self._plane.hosts_broker else subscriptions.for_launcher(self._spec.mode)
+        areas = (
+            None if self._plane.hosts_broker else subscriptions.for_launcher(self._joined_spec.mode)
+        )
         subscription = await bus.follow(
             self._on_event, job=self._launch.job, areas=areas, abridged=True
         )
@@ -331,14 +338,14 @@ class Launcher:
 
     async def _start_helpers(self, bus: Bus) -> None:
         """Start the processes and tasks that accompany the agent."""
-        workers = count_node_workers(self._spec, self._launch.spec.nproc_per_node)
+        workers = count_node_workers(self._joined_spec, self._launch.spec.nproc_per_node)
         available_memory = psutil.virtual_memory().available
         if warning := oversubscription_warning(workers, usable_cores(), available_memory):
-            self._notify(warning, warning=True)
+            self._warn(warning)
         if warning := environment.configuration_warning(os.environ):
-            self._notify(warning, warning=True)
+            self._warn(warning)
 
-        await self._observer.subscribe_heartbeats(bus)
+        await self._display.subscribe_heartbeats(bus)
         await self._plane.serve()
         await self._start_reduction_servers()
         if self._host_reporter is not None:
@@ -353,12 +360,15 @@ class Launcher:
         event = received.event
         if isinstance(event, JobSubmitted):
             self._log_recovery.on_run_opened()
-        if isinstance(event, RunRefused) and event.run == self._spec.run:
+        if isinstance(event, RunRefused) and event.run == self._joined_spec.run:
             self._stop_causes.fail(event.reason)
 
         lease_events = (JobSubmitted, JobFinished, JobStopRequested, CheckpointFailed)
         if self._observer.is_live and isinstance(event, lease_events):
             self._renew_lease()
+
+    def _display_event(self, event: Event, before: Status) -> None:
+        self._display.on_event(event, before)
 
     def _renew_lease(self) -> None:
         if self._lease is not None:
@@ -375,7 +385,7 @@ class Launcher:
         """Request the end of a superseded run, from the event log that controlled its term."""
         if self._is_connected_to_run(bus) and not self._observer.run_finished.is_set():
             request = RunEndRequested(
-                run=self._spec.run, outcome="failed", reason=SUPERSEDED, superseded=True
+                run=self._joined_spec.run, outcome="failed", reason=SUPERSEDED, superseded=True
             )
             bus.post(self._launch.job, request, id=f"superseded/{request.run}")
 
@@ -393,7 +403,9 @@ class Launcher:
                     "run", host=self._location.host, port=self._location.port
                 )
             bus = await Bus.connect(
-                self._plane.endpoint.acting_as("", self._launch.job), source=source, timeout=5.0
+                self._plane.endpoint.acting_as(ROLE_OF_KEY, self._launch.job),
+                source=source,
+                timeout=5.0,
             )
         if not self._plane.hosts_broker:
             self._directory.save_endpoint(self._plane.endpoint)
@@ -416,7 +428,7 @@ class Launcher:
         is_abandoning = bool(self._stop_causes.signals) and self._observer.status.mode != "ring"
         if is_abandoning or self._observer.status.finished is not None:
             return b""
-        return self._spec.run.encode()
+        return self._joined_spec.run.encode()
 
     @property
     def _address(self) -> str:
@@ -427,11 +439,11 @@ class Launcher:
 
     async def _run_agent(self, bus: Bus) -> None:
         """Start this node's agent, unless a stop was requested, and wait for its final exit."""
-        if self._stop_causes.signals:
+        if self._stop_causes.requested.is_set():
             return
         agent = agent_program(
             self._launch,
-            self._spec,
+            self._joined_spec,
             node=self._node,
             endpoint=self._plane.endpoint,
             host=self._address,
@@ -444,66 +456,34 @@ class Launcher:
             raise error  # The job belongs to other nodes, so do not publish its end.
 
     async def _supervise_agent(self, bus: Bus) -> None:
-        """Display the progress and act on stop requests until the agent's final exit.
+        # The launcher's wait for the broker is limited by this node's command line.
+        timeout = BrokerTimeout(self._launch.spec.join_timeout)
+        supervision = AgentSupervision(
+            bus=bus,
+            supervisor=self._supervisor,
+            display=self._display,
+            stop_causes=self._stop_causes,
+            has_progress_bar=self._joined_spec.mode == "ring",
+            grace=self._launch.node_settings.grace,
+            launched_at=self._started_at,
+            forward_stop_signal=lambda: self._leave(bus),
+            check_broker=lambda: self._check_broker(bus, timeout),
+            warn=self._warn,
+        )
+        await supervision.run(self._background)
 
-        A stop signal or a fatal error makes the launcher signal the agent. If the agent is still
-        running at `kill_at`, all supervised processes are killed. A `join_timeout` of 0 allows the
-        broker to stay unreachable indefinitely.
-        """
-        agent_exit = asyncio.create_task(self._supervisor.wait(AGENT))
-        stopping = self._background.start(self._stop_causes.requested.wait())
-        exit_timeout = 2 * self._launch.node_settings.grace + _AGENT_EXIT_MARGIN
-        kill_at: float | None = None
-        connected_at = time.monotonic()
-        while not agent_exit.done():
-            await self._wait_for_next_check(bus, agent_exit, stopping)
-            self._observer.show()
-            await self._observer.subscribe_heartbeats(bus)
-
-            if kill_at is None:
-                if self._stop_causes.signals:
-                    kill_at = time.monotonic() + exit_timeout
-                    await self._leave(bus)
-            elif time.monotonic() > kill_at:
-                self._notify(
-                    "the agent did not exit in time; killing all processes on this node",
-                    warning=True,
-                )
-                self._supervisor.kill()
-
-            if bus.connected:
-                connected_at = time.monotonic()
-            timeout = self._launch.spec.join_timeout
-            if self._needs_broker() and 0 < timeout < time.monotonic() - connected_at:
-                self._give_up_on_broker(timeout)
-
-            if self._stop_causes.fatal_error and not self._supervisor.stopping():
-                self._supervisor.signal(AGENT, signal.SIGTERM)
-                if kill_at is None:
-                    kill_at = time.monotonic() + exit_timeout
-
-    async def _wait_for_next_check(
-        self, bus: Bus, agent_exit: asyncio.Future[Any], stopping: asyncio.Future[Any]
-    ) -> None:
-        has_started = time.monotonic() - self._started_at >= _STARTUP_SECONDS
-        is_steady = has_started and bus.connected and not stopping.done()
-        if is_steady and self._spec.mode != "ring":
-            await asyncio.wait(
-                {agent_exit, stopping},
-                timeout=_QUIET_POLL_INTERVAL,
-                return_when=asyncio.FIRST_COMPLETED,
-            )
-        else:
-            # Wake up in phase with the heartbeats.
-            timeout = _POLL_INTERVAL - time.monotonic() % _POLL_INTERVAL
-            await asyncio.wait({agent_exit}, timeout=timeout)
+    def _check_broker(self, bus: Bus, timeout: BrokerTimeout) -> None:
+        if bus.connected:
+            timeout.reset()
+        elif self._needs_broker() and timeout.has_expired():
+            self._give_up_on_broker(timeout.seconds)
 
     def _needs_broker(self) -> bool:
         """Return whether this node must exit if the broker stays unreachable."""
         if self._lease is not None and self._lease.is_superseded:
             return True
         is_embedded = self._location.endpoint is None
-        return is_embedded and self._spec.mode != "ring"
+        return is_embedded and self._joined_spec.mode != "ring"
 
     def _give_up_on_broker(self, timeout: float) -> None:
         role = self._location.rendezvous_role
@@ -529,7 +509,7 @@ class Launcher:
 
     async def _leave(self, bus: Bus) -> None:
         """Forward the first stop signal to the agent."""
-        self._observer.mark_leaving()
+        self._display.mark_leaving()
         self._renew_lease()
         # An agent that is still starting has no ranks, and ignores some of the other signals.
         number = self._stop_causes.signals[0] if self._observer.has_joined else signal.SIGTERM
@@ -544,7 +524,7 @@ class Launcher:
             )
         await self._departure(bus).announce(self._notify)
 
-    async def _conclude(self, bus: Bus) -> str:
+    async def _conclude(self, bus: Bus) -> NodeOutcome:
         """Determine, record and print this node's outcome, and return it."""
         departure = self._departure(bus)
         has_run_agent = self._supervisor.was_started(AGENT)
@@ -555,7 +535,7 @@ class Launcher:
         assert self._lease is not None
         if outcome == "completed":
             await self._lease.record_completion()
-        await self._observer.update_status_from_storage()
+        await update_status_from_storage(self._observer, self._screen)
         status = self._observer.status
         if outcome == "failed" and self._stop_causes.fatal_error and status.finished is None:
             # The run is only interrupted.
@@ -566,10 +546,19 @@ class Launcher:
         if self._plane.hosts_broker:
             await departure.wait_for_peers(outcome)
         summary = await self._verify_and_summarize(bus, outcome, reason)
-        await print_summary(bus, summary, self._launch, self._observer, self._screen)
+        await print_summary(
+            bus,
+            summary,
+            self._launch,
+            self._observer,
+            self._screen,
+            hosts_broker=self._plane.hosts_broker,
+        )
         return outcome
 
-    async def _verify_and_summarize(self, bus: Bus, outcome: str, reason: str) -> RunSummary:
+    async def _verify_and_summarize(
+        self, bus: Bus, outcome: NodeOutcome, reason: str
+    ) -> RunSummary:
         proof = None
         if outcome != "drained" and bus.connected:
             proof = await verify_ledger(bus, self._launch.job, self._notify)
@@ -600,12 +589,12 @@ class Launcher:
 
         state_files.writer.submit(self._node_name_lock.close)
         if self.has_joined_run:
-            state_files.writer.submit(lambda: self._write_run_file(None, ended=self._outcome_text))
+            self._run_file.remove(self._node, self._outcome_text)
         state_files.writer.flush(state_files.FLUSH_TIMEOUT)
         for pid in process_supervisor.kill_descendants():
-            self._notify(f"failed to kill process {pid}: it is blocked in the kernel", warning=True)
+            self._warn(f"failed to kill process {pid}: it is blocked in the kernel")
 
-    def _exit_code(self, outcome: str) -> int:
+    def _exit_code(self, outcome: NodeOutcome) -> int:
         finished = self._observer.status.finished
         left = self._observer.agent_left
         lacked_nodes = finished is not None and finished.missing_nodes
@@ -621,7 +610,7 @@ class Launcher:
 
     def _on_signal(self, number: int) -> None:
         action = action_for(
-            number, self._spec.mode, self._launch.ranks.stop_signals, self._stop_causes
+            number, self._joined_spec.mode, self._launch.ranks.stop_signals, self._stop_causes
         )
         if action is SignalAction.STOP:
             self._request_stop(number)
@@ -631,7 +620,7 @@ class Launcher:
     def _request_stop(self, number: int) -> None:
         self._stop_causes.add_signal(number)
         if self._stop_causes.is_forced:
-            self._notify("killing all processes on this node", warning=True)
+            self._warn("killing all processes on this node")
             self._supervisor.kill()
         if not self.has_joined_run or self._stop_causes.is_forced:
             assert self._main_task is not None
@@ -639,7 +628,7 @@ class Launcher:
 
     def _on_process_change(self, notice: process_supervisor.Notice) -> None:
         if notice.kind in {"died", "given up"}:
-            self._notify(str(notice), warning=True)
+            self._warn(str(notice))
         if notice.kind == "given up" and notice.name in {AGENT, "membership"}:
             self._stop_causes.fail(str(notice))
         if notice.kind == "started" and self._observer.is_live:
@@ -654,30 +643,19 @@ class Launcher:
         color: Color = "yellow" if warning else ""
         self._screen.note(text, color)
 
+    def _warn(self, text: str) -> None:
+        self._notify(text, warning=True)
+
     def _record_processes(self) -> None:
         """Record this node's processes in the job's run.json."""
         if not self.has_joined_run:
             return
         run = NodeRun(
             node=self._node,
-            run=self._spec.run,
+            run=self._joined_spec.run,
             launcher=ProcessId.of(os.getpid(), LAUNCHER),
             children=(*self._plane.process_ids, *self._supervisor.process_ids),
             script=self._launch.spec.script,
             since=self._started_unix_time,
         )
-        state_files.writer.submit(lambda: self._write_run_file(run, self._spec.checkpoint_dir))
-
-    def _write_run_file(
-        self, run: NodeRun | None, checkpoint_dir: str = "", *, ended: str = ""
-    ) -> None:
-        """Update or remove this node's entry in run.json.
-
-        Training does not need the file, so a failure only warns.
-        """
-        try:
-            self._directory.update_run_file(run, self._node, checkpoint_dir, ended=ended)
-        except (UsageError, OSError) as error:
-            self._notify(
-                f"{error}; `reknit status` may show outdated processes for this node", warning=True
-            )
+        self._run_file.record(run, self._joined_spec.checkpoint_dir)

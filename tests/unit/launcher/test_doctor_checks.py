@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import subprocess
 
+import pytest
+
+from reknit.launcher import doctor
 from reknit.launcher.doctor import CheckResult, _run_check
 
 
@@ -12,3 +15,10 @@ def test_timeout_is_a_failed_check() -> None:
         raise subprocess.TimeoutExpired("nats-server", 10)
 
     assert _run_check("nats-server", check).state == "fail"
+
+
+def test_torch_probe_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(doctor, "_TORCH_PROBE_TIMEOUT", 0.0)
+    assert doctor._check_torch_features() == [
+        CheckResult("torch features", "fail", "the probes timed out after 0 s")
+    ]

@@ -49,6 +49,7 @@ from .inputs import (
     Preloaded,
     RankConnecting,
     Registered,
+    RegistrationSent,
     RestartRequested,
     SaveEnded,
     Signaled,
@@ -76,6 +77,8 @@ def decide(state: AgentState, trigger: Input) -> AgentDecision:
     if state.phase == "ended":
         return AgentDecision(state)
     decision = _dispatch(state, trigger)
+    if isinstance(trigger, RegistrationSent):
+        return decision  # No rule may publish an event ahead of the node's `node.joined`.
     # The rules that schedule forks precede `_fork_due`, so that a process starts in this decision.
     # `exit_if_idle` is last, because a fork or a save keeps the agent running.
     for rule in (
@@ -134,6 +137,8 @@ def _dispatch(state: AgentState, trigger: Input) -> AgentDecision:  # noqa: C901
             decision = exits.on_fork_failed(state, trigger)
         case Signaled():
             decision = _on_signal(state, trigger)
+        case RegistrationSent():
+            decision = registration.on_sent(state, trigger)
         case Registered():
             decision = registration.on_registered(state, trigger)
         case StartupCompleted():

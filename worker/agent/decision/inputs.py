@@ -28,6 +28,14 @@ class EventReceived:
 
 
 @dataclass(frozen=True, slots=True)
+class RegistrationSent:
+    """Reducer input: the agent is joining an event log, whose events after `seq` concern it."""
+
+    seq: int
+    now: float
+
+
+@dataclass(frozen=True, slots=True)
 class Registered:
     """Reducer input: a new event log continues the run, and has this agent's `node.joined`."""
 
@@ -211,6 +219,7 @@ class Signaled:
 
 Input = (
     EventReceived
+    | RegistrationSent
     | Registered
     | StartupCompleted
     | Forked

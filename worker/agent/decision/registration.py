@@ -7,7 +7,7 @@ from dataclasses import replace
 from reknit.events import WorkerStarted
 
 from .actions import Post
-from .inputs import Registered
+from .inputs import Registered, RegistrationSent
 from .state import AgentDecision, AgentState, WorkerRecord
 
 
@@ -21,6 +21,11 @@ def started(state: AgentState, record: WorkerRecord) -> Post:
         attempt=record.fork_count - 1,
     )
     return Post(event, f"started/{record.worker}/{record.incarnation}/{state.joined_seq}")
+
+
+def on_sent(state: AgentState, sent: RegistrationSent) -> AgentDecision:
+    """Record the position in the event log at which the node joins."""
+    return AgentDecision(replace(state, joined_seq=sent.seq))
 
 
 def on_registered(state: AgentState, registered: Registered) -> AgentDecision:

@@ -138,7 +138,8 @@ def line_of(received: Received) -> str:
 def _format_fields(event: Event) -> str:
     parts = []
     for name, value in output.plain(event).items():
-        if name != "kind" and value not in _EMPTY_VALUES:
+        is_exit_code = name == "code" and isinstance(value, int)  # 0 and -1 are real codes.
+        if name != "kind" and (is_exit_code or value not in _EMPTY_VALUES):
             parts.append(f"{name}={_format_field(name, value)}")
     return " ".join(parts)
 

@@ -7,8 +7,11 @@ from __future__ import annotations
 
 import dataclasses
 import signal
+from typing import Literal
 
 from reknit._utils.errors import MISSING_NODES_EXIT_CODE, ControlPlaneUnreachable, RunFailed
+
+NodeOutcome = Literal["completed", "failed", "stopped", "drained"]
 
 _SIGNAL_OFFSET = 128  # A shell reports a process that signal N has killed as 128 + N.
 

@@ -174,7 +174,8 @@ class Listener:
                 handoff=self._handoff,
             )
         except (Refused, OSError) as error:
-            self.refusals = [*self.refusals, str(error)][-_MAX_REFUSALS:]
+            with self._lock:
+                self.refusals = [*self.refusals, str(error)][-_MAX_REFUSALS:]
             if self._log_all:
                 self._log_rejection(host, error)
             # `_drop_one` must not shut down a descriptor that was closed and reused.

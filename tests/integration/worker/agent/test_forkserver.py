@@ -21,9 +21,10 @@ def fork_idle_rank():
     return forkserver.fork(spec, theirs), ours
 
 if __name__ == "__main__":
-    forkserver = Forkserver(preload_torch=False)
+    forkserver = Forkserver(mode="restart")
     forkserver.ensure_running()
     try:
+        forkserver.ensure_shared_running(())
         first, _first_channel = fork_idle_rank()
         os.kill(first.pid, signal.SIGKILL)
         wait([first.process.sentinel])

@@ -1,0 +1,148 @@
+"""Registers the node with the job's event log, and with each log that replaces it."""
+
+from __future__ import annotations
+
+import dataclasses
+import os
+import time
+from collections.abc import Callable
+
+from reknit.bus.bus import Bus, Received
+from reknit.config.child_process_env import AgentContext
+from reknit.events import (
+    AgentJoined,
+    JobSubmitted,
+)
+
+from .decision.inputs import (
+    Input,
+    Registered,
+    RegistrationSent,
+)
+from .last_will import LastWill
+from .node_resources import worker_capacity
+
+# A gossip epoch is the sequence number of the node's registration, plus the run's generation base
+# shifted by this many bits. A new event log restarts the sequence numbers, but has a higher base:
+# with the base 1000, the sequence number 7 gives 65,536,007. The parts are added and never decoded,
+# so a sequence number may exceed 16 bits.
+_EPOCH_BASE_SHIFT = 16
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class NodeAddresses:
+    """The ports that the agent offers to other nodes, as `host:port`, or empty if not open."""
+
+    gossip: str
+    probe: str
+    liveness: str
+
+
+@dataclasses.dataclass(slots=True)
+class _Registered:
+    """The state after the first registration."""
+
+    addresses: NodeAddresses
+    seq: int  # The position in the log after which events concern this agent.
+
+
+class NodeRegistration:
+    """Publishes `node.joined`, and reports its position in the log to the reducer.
+
+    `register` publishes the first registration, and waits for its sequence number. If the run is
+    opened again later, `on_event` repeats the registration in two steps, because it cannot wait:
+
+    1. It posts `node.joined`, and dispatches `RegistrationSent` with the position of the opening.
+    2. When the log delivers that `node.joined`, it dispatches `Registered` with its position.
+
+    Attributes:
+        event_log: The ID of the log of the latest registration. `register` sets it first.
+    """
+
+    def __init__(
+        self,
+        context: AgentContext,
+        will: LastWill | None,
+        threads_per_worker: int,
+        dispatch: Callable[[Input], None],
+    ) -> None:
+        self.event_log = ""
+        self._context = context
+        self._will = will
+        self._threads_per_worker = threads_per_worker
+        self._dispatch = dispatch
+        self._registered: _Registered | None = None
+
+    @property
+    def has_registered(self) -> bool:
+        """Whether the broker has stored the first registration."""
+        return self._registered is not None
+
+    def is_registered_with(self, event_log: str) -> bool:
+        """Return whether the latest registration was sent to the given log."""
+        return event_log == self.event_log
+
+    async def register(self, bus: Bus, addresses: NodeAddresses) -> int:
+        """Publish the first registration, and return its sequence number."""
+        self.event_log = bus.event_log_id
+        bus.add_new_log_callback(bus.discard_unsent)
+        joined = self._build_event(bus, addresses, is_reregistration=False)
+        seq = await bus.publish(self._context.job, joined)
+        self._registered = _Registered(addresses, seq)
+        self._dispatch(RegistrationSent(seq, time.monotonic()))
+        self._update_last_will(seq)
+        return seq
+
+    def on_event(self, bus: Bus, received: Received) -> None:
+        """Register with each event log that opens the run after this agent has started."""
+        context = self._context
+        registered = self._registered
+        assert registered is not None
+        match received.event:
+            case JobSubmitted(run=context.run):
+                is_new_log = not self.is_registered_with(received.event_log)
+                if is_new_log or received.seq > registered.seq:
+                    self.event_log = received.event_log
+                    registered.seq = received.seq
+                    self._dispatch(RegistrationSent(received.seq, time.monotonic()))
+                    joined = self._build_event(bus, registered.addresses, is_reregistration=True)
+                    bus.post(context.job, joined)
+            case AgentJoined(
+                is_reregistration=True, node=context.node, host=context.host, pid=pid
+            ) if pid == os.getpid():
+                registered.seq = received.seq
+                self._update_last_will(received.seq)
+                self._dispatch(Registered(received.seq, time.monotonic()))
+
+    def _build_event(
+        self, bus: Bus, addresses: NodeAddresses, *, is_reregistration: bool
+    ) -> AgentJoined:
+        context = self._context
+        return AgentJoined(
+            node=context.node,
+            run=context.run,
+            host=context.host,
+            pid=os.getpid(),
+            nproc=context.nproc,
+            client_id=bus.client_id,
+            labels=context.labels,
+            gossip_address=addresses.gossip,
+            probe_address=addresses.probe,
+            liveness_address=addresses.liveness,
+            identity=context.identity,
+            capacity=worker_capacity(self._threads_per_worker),
+            is_reregistration=is_reregistration,
+        )
+
+    def _update_last_will(self, seq: int) -> None:
+        if self._will is not None:
+            self._will.enable(seq)
+
+
+async def gossip_epoch(bus: Bus, job: str, registration_seq: int) -> int:
+    """Return an epoch above that of the node's earlier agents, in any log."""
+    latest = await bus.last(job, JobSubmitted)
+    base = 0
+    if latest is not None and isinstance(latest.event, JobSubmitted):
+        base = latest.event.generation_base
+    return (base << _EPOCH_BASE_SHIFT) + registration_seq
