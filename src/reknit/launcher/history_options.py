@@ -46,7 +46,12 @@ def select_run(
     """Select the run that `--rollback-to` refers to.
 
     A command that repeats the options of the unfinished previous run, as a requeue does, inherits
-    that run's request.
+    that run's request. For a rollback, the first matching case determines `resume_run`:
+
+    - The job has no previous run: it is unchanged.
+    - The command names a run, and its rollback is neither repeated nor applied: the named run.
+    - The previous run or a predecessor has a checkpoint: the first such run in `last.runs`.
+    - Otherwise it is empty, as if no run had been named.
 
     Args:
         spec: The `JobSubmitted` event of the new run.

@@ -470,14 +470,20 @@ def count_node_workers(spec: JobSubmitted, nproc: int) -> int:
 
 def agent_program(
     launch: LaunchSpec,
-    spec: JobSubmitted,
+    joined_run: JobSubmitted,
     *,
     node: str,
     endpoint: Endpoint,
     host: str,
     directory: JobDirectory,
 ) -> process_supervisor.Program:
-    """Return the command and environment of this node's agent, which supervises the workers."""
+    """Return the command and environment of this node's agent, which supervises the workers.
+
+    `joined_run` supplies the settings of the job, and may differ from the run that this node has
+    requested. This duplicates the console's descriptors, and writes the agent's configuration to a
+    file if it is too large for the environment.
+    """
+    requested_run = launch.spec
     node_settings = launch.node_settings
     console = _duplicate_console()
     data_dir = Path(node_settings.data_dir or directory.home / "data")
@@ -486,17 +492,19 @@ def agent_program(
     endpoint = msgspec.structs.replace(endpoint, system_user="", system_password="")
     converted = ("node", "host", "data_dir", "mode", "script", "args", "labels")
     context = AgentContext(
-        **child_process_env.matching_fields(AgentContext, spec, node_settings, without=converted),
+        **child_process_env.matching_fields(
+            AgentContext, joined_run, node_settings, without=converted
+        ),
         endpoint=endpoint.acting_as("agent", launch.job, node),
         job=launch.job,
-        mode=spec.mode,
+        mode=joined_run.mode,
         node=node,
         secret=launch.secret,
         host=host,
         data_dir=str(data_dir.expanduser().absolute()),
-        nproc=count_node_workers(spec, launch.spec.nproc_per_node),
+        nproc=count_node_workers(joined_run, requested_run.nproc_per_node),
         script=launch.script,
-        args=launch.spec.args,
+        args=requested_run.args,
         module=launch.module,
         identity=launch.identity,
         labels=launch.labels,

@@ -247,7 +247,7 @@ class Submission:
             if self._starting_point_notice:
                 self._screen.note(self._starting_point_notice, "yellow")
         else:
-            await self._validate_and_announce_join(run_state, decision)
+            await self._join_existing_run(run_state, decision)
         return JoinedRun(decision.spec, decision.node, event_log)
 
     async def _lock_name_or_back_off(self, node: str) -> bool:
@@ -310,7 +310,7 @@ class Submission:
         )
         return term is not None
 
-    async def _validate_and_announce_join(
+    async def _join_existing_run(
         self, run_state: lifecycle.RunState, decision: JoinDecision
     ) -> None:
         """Check that this node can join another command's run, and print the notices for it.

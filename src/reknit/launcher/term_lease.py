@@ -287,6 +287,7 @@ class TermLease:
         if standing == "held" and self._claimed_event_log == event_log:
             return "held"
         if not records.claim(spec, event_log):
+            # A later renewal that finds the run superseded removes the lease, as does `release`.
             return "superseded"
         self._claimed_event_log = event_log
         return "held"

@@ -45,10 +45,10 @@ from .key_file import (
     key_path,
 )
 from .nats_jwt import ACCOUNT, OPERATOR, NKey
-from .permissions import JOB_OF_USER, permissions
+from .permissions import JOB_OF_USER, BrokerRole, permissions
 
 # Maps the role of a credentials file to the roles with which its holder may connect.
-_SIGNABLE_ROLES = {
+_SIGNABLE_ROLES: dict[Role, tuple[BrokerRole, ...]] = {
     "service": ("service", "system", "agent", "worker"),
     "agent": ("agent", "worker"),
     "reader": ("reader",),
@@ -252,10 +252,10 @@ class Authority(msgspec.Struct, kw_only=True):
 
     def _account_jwts(self, operator: NKey) -> dict[str, str]:
         """Return the JWTs of reknit's account and of the system account, by public key."""
-        scopes: set[tuple[str, str]] = set()
+        scopes: set[tuple[BrokerRole, str]] = set()
         for holder in self.holders.values():
             scopes.update((role, holder.job) for role in _SIGNABLE_ROLES[holder.role])
-        system_scopes = {("system", ALL_JOBS)}
+        system_scopes: set[tuple[BrokerRole, str]] = {("system", ALL_JOBS)}
 
         accounts = (
             ("REKNIT", scopes - system_scopes, _ACCOUNT_LIMITS | _STORAGE_LIMITS),
@@ -276,7 +276,7 @@ class Authority(msgspec.Struct, kw_only=True):
         return NKey(ACCOUNT, derive(self.seed, f"account/{name}")).public
 
 
-def _scope(issuer: Issuer, role: str, job: str) -> dict[str, Any]:
+def _scope(issuer: Issuer, role: BrokerRole, job: str) -> dict[str, Any]:
     """Return a NATS signing key that imposes the role's permissions on the users that it signs."""
     job_token = JOB_OF_USER if job == ALL_JOBS else job
     publish, subscribe = permissions(role, job_token)

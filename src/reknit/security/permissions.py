@@ -8,9 +8,11 @@ and `>` matches all remaining tokens.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
 from reknit.events.subjects import DATA, LIVE, ROOT, root_of, service_subject
+
+BrokerRole = Literal["system", "service", "worker", "reader", "agent"]
 
 JOB_OF_USER = "{{tag(job)}}"
 # A client receives replies in its inbox, whose subjects contain the client's public key.
@@ -82,7 +84,7 @@ class Permissions(NamedTuple):
     subscribe: list[str]
 
 
-def permissions(role: str, job: str) -> Permissions:
+def permissions(role: BrokerRole, job: str) -> Permissions:
     """Return the subjects that a role may publish to and subscribe to.
 
     The roles `system` and `service` are not limited to `job`.
@@ -101,7 +103,8 @@ def permissions(role: str, job: str) -> Permissions:
             return _reader(job)
         case "agent":
             return _agent(job)
-    raise ValueError(f"unknown role {role!r}")
+        case _:
+            raise ValueError(f"unknown role {role!r}")
 
 
 def _system() -> Permissions:

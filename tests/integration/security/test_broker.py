@@ -33,7 +33,7 @@ from reknit.events.subjects import subject_of
 from reknit.security import authority
 from reknit.security.key_file import Key
 from reknit.security.nats_jwt import NKey
-from reknit.security.permissions import permissions
+from reknit.security.permissions import BrokerRole, permissions
 from support import clusters
 from support.buses import joined, numbered, numbers, until
 from support.keys import JOB, OTHER, Keys, connected
@@ -144,7 +144,7 @@ def test_permissions_cover_all_events_that_workers_and_agents_create() -> None:
         *root.glob("src/reknit/launcher/**/*.py"),
     ):
         # The ranks of `reknit.State` hand their events to the agent, which publishes them.
-        role = (
+        role: BrokerRole = (
             "agent"
             if {"agent", "cli", "launcher", "state"} & set(file.relative_to(root).parts)
             else "worker"

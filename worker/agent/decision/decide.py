@@ -322,7 +322,7 @@ def _on_tick(state: AgentState, trigger: Ticked) -> AgentDecision:
     decision = AgentDecision(state)
     for record in state.records:
         sample = trigger.samples.get(record.worker)
-        if sample is None or not record.living:
+        if sample is None or not record.has_process:
             continue
         stall, notice = update_stall(record.stall, sample, trigger.now)
         if stall != record.stall:

@@ -19,7 +19,7 @@ def lease_device(records: Iterable[WorkerRecord], worker: str) -> int:
     a free index would put the successor on another worker's device for the rest of the run, and
     leave the predecessor's device idle.
     """
-    living = [record for record in records if record.living]
+    living = [record for record in records if record.has_process]
     for record in living:
         if record.successor == worker:
             return record.device

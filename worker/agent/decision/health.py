@@ -43,12 +43,12 @@ def _is_suspected(state: AgentState, failure: WorkerFailed) -> bool:
     if failure.rank < 0:  # Only the failures of restart mode have a rank.
         return False
     if failure.unattributed:
-        return not state.saving.is_spare
+        return not state.saving.was_excluded_from_attempt
     return state.record(failure.worker) is not None
 
 
 def _may_have_caused(state: AgentState, report: NumericalFaultReported) -> bool:
-    return not state.saving.is_spare and report.requires_health_check(state.node)
+    return not state.saving.was_excluded_from_attempt and report.requires_health_check(state.node)
 
 
 def reconcile(state: AgentState, now: float) -> AgentDecision:

@@ -3,6 +3,14 @@
 The agent keeps one idle process per local rank, publishes ``node.ready``, and starts the processes
 when the membership service assigns their ranks. When an attempt (one launch of all ranks) ends, the
 agent stops all of its ranks and forks new idle processes.
+
+`RestartState` encodes these stages:
+
+    Stage       Condition                                Ends when
+    preparing   not `in_attempt`, not `has_announced`    the agent publishes ``node.ready``
+    announced   not `in_attempt`, `has_announced`        a membership lists `announced_members`
+    running     `are_ranks_running`                      the agent requests the ranks' exit
+    stopping    `in_attempt`, `are_ranks_stopping`       the ranks have exited
 """
 
 from __future__ import annotations
@@ -44,6 +52,7 @@ def on_world(state: AgentState, world: WorldChanged, now: float) -> AgentDecisio
         return _stop_attempt(state, now)
 
     ranks = {member: rank for rank, member in enumerate(world.members) if member.node == state.node}
+    # Between attempts, this rejects an old membership, whose members are earlier processes.
     if not has_announced(state) or tuple(ranks) != state.restart.announced_members:
         return AgentDecision(state)
     for member, rank in ranks.items():

@@ -35,9 +35,9 @@ def note_event(state: AgentState, event: Event) -> AgentState:
             saving = replace(saving, resume_differed=True)
         case WorldChanged(run=state.run, mode="restart", status="running"):
             is_spare = all(member.node != state.node for member in event.members)
-            saving = replace(saving, is_spare=is_spare)
+            saving = replace(saving, was_excluded_from_attempt=is_spare)
         case JobFinished(run=state.run, outcome="completed"):
-            if state.training_mode == "ring" or saving.is_spare:
+            if state.training_mode == "ring" or saving.was_excluded_from_attempt:
                 return discard(state)
         case JobFinished(run=state.run, outcome="failed") if _is_caused_by_worker(event):
             if saving.resume_differed:

@@ -170,6 +170,7 @@ def _has_training_ended(state: AgentState) -> bool:
 
 
 def _let_scripts_finish(state: AgentState, now: float, reason: str) -> AgentDecision:
+    # Training has ended, so even a node that was draining has no work left.
     decision = AgentDecision(replace(state, phase="finishing", exit_reason=reason))
     for record in state.records:
         # A worker that is not a member would wait for admission forever.
@@ -222,7 +223,7 @@ def _exit_after_outcome(state: AgentState, now: float) -> AgentDecision:
     has_failed = any(record.result == "failed" for record in state.wanted_records)
     has_registered = any(record.ever_registered for record in state.wanted_records)
     if not has_failed and not has_registered:
-        return _end(replace(state, exit_reason="its scripts exited"), gave_up=state.exit_code == 1)
+        return _end(replace(state, exit_reason="its scripts exited"), gave_up=state.has_failed)
 
     if state.linger_until is None:
         timeout = GIVE_UP_SECONDS if has_failed else LINGER_SECONDS
@@ -237,7 +238,7 @@ def _exit_after_outcome(state: AgentState, now: float) -> AgentDecision:
     # The exit code is 1 if a worker has failed after its last step.
     return _end(
         replace(state, exit_reason="all workers of the node have finished"),
-        gave_up=state.exit_code == 1,
+        gave_up=state.has_failed,
     )
 
 
@@ -273,7 +274,7 @@ def _end(state: AgentState, *, gave_up: bool = False) -> AgentDecision:
         done=done,
         gave_up=gave_up,
     )
-    summary = state.root_cause if state.exit_code == 1 else None
+    summary = state.root_cause if state.has_failed else None
     return AgentDecision(
         replace(state, phase="ended"),
         (Post(left, f"left/{state.node}/{state.joined_seq}"), End(state.exit_code, summary)),

@@ -148,7 +148,7 @@ class WorkerRecord:
         )
 
     @property
-    def living(self) -> bool:
+    def has_process(self) -> bool:
         """Whether the worker has a process, or one is being forked."""
         return self.phase in {"forking", "alive", "ending", "killed"}
 
@@ -227,7 +227,7 @@ class Saving:
         ranks_are_saving: The workers are writing a checkpoint, so the agent does not start one.
         after_failure: A rank has made the run fail, so the snapshot may contain the cause.
         resume_differed: A resume check of this run has found a difference.
-        is_spare: The latest attempt was started without this node.
+        was_excluded_from_attempt: The latest attempt was started without this node.
         checkpoint_seconds: The duration of the job's latest checkpoint.
         exiting_since: When the agent started to exit. The save's timeouts count from here.
     """
@@ -238,7 +238,7 @@ class Saving:
     ranks_are_saving: bool = False
     after_failure: bool = False
     resume_differed: bool = False
-    is_spare: bool = False
+    was_excluded_from_attempt: bool = False
     checkpoint_seconds: float | None = None
     exiting_since: float | None = None
 
@@ -380,6 +380,11 @@ class AgentState:
         return self.phase not in {"starting", "running"}
 
     @property
+    def has_failed(self) -> bool:
+        """Whether the agent's exit code reports a failure, as opposed to a signal or a timeout."""
+        return self.exit_code == 1
+
+    @property
     def is_run_over(self) -> bool:
         """Whether the agent is exiting because the run has completed or failed."""
         return self.phase in {"finishing", "failing"}
@@ -412,7 +417,7 @@ class AgentState:
     @property
     def living_records(self) -> list[WorkerRecord]:
         """The workers that have a process, or whose process is being forked."""
-        return [record for record in self.records if record.living]
+        return [record for record in self.records if record.has_process]
 
     @property
     def living_ranks(self) -> list[WorkerRecord]:
@@ -430,7 +435,7 @@ class AgentState:
     def living_record(self, worker: str, *, pid: int | None = None) -> WorkerRecord | None:
         """Return a worker's record if it has a process, which must have `pid` if that is given."""
         record = self.record(worker)
-        if record is None or not record.living:
+        if record is None or not record.has_process:
             return None
         if pid is not None and record.pid != pid:
             return None
@@ -476,7 +481,7 @@ def add_worker(state: AgentState, now: float) -> tuple[AgentState, str]:
     for record in state.records:
         if record.wanted or record.refusal_reason:
             continue
-        if record.living:
+        if record.has_process:
             # The previous process is still exiting. The new one is forked after that.
             reused = dataclasses.replace(record, wanted=True, respawn=True)
         else:

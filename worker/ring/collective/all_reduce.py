@@ -593,7 +593,7 @@ class _ChunkExchange:
 
         total = None
         if not route.is_first:
-            total = stored if link is None else link.payload(stored)
+            total = stored if link is None else link.borrow_payload(stored)
         open_block = self._work.open_block_memory(chunk) if self._work.receives_open_block else None
         _hash_transfers(self._control.received_digest, self._previous, open_block, total)
 

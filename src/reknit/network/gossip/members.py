@@ -200,7 +200,16 @@ def get_shared_roster(entries: Mapping[str, MemberUpdate], digest: int) -> Roste
 
 
 class MemberList:
-    """The local node's list of all nodes in the cluster, with the latest known state of each."""
+    """The local node's list of all nodes in the cluster, with the latest known state of each.
+
+    Every method preserves these invariants:
+
+    - `size` counts the present (alive or suspect) members, and `digest` is the XOR of their hashes.
+    - Each present member is in either the roster or `_added_names`, and has no tombstone.
+    - An absent member of the roster keeps its entry in `_recent_updates`, even after `forget`.
+      Otherwise its entry in the roster would make it present again.
+    - `_names_by_address` may have stale entries, so `named_at` verifies its result.
+    """
 
     def __init__(self, roster: Roster | None = None) -> None:
         self._roster = roster if roster is not None else get_shared_roster({}, 0)
@@ -255,10 +264,10 @@ class MemberList:
         else:
             self._tombstones.setdefault(update.name, now)
         if was_present != update.present:
-            self._update_size(update, now)
+            self._on_presence_changed(update, now)
         return True
 
-    def _update_size(self, update: MemberUpdate, now: float) -> None:
+    def _on_presence_changed(self, update: MemberUpdate, now: float) -> None:
         self.version += 1
         self.changed_at = now
         is_extra = update.name not in self._roster.entries

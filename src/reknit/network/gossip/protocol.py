@@ -35,6 +35,9 @@ from .probe import Prober
 
 _HOUSEKEEPING_INTERVAL: Final = 1.0
 _QUIET_SECONDS: Final = 5.0  # The member list is compacted after this long without a change.
+_INITIAL_SYNC_SECONDS = 2 * _QUIET_SECONDS
+# A leaving node cannot retransmit its update, so it sends it to more members.
+_LEAVE_FANOUT_FACTOR = 4
 _RTT_SMOOTHING: Final = 0.2  # The weight of a new sample in the moving average.
 
 
@@ -149,7 +152,7 @@ class Gossip:
         """
         self._handler.leave(now)
         self._has_left = True
-        for name in self._outbox.random_members(4 * self._preset.fanout):
+        for name in self._outbox.random_members(_LEAVE_FANOUT_FACTOR * self._preset.fanout):
             self._outbox.send_to_member(name, (), self._handler.own_update)
 
     def on_packet(self, now: float, packet: Packet, source: Address) -> None:
@@ -213,7 +216,7 @@ class Gossip:
         self._handler.time_out(now)
 
     def _housekeeping(self, now: float) -> None:
-        """Contact a lost node, expire tombstones and compact the member list when these are due."""
+        """When due, contact a lost node, clean up the member list, and end the initial sync."""
         if now >= self._next_reconnect:
             self._next_reconnect = now + self._preset.reconnect_interval
             self._anti_entropy.reconnect()
@@ -221,14 +224,15 @@ class Gossip:
             self._next_housekeeping = now + _HOUSEKEEPING_INTERVAL
             self.view.forget(now - self._preset.tombstone_seconds)
             self.view.compact(now, _QUIET_SECONDS)
-            if now - self._started_at > 2 * _QUIET_SECONDS:
+            if now - self._started_at > _INITIAL_SYNC_SECONDS:
                 self._handler.mark_synced()
 
     # Rings
 
     def _update_subjects(self, now: float) -> None:
         self._watched_version = self.view.version
-        # This changes only the number of rings and the thresholds, which no component reads.
+        # Only the number of rings and the thresholds change. The helper objects read neither, so
+        # they keep the base preset.
         self._preset = self._base_preset.for_size(self.view.size)
         self.observer.watch(self.view.successors(self._outbox.me.name, self._preset.rings), now)
         subjects = set(self.observer.subjects)

@@ -265,7 +265,7 @@ def accept_previous(
 ) -> Link:
     """Wait for the previous worker's authenticated connection."""
     while not membership_changed():
-        arrived = listener.take("ring", generation, worker)
+        arrived = listener.take(generation, worker)
         if arrived is not None:
             return Link(arrived.sock, "previous", generation, on_error, incoming=arrived.segment)
         # The timeout covers a connection that arrives between the check and the wait.

@@ -55,7 +55,8 @@ class Kind(enum.IntEnum):
     OPEN_BLOCK = 7
     """A chunk of the sum of a block that the receiver continues.
 
-    It precedes the `REDUCE` frame of that chunk.
+    A block is a group of consecutive slots that are summed before they are added to the total.
+    This frame precedes the `REDUCE` frame of that chunk.
     """
     BYE = 5
     """The sender has finished the run and knows that all workers have the last result, or a server
@@ -76,7 +77,7 @@ class Header(msgspec.Struct, frozen=True):
     kind: Kind
     generation: int
     step: int
-    piece: int
+    piece: int  # The index of the chunk.
     coverage: int
     length: int  # The payload's size in bytes.
     shared: bool = False  # Whether the payload is in shared memory.

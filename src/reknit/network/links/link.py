@@ -144,7 +144,16 @@ class Link:
         view = memoryview(payload).cast("B") if len(payload) else memoryview(b"")
         shared = self._outgoing is not None and shared_memory.fits(view.nbytes)
         check = 0 if shared else frames.payload_checksum(view)
-        header = Header(kind, self.generation, step, piece, coverage, view.nbytes, shared, check)
+        header = Header(
+            kind=kind,
+            generation=self.generation,
+            step=step,
+            piece=piece,
+            coverage=coverage,
+            length=view.nbytes,
+            shared=shared,
+            check=check,
+        )
 
         frame = _Frame([memoryview(header.pack())])
         if shared:
@@ -158,7 +167,15 @@ class Link:
     ) -> None:
         """Copy a small frame and send it with the next one, so that the peer wakes only once."""
         check = frames.payload_checksum(payload)
-        header = Header(kind, self.generation, step, piece, coverage, payload.nbytes, check=check)
+        header = Header(
+            kind=kind,
+            generation=self.generation,
+            step=step,
+            piece=piece,
+            coverage=coverage,
+            length=payload.nbytes,
+            check=check,
+        )
         self._deferred += header.pack() + payload
 
     def reserve(self, size: int) -> Buffer | None:
@@ -175,7 +192,15 @@ class Link:
         """Send the payload in the buffer from `reserve`, and return the frame's ticket."""
         assert self._outgoing is not None
         self._outgoing.filled()
-        header = Header(kind, self.generation, step, piece, coverage, size, shared=True)
+        header = Header(
+            kind=kind,
+            generation=self.generation,
+            step=step,
+            piece=piece,
+            coverage=coverage,
+            length=size,
+            shared=True,
+        )
         return self._issue(_Frame([memoryview(header.pack())]))
 
     def _issue(self, frame: _Frame) -> int:
@@ -326,12 +351,15 @@ class Link:
         self.receive_into(memoryview(data))
         return bytes(data)
 
-    def payload(self, place: Buffer) -> Buffer:
-        """Return the current payload in `place`, or read-only in shared memory until `release`."""
+    def borrow_payload(self, fallback: Buffer) -> Buffer:
+        """Receive the payload into `fallback`, or borrow it from shared memory.
+
+        A borrowed payload is read-only, and is valid until `release`.
+        """
         if self._incoming is not None and self._payload_is_shared:
-            return self._incoming.payload(place.nbytes)
-        self._receive_checked(place.data)
-        return place
+            return self._incoming.payload(fallback.nbytes)
+        self._receive_checked(fallback.data)
+        return fallback
 
     def release(self) -> None:
         """Release the shared-memory buffer that `payload` returned, for the sender to reuse."""

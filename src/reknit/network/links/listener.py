@@ -51,7 +51,6 @@ class Accepted:
 
 
 class _RingKey(NamedTuple):
-    purpose: str
     generation: int
     worker: str
 
@@ -65,7 +64,7 @@ class Listener:
     """Accepts and authenticates the incoming connections of a worker, agent or server.
 
     The constructor starts the accepting thread. A connection is in `_pending` during its handshake.
-    It then moves to `_waiting` if it is a ring link, or else to `_peer_connections`. `take` and
+    It then moves to `_ring_links` if it is a ring link, or else to `_peer_connections`. `take` and
     `take_any` transfer its ownership to the caller. `_lock` protects all three collections.
     """
 
@@ -96,7 +95,7 @@ class Listener:
         self._on_arrival = on_arrival
         self._oldest_generation = 0
         self._handoff = HandoffSocket() if share_memory else None
-        self._waiting: dict[_RingKey, Accepted] = {}
+        self._ring_links: dict[_RingKey, Accepted] = {}
         self._peer_connections: list[_PeerConnection] = []
         self._lock = threading.Lock()
         self._closed = False
@@ -195,9 +194,9 @@ class Listener:
                 return
             replaced = None
             if hello.purpose == "ring":
-                key = _RingKey(hello.purpose, hello.generation, hello.worker)
-                replaced = self._waiting.pop(key, None)
-                self._waiting[key] = arrived
+                key = _RingKey(hello.generation, hello.worker)
+                replaced = self._ring_links.pop(key, None)
+                self._ring_links[key] = arrived
             else:
                 self._peer_connections.append(_PeerConnection(hello, arrived.sock))
 
@@ -205,10 +204,10 @@ class Listener:
             replaced.close()
         self._on_arrival()
 
-    def take(self, purpose: str, generation: int, worker: str) -> Accepted | None:
+    def take(self, generation: int, worker: str) -> Accepted | None:
         """Return the ring connection from the given worker, or None if it has not connected."""
         with self._lock:
-            return self._waiting.pop(_RingKey(purpose, generation, worker), None)
+            return self._ring_links.pop(_RingKey(generation, worker), None)
 
     def take_any(self, purpose: str) -> tuple[Hello, socket.socket] | None:
         """Return the oldest connection for a purpose such as state transfer, or None."""
@@ -223,9 +222,9 @@ class Listener:
         """Close the waiting connections of earlier generations, and reject them from now on."""
         with self._lock:
             self._oldest_generation = max(self._oldest_generation, generation)
-            for key in list(self._waiting):
+            for key in list(self._ring_links):
                 if key.generation < self._oldest_generation:
-                    self._waiting.pop(key).close()
+                    self._ring_links.pop(key).close()
             for connection in list(self._peer_connections):
                 if connection.hello.generation < self._oldest_generation:
                     self._peer_connections.remove(connection)
@@ -239,11 +238,11 @@ class Listener:
         self._sock.close()
         self._thread.join()
         with self._lock:
-            for arrived in self._waiting.values():
+            for arrived in self._ring_links.values():
                 arrived.close()
             for _, sock in self._peer_connections:
                 sock.close()
-            self._waiting.clear()
+            self._ring_links.clear()
             self._peer_connections.clear()
         if self._handoff is not None:
             self._handoff.close()

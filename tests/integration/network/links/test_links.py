@@ -62,7 +62,7 @@ def test_invalid_hello_is_rejected_with_reason(listener, claim, secret, oldest, 
     listener.forget_before(oldest)
     with connect(listener) as sock, pytest.raises((Refused, OSError), match=why):
         peer_authentication.initiate(sock, claim, secret)
-    assert listener.take("ring", claim.generation, "a") is None
+    assert listener.take(claim.generation, "a") is None
 
 
 def test_listener_accepts_again_after_an_error(monkeypatch):
@@ -102,12 +102,12 @@ def test_handshake_cannot_be_replayed(listener):
 
     with connect(listener) as sock:
         peer_authentication.initiate(Recording(sock), hello(), "secret")
-    wait_until(lambda: listener.take("ring", 3, "a") is not None)
+    wait_until(lambda: listener.take(3, "a") is not None)
     with connect(listener) as sock:
         sock.sendall(b"".join(sent))
         wait_until(lambda: bool(listener.refusals))
     assert "secret" in listener.refusals[-1]
-    assert listener.take("ring", 3, "a") is None
+    assert listener.take(3, "a") is None
 
 
 @pytest.mark.parametrize(
@@ -125,7 +125,7 @@ def test_garbage_does_not_block_other_connections(listener, garbage):
         noise.sendall(garbage)
         with connect(listener) as sock:
             peer_authentication.initiate(sock, hello(), "secret")
-        wait_until(lambda: listener.take("ring", 3, "a") is not None)
+        wait_until(lambda: listener.take(3, "a") is not None)
 
 
 def test_idle_connections_do_not_exhaust_listener(listener):
@@ -148,10 +148,10 @@ def test_listener_keeps_newer_generation_and_closes_older(listener):
     for generation in (3, 4):
         with connect(listener) as sock:
             peer_authentication.initiate(sock, hello(generation=generation), "secret")
-    wait_until(lambda: len(listener._waiting) == 2)
+    wait_until(lambda: len(listener._ring_links) == 2)
     listener.forget_before(4)
-    assert listener.take("ring", 3, "a") is None
-    assert listener.take("ring", 4, "a") is not None
+    assert listener.take(3, "a") is None
+    assert listener.take(4, "a") is not None
 
 
 @pytest.fixture(params=[False, True], ids=["socket", "shared-memory"])

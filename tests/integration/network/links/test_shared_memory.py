@@ -58,7 +58,7 @@ def test_chunk_is_not_overwritten_before_release(ends):
     held = []
     for number in range(CHUNKS):  # Receive every chunk without releasing any.
         assert right.receive_header().piece == number
-        held.append(right.payload(np.empty(CHUNK, np.uint8)))
+        held.append(right.borrow_payload(np.empty(CHUNK, np.uint8)))
         # Advance without releasing the chunk.
         right._incoming._next_chunk = (right._incoming._next_chunk + 1) % CHUNKS
     assert left.done == CHUNKS
@@ -84,7 +84,7 @@ def test_reserved_payload_is_read_in_place(ends):
         left.send_reserved(Kind.REDUCE, 1, number, 1, CHUNK)
         header = right.receive_header()
         elsewhere = np.full(CHUNK, 255, np.uint8)
-        found = right.payload(elsewhere)
+        found = right.borrow_payload(elsewhere)
         assert header.shared
         assert (found == number).all()
         assert (elsewhere == 255).all()
