@@ -308,6 +308,13 @@ class Rollbacks:
     without_progress: int = 0
 
 
+class FatalFailure(NamedTuple):
+    """A failure that ends the run."""
+
+    event: WorkerFailed
+    reason: str  # Why it is not retried.
+
+
 @dataclasses.dataclass(frozen=True, slots=True)
 class Attempts:
     """The state of a run in restart mode: its latest attempt, its ready nodes and its failures.
@@ -328,7 +335,6 @@ class Attempts:
         worked_seconds: The time for which the attempts that have ended were training.
         dead_agents: The nodes whose agents have refused a connection.
         join_timeout_reason: Why the run has stopped waiting for missing nodes.
-        give_up_reason: Why `fatal_failure` is not retried. Both are set together.
         fatal_failure: The failure that ends the run.
         awaiting: What the run is waiting for, according to the latest membership change.
         blamed: For each node that may have caused a failure, the generation of the latest such
@@ -352,8 +358,7 @@ class Attempts:
     worked_seconds: float = 0.0
     dead_agents: frozenset[str] = frozenset()
     join_timeout_reason: str | None = None
-    give_up_reason: str | None = None
-    fatal_failure: WorkerFailed | None = None
+    fatal_failure: FatalFailure | None = None
     awaiting: str = ""
     blamed: Mapping[str, int] = dataclasses.field(default_factory=dict)
     unhealthy: frozenset[str] = frozenset()

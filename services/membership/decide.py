@@ -18,7 +18,7 @@ from reknit.events import Event, JobFinished, NodeHeartbeat, ServerHeartbeat, Wo
 
 from . import runs, tracing
 from .event_handlers import apply_event
-from .local_state import LocalObservations
+from .local_state import Liveness, LocalObservations
 from .observations import apply_heartbeats, has_new_report, note_event, record_disconnect
 from .probes import probe_workers
 from .publications import finished_event, publish, world_event
@@ -65,7 +65,7 @@ def is_quiet(state: MembershipState) -> bool:
     attempt = state.log_state.attempts.latest
     if attempt is None or state.log_state.finish_event is not None:
         return False
-    if state.local.reachability_reports or state.local.disconnected:
+    if state.local.liveness.reachability_reports or state.local.liveness.disconnected:
         return False
     return attempt.is_intact
 
@@ -134,7 +134,7 @@ def _on_event(
     local = note_event(log_state, state.local, event, input_.now)
     local = tracing.record_trace_cause(log_state, local, event, input_.trace, input_.publisher_time)
     if log_state.run != state.log_state.run:
-        local = LocalObservations(last_heartbeat=local.last_heartbeat)
+        local = LocalObservations(Liveness(last_heartbeat=local.liveness.last_heartbeat))
     return Decision(dataclasses.replace(state, log_state=log_state, local=local), wake=BATCH_DELAY)
 
 

@@ -8,7 +8,7 @@ the `*_seq` fields that the next compare-and-set must match.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 
 from reknit._utils import frozen
 from reknit.events import (
@@ -31,6 +31,7 @@ from reknit.events import (
     RingRecovered,
     StepsCommitted,
     TargetsSet,
+    WorkerExited,
     WorldChanged,
 )
 from reknit.job.run import lifecycle
@@ -38,7 +39,7 @@ from reknit.job.run import lifecycle
 from . import quarantine, remediation
 from .evidence import make_evidence
 from .hosts import match_hosts
-from .participants import Node, Termination
+from .participants import Node, Termination, WorkerIncarnation
 from .quarantine import NodeFailureHistory
 from .ring import compatibility
 from .ring.event_handlers import (
@@ -65,7 +66,14 @@ def apply_event(log_state: LogState, event: Event, seq: int, at: float = 0.0) ->
     """Return a job's state after one event, or the same object if the event has no effect."""
     before = frozen.replace(log_state, clock=max(log_state.clock, at))
     after = _dispatch(before, event, seq)
-    return log_state if after is before else after
+    if after is not before or _is_rank_exit(log_state, event):
+        return after
+    return log_state
+
+
+def _is_rank_exit(log_state: LogState, event: Event) -> bool:
+    """Return whether `restart.event_handlers` records this exit, for which it needs the clock."""
+    return isinstance(event, WorkerExited) and log_state.open and log_state.mode == "restart"
 
 
 def _dispatch(log_state: LogState, event: Event, seq: int) -> LogState:  # noqa: C901, PLR0911, PLR0912 - one case per event type
@@ -240,24 +248,30 @@ def _retain_node_workers(log_state: LogState, node: str, seq: int) -> LogState:
     return frozen.replace(log_state, workers={**log_state.workers, **retained})
 
 
+def _is_stale_leave(
+    log_state: LogState, event: AgentLeft, processes: Sequence[WorkerIncarnation]
+) -> bool:
+    """Return whether to ignore the departure of a node that has these live processes."""
+    node = log_state.nodes.get(event.node)
+    if node is None:
+        return event.is_third_party_report
+
+    # A ring's workers are monitored individually. In restart mode, only their agent is.
+    has_live_process = log_state.mode == "ring" and any(
+        process in log_state.leasing_workers or live_incarnation(log_state, *process)
+        for process in processes
+    )
+    joined_seq = node.seq if node.seq > 0 else None  # Stream sequences start at 1.
+    return lifecycle.is_stale_leave(event, joined_seq, has_live_process=has_live_process)
+
+
 def _on_node_left(log_state: LogState, event: AgentLeft) -> LogState:
     """Mark a node as left and end its processes, unless the event is stale."""
     node = log_state.nodes.get(event.node)
     affected = [
         process for process, where in log_state.live_process_nodes.items() if where == event.node
     ]
-    has_joined = any(
-        process in log_state.leasing_workers or live_incarnation(log_state, *process)
-        for process in affected
-    )
-    has_live_process = has_joined and log_state.mode == "ring"
-    if node is None:
-        is_stale = event.is_third_party_report
-    else:
-        is_stale = lifecycle.is_stale_leave(
-            event, node.seq or None, has_live_process=has_live_process
-        )
-    if is_stale:
+    if _is_stale_leave(log_state, event, affected):
         return log_state
 
     if node is not None:
@@ -287,14 +301,15 @@ def _termination_with_node(log_state: LogState, event: AgentLeft, worker: str) -
 
 
 def _on_restored(log_state: LogState, event: CheckpointRestored) -> LogState:
-    base = log_state.start_step if log_state.has_committed else event.step
+    # A restore after the first commit is a recovery, which does not move the start of the run.
+    start_step = log_state.start_step if log_state.has_committed else event.step
     # The other workers sync from this worker.
     if restorer := find_live_worker(log_state, event.worker):
         log_state = update_worker(log_state, restorer, has_state=True)
     # A state restored from memory was committed, even if the event log does not show that yet.
     has_committed = log_state.has_committed or event.memory
     return frozen.replace(
-        log_state, committed=event.step, start_step=base, has_committed=has_committed
+        log_state, committed=event.step, start_step=start_step, has_committed=has_committed
     )
 
 

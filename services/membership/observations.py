@@ -30,7 +30,7 @@ from .participants import WorkerIncarnation
 from .phi_accrual import LATE_PHI, UNRESPONSIVE_PHI, Window
 from .quarantine import Quarantine, active_quarantines
 from .state import LogState
-from .state_updates import put, restrict, without
+from .state_updates import put, restrict, with_liveness, without
 
 # Intervals without any heartbeat after which the service assumes a local outage.
 OUTAGE_INTERVALS = 3
@@ -58,13 +58,23 @@ def has_elapsed(since: float | None, seconds: float, now: float) -> bool:
     return since is not None and now - since >= seconds
 
 
+def is_recent(at: float | None, seconds: float, now: float) -> bool:
+    """Return whether something has happened, and less than `seconds` ago."""
+    return at is not None and now - at < seconds
+
+
+def _is_silence_an_outage(last_heartbeat: float | None, interval: float, now: float) -> bool:
+    return last_heartbeat is None or now - last_heartbeat > OUTAGE_INTERVALS * interval
+
+
 def is_local_outage(local: LocalObservations, now: float) -> bool:
     """Return whether this service has stopped receiving heartbeats from all workers and agents.
 
     This suggests a problem with the broker or the service itself, so the missed heartbeats do not
     count as failures.
     """
-    return now - local.last_heartbeat > OUTAGE_INTERVALS * local.heartbeat_interval
+    liveness = local.liveness
+    return _is_silence_an_outage(liveness.last_heartbeat, liveness.heartbeat_interval, now)
 
 
 def is_cut_off(local: LocalObservations, now: float) -> bool:
@@ -73,7 +83,8 @@ def is_cut_off(local: LocalObservations, now: float) -> bool:
     If the broker and this service are partitioned from all workers, every worker appears both
     disconnected and unreachable. These two kinds of evidence then have a single, local cause.
     """
-    return is_local_outage(local, now) and now - local.last_heartbeat < MAX_CUT_OFF_SECONDS
+    had_contact = is_recent(local.liveness.last_heartbeat, MAX_CUT_OFF_SECONDS, now)
+    return had_contact and is_local_outage(local, now)
 
 
 def apply_heartbeats(
@@ -103,23 +114,23 @@ class _HeartbeatBatch:
     def __init__(self, local: LocalObservations, interval: float) -> None:
         self._local = local
         self._interval = interval
-        self._last_heartbeat = local.last_heartbeat
-        self._windows = dict(local.heartbeat_windows)
-        self._disconnected = dict(local.disconnected)
-        self._failure_reported_at = local.failure_reported_at
+        self._last_heartbeat = local.liveness.last_heartbeat
+        self._windows = dict(local.liveness.heartbeat_windows)
+        self._disconnected = dict(local.liveness.disconnected)
+        self._failure_reported_at = local.liveness.failure_reported_at
         # By worker:
-        self._heartbeats = dict(local.heartbeats)
-        self._computations = dict(local.computations)
+        self._heartbeats = dict(local.liveness.heartbeats)
+        self._computations = dict(local.liveness.computations)
         # By node:
         self._latencies = dict(local.latencies)
-        self._reports = dict(local.reachability_reports)
-        self._stalls = dict(local.stalls)
-        self._snapshot_parts = dict(local.snapshot_parts)
-        self._snapshot_addresses = dict(local.snapshot_addresses)
+        self._reports = dict(local.liveness.reachability_reports)
+        self._stalls = dict(local.restart.stalls)
+        self._snapshot_parts = dict(local.restart.snapshot_parts)
+        self._snapshot_addresses = dict(local.restart.snapshot_addresses)
 
     def advance_to(self, now: float) -> None:
         """Record that any heartbeat has arrived. If it ends an outage, restart all timeouts."""
-        if now - self._last_heartbeat > OUTAGE_INTERVALS * self._interval:
+        if _is_silence_an_outage(self._last_heartbeat, self._interval, now):
             self._windows = {
                 key: window.restart_timeout(now) for key, window in self._windows.items()
             }
@@ -161,8 +172,8 @@ class _HeartbeatBatch:
         self._disconnected.pop(key, None)
 
     def result(self) -> LocalObservations:
-        return frozen.replace(
-            self._local,
+        liveness = frozen.replace(
+            self._local.liveness,
             last_heartbeat=self._last_heartbeat,
             heartbeat_interval=self._interval,
             heartbeat_windows=self._windows,
@@ -170,11 +181,16 @@ class _HeartbeatBatch:
             computations=self._computations,
             disconnected=self._disconnected,
             failure_reported_at=self._failure_reported_at,
-            latencies=self._latencies,
             reachability_reports=self._reports,
+        )
+        restart = frozen.replace(
+            self._local.restart,
             stalls=self._stalls,
             snapshot_parts=self._snapshot_parts,
             snapshot_addresses=self._snapshot_addresses,
+        )
+        return frozen.replace(
+            self._local, liveness=liveness, restart=restart, latencies=self._latencies
         )
 
 
@@ -203,9 +219,9 @@ def note_event(
         case WorldChanged():
             local = _new_world(log_state, local, event, now)
         case RingBroken() if event in log_state.breaks:
-            if local.breaks_since is None:
-                local = frozen.replace(local, breaks_since=now)
-            if ("ring", event.peer) not in local.failure_reported_at:
+            if local.ring.breaks_since is None:
+                local = frozen.replace(local, ring=frozen.replace(local.ring, breaks_since=now))
+            if ("ring", event.peer) not in local.liveness.failure_reported_at:
                 local = _note_report(local, "ring", event.peer, now)
         case WorkerStuck():
             local = _note_report(local, "frozen", event.worker, now)
@@ -216,7 +232,7 @@ def note_event(
         case AgentJoined():
             # Discard observations about the node's previous agent.
             key = node_key(event.node)
-            local = frozen.replace(local, disconnected=without(local.disconnected, key))
+            local = with_liveness(local, disconnected=without(local.liveness.disconnected, key))
             local = _start_monitoring(local, key, now)
     return local
 
@@ -224,17 +240,15 @@ def note_event(
 def _note_report(
     local: LocalObservations, source: EvidenceSource, worker: str, now: float
 ) -> LocalObservations:
-    return frozen.replace(
-        local, failure_reported_at=put(local.failure_reported_at, (source, worker), now)
+    return with_liveness(
+        local, failure_reported_at=put(local.liveness.failure_reported_at, (source, worker), now)
     )
 
 
 def _start_monitoring(local: LocalObservations, key: str, now: float) -> LocalObservations:
     """Start the timeout of a worker or agent, which may never send a heartbeat."""
-    return frozen.replace(
-        local,
-        heartbeat_windows=put(local.heartbeat_windows, key, INITIAL_WINDOW.restart_timeout(now)),
-    )
+    windows = put(local.liveness.heartbeat_windows, key, INITIAL_WINDOW.restart_timeout(now))
+    return with_liveness(local, heartbeat_windows=windows)
 
 
 def _new_world(
@@ -246,9 +260,9 @@ def _new_world(
     if log_state.world is not event:
         return local  # `apply_event` has ignored the event, because it is stale.
 
-    windows = dict(local.heartbeat_windows)
+    windows = dict(local.liveness.heartbeat_windows)
     for member in event.members:
-        heartbeat = local.heartbeats.get(member.worker)
+        heartbeat = local.liveness.heartbeats.get(member.worker)
         is_restarted = heartbeat is not None and heartbeat.incarnation != member.incarnation
         if member.worker not in windows or is_restarted:
             windows[member.worker] = INITIAL_WINDOW.restart_timeout(now)
@@ -258,21 +272,20 @@ def _new_world(
     agents = set(filter(is_node_key, windows))
     report_times = {
         (source, worker): at
-        for (source, worker), at in local.failure_reported_at.items()
+        for (source, worker), at in local.liveness.failure_reported_at.items()
         if source != "ring" and worker in names
     }
-    return frozen.replace(
-        tracing.reset(local, event),
+    liveness = frozen.replace(
+        local.liveness,
         heartbeat_windows=restrict(windows, names | agents),
-        heartbeats=restrict(local.heartbeats, names),
-        computations=restrict(local.computations, names),
-        pending_probes=restrict(local.pending_probes, names),
+        heartbeats=restrict(local.liveness.heartbeats, names),
+        computations=restrict(local.liveness.computations, names),
+        pending_probes=restrict(local.liveness.pending_probes, names),
         failure_reported_at=report_times,
-        world_at=now,
-        breaks_since=None,
-        joins_since=None,
-        ready_since=None,
-        removable=frozenset(),
+    )
+    ring = frozen.replace(local.ring, removal=None, breaks_since=None, joins_since=None)
+    return frozen.replace(
+        tracing.reset(local, event), liveness=liveness, ring=ring, world_at=now, ready_since=None
     )
 
 
@@ -288,7 +301,7 @@ def record_disconnect(
         has_same_id = bool(registered_id) and registered_id == client_id
         return has_same_id or name == expected_name
 
-    disconnected = dict(local.disconnected)
+    disconnected = dict(local.liveness.disconnected)
     suspects: list[WorkerIncarnation] = []
     for worker in log_state.live_workers:
         node = log_state.nodes.get(worker.node)
@@ -298,7 +311,7 @@ def record_disconnect(
         elif node is not None and is_client(f"agent/{node.node}", node.client_id):
             disconnected[node_key(node.node)] = now
             suspects.append(worker.key)
-    return frozen.replace(local, disconnected=disconnected), tuple(suspects)
+    return with_liveness(local, disconnected=disconnected), tuple(suspects)
 
 
 def phi_of(local: LocalObservations, key: str, now: float) -> float:
@@ -306,7 +319,7 @@ def phi_of(local: LocalObservations, key: str, now: float) -> float:
 
     The result is 0 if the sender is unknown, or if this service is not receiving any heartbeats.
     """
-    window = local.heartbeat_windows.get(key)
+    window = local.liveness.heartbeat_windows.get(key)
     if window is None or is_local_outage(local, now):
         return 0.0
     return window.phi(now)
@@ -318,13 +331,13 @@ def is_unresponsive(
     """Return whether a sender is suspected, and has sent nothing for `at_least` seconds."""
     return (
         phi_of(local, key, now) >= UNRESPONSIVE_PHI
-        and local.heartbeat_windows[key].silence(now) >= at_least
+        and local.liveness.heartbeat_windows[key].silence(now) >= at_least
     )
 
 
 def has_new_report(local: LocalObservations, heartbeat: NodeHeartbeat) -> bool:
     """Return whether the peers that a node cannot reach differ from those in its last report."""
-    report = local.reachability_reports.get(heartbeat.node)
+    report = local.liveness.reachability_reports.get(heartbeat.node)
     if report is None:
         return heartbeat.isolated or bool(heartbeat.silent)
     if report.is_isolated or heartbeat.isolated:
@@ -340,7 +353,7 @@ def is_late(local: LocalObservations, key: str, now: float) -> bool:
 def node_is_gone(local: LocalObservations, node: str, now: float, *, at_least: float = 0.0) -> bool:
     """Return whether an agent has been disconnected or unresponsive for `at_least` seconds."""
     key = node_key(node)
-    if has_elapsed(local.disconnected.get(key), at_least, now):
+    if has_elapsed(local.liveness.disconnected.get(key), at_least, now):
         return True
     return is_unresponsive(local, key, now, at_least=at_least)
 
@@ -349,14 +362,14 @@ def has_open_report(
     log_state: LogState, local: LocalObservations, source: EvidenceSource, worker: str
 ) -> bool:
     """Return whether a worker was reported as failed, and has not sent a heartbeat since."""
-    reported_at = local.failure_reported_at.get((source, worker))
+    reported_at = local.liveness.failure_reported_at.get((source, worker))
     if reported_at is None:
         return False
 
-    window = local.heartbeat_windows.get(worker)
+    window = local.liveness.heartbeat_windows.get(worker)
     if window is None or window.last_received <= reported_at:
         return True
-    heartbeat = local.heartbeats.get(worker)
+    heartbeat = local.liveness.heartbeats.get(worker)
     return heartbeat is None or not log_state.is_registered((worker, heartbeat.incarnation))
 
 

@@ -31,8 +31,8 @@ class Worker:
         unsaved: Whether the worker is leaving with steps that no checkpoint contains.
         frozen_state: The kernel's state of the process, if it is frozen.
         probe_error: The error of the latest TCP probe that timed out.
-        content: Fingerprint of the worker's dataset.
-        code: Digest of each source file, starting with the script itself.
+        dataset: Fingerprint of the worker's dataset.
+        source_digests: Digest of each source file, starting with the script itself.
     """
 
     worker: str
@@ -48,8 +48,8 @@ class Worker:
     unsaved: bool = False
     frozen_state: str | None = None
     probe_error: str | None = None
-    content: DatasetFingerprint = dataclasses.field(default_factory=DatasetFingerprint)
-    code: Mapping[str, str] = dataclasses.field(default_factory=dict)
+    dataset: DatasetFingerprint = dataclasses.field(default_factory=DatasetFingerprint)
+    source_digests: Mapping[str, str] = dataclasses.field(default_factory=dict)
 
     @property
     def key(self) -> WorkerIncarnation:
@@ -153,6 +153,16 @@ class Termination:
     def is_graceful(self) -> bool:
         """Whether the worker finished its loop or left on request."""
         return self.how in ("finished", "left")
+
+    @property
+    def is_reaped(self) -> bool:
+        """Whether the agent has reported the exit status of the process."""
+        return self.code is not None
+
+    @property
+    def was_refused(self) -> bool:
+        """Whether the service has refused the worker, which is therefore expected to exit."""
+        return self.evidence.source == "verification"
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

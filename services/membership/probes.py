@@ -11,7 +11,7 @@ from reknit.events import WorkerUnreachable
 from .local_state import PendingProbe, node_key
 from .participants import WorkerIncarnation
 from .state import MembershipState
-from .state_updates import update_local
+from .state_updates import update_liveness
 
 # Minimum seconds between two probes of the same worker.
 PROBE_INTERVAL = 1.0
@@ -64,7 +64,7 @@ def probe_agents(
     if attempt is None or not nodes:
         return state, ()
 
-    pending = dict(state.local.pending_probes)
+    pending = dict(state.local.liveness.pending_probes)
     probes = []
     for member in attempt.members:
         if member.node not in nodes:
@@ -77,21 +77,21 @@ def probe_agents(
             probes.append(
                 TcpProbe(member.worker, member.incarnation, address, reports_timeout=False)
             )
-    return update_local(state, pending_probes=pending), tuple(probes)
+    return update_liveness(state, pending_probes=pending), tuple(probes)
 
 
 def probe_workers(
     state: MembershipState, processes: tuple[WorkerIncarnation, ...], now: float, *, urgent: bool
 ) -> tuple[MembershipState, tuple[TcpProbe, ...]]:
     """Schedule probes of suspected workers, unless they have been probed recently."""
-    pending = dict(state.local.pending_probes)
+    pending = dict(state.local.liveness.pending_probes)
     probes = []
     for worker, incarnation in processes:
         probe = PendingProbe(incarnation, now, urgent=urgent)
         if _is_due(probe, pending.get(worker)):
             pending[worker] = probe
             probes.append(TcpProbe(worker, incarnation, state.log_state.workers[worker].address))
-    return update_local(state, pending_probes=pending), tuple(probes)
+    return update_liveness(state, pending_probes=pending), tuple(probes)
 
 
 def _is_due(probe: PendingProbe, previous: PendingProbe | None) -> bool:

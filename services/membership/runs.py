@@ -48,8 +48,11 @@ def apply(runs: RunRequests, log_state: LogState, event: Event, seq: int, at: fl
     Return the same object if the event has no effect.
     """
     match event:
-        case RunRequested(after=runs.submitted_seq) if event.spec.run not in runs.decided_runs:
-            runs = replace(runs, requested_run=event.spec, requested_at=at)
+        case RunRequested():
+            # If a run was submitted since the launcher read the log, it must decide again.
+            is_current = event.after == runs.submitted_seq
+            if is_current and event.spec.run not in runs.decided_runs:
+                runs = replace(runs, requested_run=event.spec, requested_at=at)
         case RunRemembered():
             previous = runs.remembered.get(event.spec.run, event)
             latest = max(previous, event, key=_recency)
@@ -86,9 +89,9 @@ def propose(
         return _end_on_request(runs, log_state, runs.end_request)
     undecided = [memory for run, memory in runs.remembered.items() if run not in runs.decided_runs]
     if undecided:
-        return _continue(runs, log_state, max(undecided, key=_recency))
+        return _continue_or_refuse(runs, log_state, max(undecided, key=_recency))
     if runs.requested_run is not None and broker_time - runs.requested_at < REQUEST_LIFETIME:
-        return _open(runs, log_state, runs.requested_run, "replaced by a new run")
+        return _submit_or_end_current(runs, log_state, runs.requested_run, "replaced by a new run")
     memory = runs.remembered.get(log_state.run)
     if log_state.open and memory is not None:
         return _restate(runs, log_state, memory)
@@ -126,7 +129,7 @@ def _end_on_request(
     return _end(log_state, request)
 
 
-def _open(
+def _submit_or_end_current(
     runs: RunRequests, log_state: LogState, spec: JobSubmitted, reason: str
 ) -> JobFinished | list[Publication]:
     """Submit `spec`. If a run is open, only end it for `reason`; a later tick then submits."""
@@ -138,7 +141,7 @@ def _open(
     ]
 
 
-def _continue(
+def _continue_or_refuse(
     runs: RunRequests, log_state: LogState, memory: RunRemembered
 ) -> JobFinished | list[Publication]:
     """Continue a remembered run in the next term, unless a later run may have trained."""
@@ -166,7 +169,9 @@ def _continue(
         first_term=first_term,
     )
     continued = msgspec.structs.replace(spec, term=term, continuation=continuation)
-    return _open(runs, log_state, continued, f"other nodes continue run {spec.run}")
+    return _submit_or_end_current(
+        runs, log_state, continued, f"other nodes continue run {spec.run}"
+    )
 
 
 def _restate(runs: RunRequests, log_state: LogState, memory: RunRemembered) -> list[Publication]:

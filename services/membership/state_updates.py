@@ -14,6 +14,7 @@ from reknit.events import (
 )
 
 from . import quarantine
+from .local_state import LocalObservations
 from .participants import (
     Node,
     Termination,
@@ -48,6 +49,16 @@ def restrict(mapping: Mapping[K, V], keys: Collection[K]) -> dict[K, V]:
 def update_local(state: MembershipState, **changes: Any) -> MembershipState:
     """Return a copy of the state with the given local observations replaced."""
     return dataclasses.replace(state, local=frozen.replace(state.local, **changes))
+
+
+def with_liveness(local: LocalObservations, **changes: Any) -> LocalObservations:
+    """Return a copy of the observations with the given fields of `Liveness` replaced."""
+    return frozen.replace(local, liveness=frozen.replace(local.liveness, **changes))
+
+
+def update_liveness(state: MembershipState, **changes: Any) -> MembershipState:
+    """Return a copy of the state with the given fields of `Liveness` replaced."""
+    return dataclasses.replace(state, local=with_liveness(state.local, **changes))
 
 
 def end_incarnation(

@@ -19,7 +19,7 @@ from reknit.events import (
     WorldChanged,
 )
 
-from .local_state import LocalObservations
+from .local_state import LocalObservations, PendingTraces
 from .state import LogState
 
 # Seconds by which a trace starts before its first event, so that it includes the detection.
@@ -33,14 +33,16 @@ def record_trace_cause(
 ) -> LocalObservations:
     """Record a joining worker's trace, or the time of the first cause of a membership change."""
     if isinstance(event, WorkerRegistered | WorkerCaughtUp):
-        if not trace or local.join_traces.get(event.worker) == trace:
+        if not trace or local.traces.joins.get(event.worker) == trace:
             return local
-        return frozen.replace(local, join_traces={**local.join_traces, event.worker: trace})
+        joins = {**local.traces.joins, event.worker: trace}
+        return frozen.replace(local, traces=PendingTraces(joins, local.traces.started_at))
     if wall and _may_cause_change(log_state, event):
-        started_at = local.trace_started_at
+        started_at = local.traces.started_at
         if started_at is None or wall - started_at > STALE_AFTER:
             started_at = wall
-        return frozen.replace(local, trace_started_at=min(started_at, wall))
+        traces = PendingTraces(local.traces.joins, min(started_at, wall))
+        return frozen.replace(local, traces=traces)
     return local
 
 
@@ -58,7 +60,7 @@ def trace_for_change(
         return "", None
 
     for member in world.members:
-        if trace := local.join_traces.get(member.worker):
+        if trace := local.traces.joins.get(member.worker):
             return trace, None
     name = "worker.joined" if world.added else "ring.changed"
     return "", TraceStart(name)
@@ -73,8 +75,8 @@ def _trace_of_disruption(
     therefore start too early, which affects no decision.
     """
     since = 0.0  # The default of `TraceStart`, for an unknown start.
-    if local.trace_started_at is not None:
-        since = local.trace_started_at - START_MARGIN
+    if local.traces.started_at is not None:
+        since = local.traces.started_at - START_MARGIN
     if dead.intersection(world.removed):
         return TraceStart("worker.died", world.reason, since)
     if world.partitioned:
@@ -88,11 +90,11 @@ def _trace_of_disruption(
 
 def reset(local: LocalObservations, world: WorldChanged) -> LocalObservations:
     """Reset the tracing state, so that the next membership change gets a separate trace."""
-    join_traces = dict(local.join_traces)
+    join_traces = dict(local.traces.joins)
     if world.status == "running":
         for member in world.members:
             join_traces.pop(member.worker, None)
-    return frozen.replace(local, trace_started_at=None, join_traces=join_traces)
+    return frozen.replace(local, traces=PendingTraces(join_traces))
 
 
 def _may_cause_change(log_state: LogState, event: Event) -> bool:

@@ -1,13 +1,22 @@
-"""Applies the events about the start, the state and the exit of worker processes to `LogState`."""
+"""Applies the events about the start, the state and the exit of worker processes to `LogState`.
+
+Up to three events report the end of a process, in any order: `WorkerDying` when it starts to exit,
+`WorkerFailed` when its script raises, and `WorkerExited` when it has been reaped. Together they
+produce one `Termination` and, if the end was unexpected, one `Failure` (see `worker_failures`).
+For a registered worker of a ring that ends unexpectedly, they have these effects:
+
+    Recorded so far        WorkerDying   WorkerFailed           WorkerExited
+    nothing                termination   termination, failure   termination, failure, exit code
+    termination            ignored       failure                failure, exit code
+    termination, failure   ignored       ignored                exit code
+    exit code              ignored       ignored                ignored
+
+Only `WorkerExited` increments the number of restarts, so each process counts at most once.
+"""
 
 from __future__ import annotations
 
-import functools
-from typing import Literal
-
 from reknit._utils import frozen
-from reknit._utils.errors import EXTERNAL_EXIT_CODES
-from reknit._utils.formatting import exception_line
 from reknit.events import (
     Event,
     Terms,
@@ -27,22 +36,17 @@ from reknit.events import (
 from reknit.job.sampling.sample_order import known_schedule
 from reknit.job.status.exit_status import failure_line
 
-from . import quarantine
 from .evidence import make_evidence
 from .participants import (
-    Failure,
     StartedProcess,
     Termination,
     TerminationKind,
     Worker,
     WorkerIncarnation,
-    key_of,
 )
-from .ring import retries
 from .ring.registration import on_refused, on_registered
 from .state import LogState
 from .state_updates import (
-    count_node_failure,
     end_incarnation,
     end_worker,
     find_live_worker,
@@ -51,8 +55,7 @@ from .state_updates import (
     put,
     update_worker,
 )
-
-_KEPT_FAILURES = 256
+from .worker_failures import count_unexpected_exit, describe_exit, failures_of, record_failure
 
 
 def apply_worker_event(log_state: LogState, event: Event, seq: int) -> LogState:
@@ -66,7 +69,8 @@ def apply_worker_event(log_state: LogState, event: Event, seq: int) -> LogState:
             log_state = on_refused(log_state, event)
         case WorkerDying() if log_state.open:
             log_state = _mark_exiting(log_state, event)
-        case WorkerExited() if log_state.open:
+        # In restart mode, `restart.event_handlers` records the exits.
+        case WorkerExited() if log_state.open and log_state.mode != "restart":
             log_state = _on_exited(log_state, event)
         case WorkerFailed() if log_state.open and not event.is_root_cause:
             log_state = _on_failed(log_state, event)
@@ -206,31 +210,23 @@ def _is_exit_requested(log_state: LogState, worker: Worker) -> bool:
     return log_state.stop_request is not None or log_state.is_leaving(worker)
 
 
-def _keep_clock(log_state: LogState) -> LogState:
-    """Return a copy, since `apply_event` discards the advanced clock if it gets the same object."""
-    return frozen.replace(log_state)
-
-
 def _on_exited(log_state: LogState, event: WorkerExited) -> LogState:
     """Record a process's exit status once, and count the exit if it was unexpected.
 
     An earlier event may already have ended the incarnation. Its cause is kept.
     """
-    if log_state.mode == "restart":
-        return _keep_clock(log_state)  # `restart.event_handlers` records the exit.
-
     process = _ended_incarnation(log_state, event)
     ending = log_state.endings.get(process)
-    is_duplicate = ending is not None and ending.code is not None
+    is_duplicate = ending is not None and ending.is_reaped
     if is_duplicate or not _is_from_current_run(log_state, process):
         return log_state
 
     how: TerminationKind = "left"
     if not _is_graceful_exit(log_state, process, event):
         how = "died"
-        log_state = _count_unexpected_exit(log_state, process, event)
+        log_state = count_unexpected_exit(log_state, process, event)
     if ending is None:
-        detail = f"process exited ({_describe_exit(event)})"
+        detail = f"process exited ({describe_exit(event)})"
         evidence = make_evidence("exit", event.worker, f"agent of {event.node}", detail)
         ending = Termination(how, evidence, event.node, asked_to_leave=event.asked_to_leave)
     return end_incarnation(log_state, process, frozen.replace(ending, code=event.code))
@@ -242,57 +238,9 @@ def _is_graceful_exit(log_state: LogState, process: WorkerIncarnation, event: Wo
     if event.code == 0 and not log_state.is_registered(process):
         return True  # The script succeeded without joining the ring.
     if ending := log_state.endings.get(process):
-        was_refused = ending.evidence.source == "verification"
-        return ending.is_graceful or was_refused
+        return ending.is_graceful or ending.was_refused
     worker = live_incarnation(log_state, *process)
     return worker is not None and log_state.is_leaving(worker)
-
-
-def _count_unexpected_exit(
-    log_state: LogState, process: WorkerIncarnation, event: WorkerExited
-) -> LogState:
-    """Record the failure unless `WorkerFailed` has done so, and count it as a restart if due."""
-    # Recording the failure may itself quarantine the node, so this must be checked first.
-    is_exempt = _is_quarantined_non_member(log_state, event.node, process)
-    if not _failures_of(log_state, process):
-        registered = log_state.is_registered(process)
-        log_state = _record_failure(log_state, process, event, registered=registered)
-
-    if not is_exempt and any(
-        failure.counts_as_restart for failure in _failures_of(log_state, process)
-    ):
-        return frozen.replace(log_state, restarts=log_state.restarts + 1)
-    return log_state
-
-
-def _failures_of(log_state: LogState, process: WorkerIncarnation) -> list[Failure]:
-    return [failure for failure in log_state.failures if key_of(failure) == process]
-
-
-def _is_quarantined_non_member(log_state: LogState, node: str, process: WorkerIncarnation) -> bool:
-    """Return whether a worker is on a quarantined node and has not joined the job.
-
-    The failure of such a worker does not count toward `--max-restarts`.
-    """
-    if process in log_state.member_keys:
-        return False
-    history = log_state.node_histories.get(node)
-    return history is not None and log_state.clock < history.quarantined_until
-
-
-def _describe_exit(event: WorkerExited) -> str:
-    """Describe a process exit: the signal, or the exit code and the error in stderr."""
-    if event.code < 0 or event.signal:
-        text = f"signal {-event.code}" if event.code < 0 else f"signal {event.signal}"
-        if event.out_of_memory:
-            text += ", out of memory"
-        return text
-
-    text = f"exit code {event.code}"
-    cause = exception_line(event.stderr_tail)
-    if event.code != 0 and cause:
-        text += f": {cause}"
-    return text
 
 
 def _on_failed(log_state: LogState, event: WorkerFailed) -> LogState:
@@ -300,80 +248,26 @@ def _on_failed(log_state: LogState, event: WorkerFailed) -> LogState:
     process = (event.worker, event.incarnation)
     if not _is_from_current_run(log_state, process):
         return log_state
-    before = log_state.endings.get(process)
-    if before is not None:
-        lacks_cause = before.how == "died" and not _failures_of(log_state, process)
-        if not lacks_cause:
-            return log_state
+    ending = log_state.endings.get(process)
+    if ending is not None and not _is_unexplained_death(log_state, process, ending):
+        return log_state
 
     worker = live_incarnation(log_state, *process)
-    log_state = _record_failure(log_state, process, event, registered=worker is not None)
+    log_state = record_failure(log_state, process, event, registered=worker is not None)
     evidence = make_evidence(
         "exit", event.worker, event.worker, f"script raised {failure_line(event)}"
     )
-    if before is not None:  # The exit was reported first, and this event supplies the cause.
-        return end_incarnation(log_state, process, frozen.replace(before, evidence=evidence))
+    if ending is not None:  # The death was reported first, and this event supplies the cause.
+        return end_incarnation(log_state, process, frozen.replace(ending, evidence=evidence))
     if worker is None:
         return log_state  # The exit event that follows ends the incarnation.
     return end_worker(log_state, worker, "died", evidence)
 
 
-def _cause_of_exit(event: WorkerExited) -> Literal["exit", "crash", "external"]:
-    if event.code in EXTERNAL_EXIT_CODES:
-        return "external"
-    if event.code >= 0 and not event.signal:
-        return "exit"
-    return "external" if quarantine.is_external(event) else "crash"
-
-
-def _record_failure(
-    log_state: LogState,
-    process: WorkerIncarnation,
-    event: WorkerFailed | WorkerExited,
-    *,
-    registered: bool,
-) -> LogState:
-    """Record a failure, and count it against the worker's node if the node may be at fault."""
-    name, incarnation = process
-    step = event.step if isinstance(event, WorkerFailed) else event.last_step
-    failed_step = step if step >= 0 else log_state.committed
-    new_failure = functools.partial(
-        Failure,
-        worker=name,
-        incarnation=incarnation,
-        step=failed_step,
-        registered=registered,
-        committed=log_state.committed,
-        at=log_state.clock,
-        leased=process in log_state.leasing_workers,
-    )
-    if isinstance(event, WorkerFailed):
-        failure = new_failure(
-            text=failure_line(event),
-            cause="exception",
-            error_type=event.error_type,
-            usage_error=event.usage_error,
-        )
-    else:
-        failure = new_failure(
-            text=_describe_exit(event), cause=_cause_of_exit(event), log=event.log
-        )
-
-    if failure.is_script_error and not failure.leased:
-        attempt = retries.with_failure(log_state, failure)
-        failure = frozen.replace(failure, counts_as_restart=attempt.counted_process == process)
-        log_state = frozen.replace(log_state, ring_attempt=attempt)
-
-    # A failure in a leased shard counts against the shard.
-    if not failure.leased and failure.cause != "external":
-        owner = log_state.workers.get(name, log_state.started_processes.get(name))
-        if owner is not None:
-            log_state = count_node_failure(log_state, owner.node, failure.text)
-
-    if step > log_state.start_step:
-        # The earlier steps are committed, even if their ledger records have not arrived yet.
-        log_state = frozen.replace(log_state, has_committed=True)
-    return frozen.replace(log_state, failures=(*log_state.failures, failure)[-_KEPT_FAILURES:])
+def _is_unexplained_death(
+    log_state: LogState, process: WorkerIncarnation, ending: Termination
+) -> bool:
+    return ending.how == "died" and not failures_of(log_state, process)
 
 
 def _on_finished(log_state: LogState, worker: Worker, event: WorkerFinished) -> LogState:

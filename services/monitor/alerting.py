@@ -23,6 +23,10 @@ from reknit.job.status.alerts import AlertType
 from reknit.job.status.status import AlertKey, Status
 
 Remedy = Literal["", "replace", "drain", "scale"]
+# Identifies a finding by its type and subject. All variants of an alert share one `AlertKey`.
+_FindingKey = tuple[AlertType, str]
+# When each recent incident of an alert was raised, by its number.
+_Incidents = Mapping[int, float]
 
 # Seconds for which a raised alert counts toward flapping.
 FLAP_WINDOW = 600.0
@@ -82,11 +86,11 @@ class PendingAlerts:
     """
 
     # The time at which each current finding was first observed.
-    found_since: Mapping[tuple[AlertType, str], float] = dataclasses.field(default_factory=dict)
+    found_since: Mapping[_FindingKey, float] = dataclasses.field(default_factory=dict)
     # The timer of each active alert.
     release_timers: Mapping[AlertKey, _ReleaseTimer] = dataclasses.field(default_factory=dict)
     # When each alert was raised within the flap window.
-    raised_at: Mapping[AlertKey, tuple[float, ...]] = dataclasses.field(default_factory=dict)
+    raised_at: Mapping[AlertKey, _Incidents] = dataclasses.field(default_factory=dict)
     # When each publication that may not be in the event log yet was requested, by its ID.
     in_flight: Mapping[str, float] = dataclasses.field(default_factory=dict)
 
@@ -118,6 +122,7 @@ def reconcile(
     raised_at = _within_flap_window(pending.raised_at, now)
     timers: dict[AlertKey, _ReleaseTimer] = {}
     events = []
+    to_raise = dict(due)
     for key, alert in status.alerts.items():
         active = _TYPES.get((alert.alert, alert.variant))
         if active is None:
@@ -126,19 +131,17 @@ def reconcile(
         elif key in due and _PRECEDENCE[due[key].alert] > _PRECEDENCE[active]:
             events.append(_cleared(alert, "superseded"))
         else:
+            to_raise.pop(key, None)  # The active incident covers the finding.
             timer = pending.release_timers.get(key, _ReleaseTimer())
             finding = detected.get((active, alert.subject))
             timers[key] = _advance_timer(timer, finding, now, was_evaluated=active in evaluated)
             found_at = pending.found_since.get((active, alert.subject))
-            flapping_release = release_for_flapping(raised_at.get(key, ()))
-            if _is_released(timers[key], flapping_release, now) or _is_obsolete(
-                alert, status, timers[key], found_at
-            ):
+            flapping_release = release_for_flapping(raised_at.get(key, {}).values())
+            is_released = _is_released(timers[key], flapping_release, now)
+            if is_released or _is_obsolete(alert, status, timers[key], found_at):
                 events.append(_cleared(alert, "resolved"))
     events += [
-        _raised(finding, status.alert_numbers.get(key, 0) + 1)
-        for key, finding in due.items()
-        if key not in timers  # An alert with a timer has already been raised.
+        _raised(finding, status.alert_numbers.get(key, 0) + 1) for key, finding in to_raise.items()
     ]
 
     publications = (Publication(event, alert_id(status.job, event)) for event in events)
@@ -176,22 +179,22 @@ def _is_obsolete(
 
 
 def _with_raised(
-    raised_at: Mapping[AlertKey, tuple[float, ...]],
+    raised_at: Mapping[AlertKey, _Incidents],
     publications: Collection[Publication],
     now: float,
-) -> dict[AlertKey, tuple[float, ...]]:
-    """Remember when each alert was raised, so that flapping can be recognized."""
+) -> dict[AlertKey, _Incidents]:
+    """Remember when each incident was first raised. A retried publication is not a new flap."""
     updated = dict(raised_at)
     for publication in publications:
         event = publication.event
         if isinstance(event, Alert) and event.state == "raised":
             key = (event.alert, event.subject)
-            updated[key] = (*updated.get(key, ()), now)
+            updated[key] = {event.number: now, **updated.get(key, {})}
     return updated
 
 
 def _due_findings(
-    findings: Collection[Finding], found_since: Mapping[tuple[AlertType, str], float], now: float
+    findings: Collection[Finding], found_since: Mapping[_FindingKey, float], now: float
 ) -> dict[AlertKey, Finding]:
     """Return, for each alert and subject, the highest variant that has lasted long enough."""
     due = {}
@@ -211,7 +214,7 @@ def _is_replaced(alert: Alert, status: Status, observed_at: float) -> bool:
     return status.world_changed_at >= observed_at
 
 
-def release_for_flapping(raised_at: tuple[float, ...]) -> float:
+def release_for_flapping(raised_at: Collection[float]) -> float:
     """Return the minimum release time of an alert, given when it was recently raised.
 
     Successive incidents get 0, 0, 10, 20, 40, ... seconds, until a flapping alert stays active.
@@ -223,12 +226,12 @@ def release_for_flapping(raised_at: tuple[float, ...]) -> float:
 
 
 def _within_flap_window(
-    raised_at: Mapping[AlertKey, tuple[float, ...]], now: float
-) -> dict[AlertKey, tuple[float, ...]]:
-    recent = {}
-    for key, times in raised_at.items():
-        if recent_times := tuple(at for at in times if now - at < FLAP_WINDOW):
-            recent[key] = recent_times
+    raised_at: Mapping[AlertKey, _Incidents], now: float
+) -> dict[AlertKey, _Incidents]:
+    recent: dict[AlertKey, _Incidents] = {}
+    for key, incidents in raised_at.items():
+        if kept := {number: at for number, at in incidents.items() if now - at < FLAP_WINDOW}:
+            recent[key] = kept
     return recent
 
 

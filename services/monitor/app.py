@@ -35,7 +35,7 @@ from reknit.job.status.status import Status
 from .dashboard.auth import load_policy
 from .dashboard.routes import Jobs, worker_output
 from .dashboard.server import application, serving
-from .decide import QUIET_TICK, decide, is_quiet
+from .decide import QUIET_TICK, decide, is_restart_mode
 from .exporter import MetricsCollector, ProcessStatsPoller
 from .notifications import notification
 from .notifications.delivery import Notifier, recipients
@@ -100,7 +100,7 @@ async def _run() -> None:
         decide=decide,
         history=HistoryHooks(mark_abridged=mark_abridged, merge=with_history),
         tick=0.25,
-        is_quiet=is_quiet,
+        is_quiet=is_restart_mode,
         quiet_tick=QUIET_TICK,
         heartbeats=True,
         act=act,

@@ -56,7 +56,7 @@ def decide(view: View, item: ReducerInput) -> Decision[View]:
 
 def _on_event(before: View, event: Event, item: ReducerInput) -> Decision[View]:
     view = with_event(before, event, item)
-    has_ended_run = view.status.finished is event  # The status ignores a stale `JobFinished`.
+    has_ended_run = before.status.finished is None and view.status.finished is not None
     if has_ended_run:
         view = dataclasses.replace(view, history=view.history.downsampled())
     return _decide_outputs(before, view, item)
@@ -85,7 +85,9 @@ def _decide_outputs(before: View, view: View, item: ReducerInput) -> Decision[Vi
     is_burst = isinstance(event, Event) and now - view.rules_evaluated_at < BATCH_SECONDS
     if is_large and is_burst:
         return Decision(
-            dataclasses.replace(view, has_new_events=True), actions=actions, wake=BATCH_SECONDS
+            dataclasses.replace(view, is_evaluation_deferred=True),
+            actions=actions,
+            wake=BATCH_SECONDS,
         )
 
     view, publications = _evaluate_rules(view, now)
@@ -95,7 +97,7 @@ def _decide_outputs(before: View, view: View, item: ReducerInput) -> Decision[Vi
     return Decision(view, publications, reason, actions, _silence_ends(view, item.broker_time))
 
 
-def is_quiet(view: View) -> bool:
+def is_restart_mode(view: View) -> bool:
     """Return whether a job is in restart mode, where no heartbeat needs a prompt alert."""
     return view.status.mode != "ring"
 
@@ -113,7 +115,7 @@ def _recovery_traces(view: View) -> tuple[View, tuple[RecoveryTrace, ...]]:
 
 def _evaluation_interval(view: View) -> float:
     """Return the number of seconds between rule evaluations when no events arrive."""
-    if view.has_new_events:
+    if view.is_evaluation_deferred:
         return BATCH_SECONDS
     if view.status.finished is None:
         return EVALUATION_INTERVAL
@@ -171,6 +173,6 @@ def _evaluate_rules(view: View, now: float) -> tuple[View, tuple[Publication, ..
     )
     publications += node_requests.nodes_due(view, now)
     view = dataclasses.replace(
-        view, pending_alerts=pending_alerts, rules_evaluated_at=now, has_new_events=False
+        view, pending_alerts=pending_alerts, rules_evaluated_at=now, is_evaluation_deferred=False
     )
     return view, publications

@@ -84,8 +84,8 @@ class StepTimeModel:
     def candidate_counts(self, minimum: int, maximum: int) -> list[int]:
         """Return the candidate worker counts for autoscaling, from `minimum` to `maximum`.
 
-        The candidates are `minimum` and every count whose predicted step time is lower than that of
-        the preceding count. There are none before the first measurement.
+        The candidates are `minimum` and every count at which the busiest worker has fewer slots
+        than at the preceding count. There are none before the first measurement.
         """
         if self.slot_seconds <= 0:
             return []
@@ -146,9 +146,10 @@ class ScalingState:
         if after.run != before.run:
             return ScalingState(request_seq=self.request_seq)
         match event:
-            case JobScaled() if event.alert:
-                return dataclasses.replace(self, wanted=event.workers)
             case JobScaled():
+                is_from_autoscaler = bool(event.alert)  # It scales through the remedy of an alert.
+                if is_from_autoscaler:
+                    return dataclasses.replace(self, wanted=event.workers)
                 return dataclasses.replace(self, wanted=0, manually_scaled_at=at)
             case MilestoneReached(run=after.run, milestone="first_step"):
                 return dataclasses.replace(
@@ -297,7 +298,7 @@ def _meet_deadline(
 def _choose_by_cost(
     speed: SpeedModel, candidates: list[int], current: int, per_node: int
 ) -> Choice | None:
-    """Choose the worker count with the lowest node time per step. Ties are broken by step time."""
+    """Choose the worker count with the lowest node time per step, or the largest in a tie."""
     cost = {}
     for count in {*candidates, current}:
         nodes = math.ceil(count / per_node)

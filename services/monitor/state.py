@@ -61,7 +61,7 @@ class View:
             replay.
         last_heartbeat: Monotonic time of the latest heartbeat from any worker or agent.
         rules_evaluated_at: Monotonic time at which the rules were last evaluated.
-        has_new_events: Whether events have arrived since the rules were last evaluated.
+        is_evaluation_deferred: Whether a burst of events has postponed the evaluation of the rules.
         clock_offset: The broker's clock minus the local monotonic clock, in seconds. It is 0 until
             the first tick; see `knows_broker_time`.
         model_evaluated_at: Monotonic time at which a worker last started an evaluation batch.
@@ -84,7 +84,7 @@ class View:
     subscribed_at: float | None = None
     last_heartbeat: float = float("-inf")
     rules_evaluated_at: float = float("-inf")
-    has_new_events: bool = False
+    is_evaluation_deferred: bool = False
     clock_offset: float = 0.0
     model_evaluated_at: float = float("-inf")
 

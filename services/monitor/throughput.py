@@ -2,7 +2,7 @@
 
 A step may be a micro-batch at one size and cover more samples at another, so the measurements are
 in units of work (see `Workload`). The model is Amdahl's law: one unit takes
-``fixed + divisible / ranks`` seconds.
+``fixed + divisible / size`` seconds.
 """
 
 from __future__ import annotations
@@ -77,8 +77,8 @@ class Throughput:
         if step == self.step:
             return self
         by_size = {
-            ranks: measurement
-            for ranks, measurement in self.by_size.items()
+            measured_size: measurement
+            for measured_size, measurement in self.by_size.items()
             if now - measurement.at < MEASUREMENT_TTL
         }
         if self.step_at is not None and step > self.step:
@@ -106,27 +106,33 @@ class ThroughputModel:
     sizes: Sequence[int]  # The usable sizes in ascending order, of which there is at least one.
     waiting: float  # The fraction of their time that the ranks spend in collectives.
 
-    def step_seconds(self, workers: int) -> float:
-        """Return the predicted seconds with `workers` ranks.
+    def step_seconds(self, size: int) -> float:
+        """Return the predicted seconds with `size` ranks.
 
         The two nearest measured sizes determine the fixed part of Amdahl's law. The rest of the
         time scales inversely with the number of ranks.
+
+        For example, 6 s with 2 ranks and 4 s with 4 ranks give a divisible part of 8 s and a fixed
+        part of 2 s, so 8 ranks are predicted to take 3 s.
         """
-        nearest, *others = sorted(self.step_times, key=lambda size: abs(math.log(size / workers)))
+        # The time depends on ratios of sizes, so 4 and 16 are equally near to 8.
+        nearest, *others = sorted(self.step_times, key=lambda other: abs(math.log(other / size)))
         seconds = self.step_times[nearest]
         if others:
-            divisible = (seconds - self.step_times[others[0]]) / (1 / nearest - 1 / others[0])
+            second = others[0]
+            divisible = (seconds - self.step_times[second]) / (1 / nearest - 1 / second)
+            # Noisy measurements could otherwise make one of the two parts negative.
             fixed = min(max(seconds - divisible / nearest, 0.0), seconds)
         else:
             # Collectives may overlap with computation, so their time is only an upper bound of the
             # fixed part. The optimistic bound in each direction lets the job try a second size.
-            fixed = self.waiting * seconds if workers < nearest else 0.0
-        return fixed + (seconds - fixed) * nearest / workers
+            fixed = self.waiting * seconds if size < nearest else 0.0
+        return fixed + (seconds - fixed) * nearest / size
 
-    def efficiency(self, workers: int) -> float:
+    def efficiency(self, size: int) -> float:
         """Return the predicted throughput per rank, relative to the smallest usable size."""
         smallest = self.sizes[0]
-        return smallest * self.step_seconds(smallest) / (workers * self.step_seconds(workers))
+        return smallest * self.step_seconds(smallest) / (size * self.step_seconds(size))
 
     def candidate_counts(self, minimum: int, maximum: int) -> list[int]:
         """Return the usable sizes from `minimum` to `maximum` that are not too large to predict."""

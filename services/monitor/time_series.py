@@ -34,6 +34,9 @@ class Point(NamedTuple):
 
 # A time series, stored as levels of decreasing resolution, with the most recent points in the first
 # level. The points within a level are in chronological order.
+Series: TypeAlias = tuple[tuple[Point, ...], ...]
+
+
 def latest_high(curve: Series) -> float:
     """Return the maximum of the latest point, or 0 for an empty series."""
     return curve[0][-1].high if curve else 0.0
@@ -42,9 +45,6 @@ def latest_high(curve: Series) -> float:
 def peak(curve: Series) -> float:
     """Return the highest value of a series, or 0 if it is empty."""
     return max((point.high for point in chain.from_iterable(curve)), default=0.0)
-
-
-Series: TypeAlias = tuple[tuple[Point, ...], ...]
 
 
 def add(
@@ -94,15 +94,17 @@ def merge_points(points: Sequence[Point]) -> Point:
     return Point(last.time, last.step, mean, low, high, weight)
 
 
-def points_between(curve: Series, since: float, until: float, most: int) -> list[Point]:
-    """Return the points in a time range, in order and downsampled to at most `most` points."""
+def points_between(curve: Series, since: float, until: float, max_points: int) -> list[Point]:
+    """Return the points in a time range, in order and downsampled to at most `max_points`."""
+    if max_points < 2:
+        raise ValueError(f"max_points must be at least 2, but is {max_points}")
     oldest_first = chain.from_iterable(reversed(curve))
     points = [point for point in oldest_first if since <= point.time <= until]
-    if len(points) <= most:
+    if len(points) <= max_points:
         return points
 
     start = points[0].time
-    width = (points[-1].time - start) / (most - 1)
+    width = (points[-1].time - start) / (max_points - 1)
     if not width:
         return [merge_points(points)]
     buckets = groupby(points, lambda point: int((point.time - start) / width))

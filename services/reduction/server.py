@@ -1,5 +1,8 @@
 """Accepts the workers' connections, and adds the chunks that they upload.
 
+A *round* is one all-reduce. The *terms* of a chunk are the workers' contributions to its sum. They
+are added in a fixed, *canonical* order, so that the sum does not depend on when they arrive.
+
 Each connection has a thread that waits for the description of a round and sends keepalive frames.
 When all workers of a round have sent it, one more thread computes the round. That thread reads the
 terms of each chunk in the canonical order, so terms that arrive early wait in the kernel's socket
@@ -43,7 +46,7 @@ _log = log.get("reduction")
 class Counters:
     """The totals of a server since it started.
 
-    Rounds that only measure its bandwidth are not counted.
+    Rounds that only measure its bandwidth are counted only if they fail.
 
     Attributes:
         rejected: The number of connections that were closed because of an invalid or stale frame.
@@ -150,7 +153,7 @@ class ReductionServer:
         self._incomplete: list[_ActiveRound] = []
         self._connections = SideServer(PURPOSE, self._serve, limit=_MAX_WORKERS)
         self._listener = Listener(
-            job, name, secret, host, self._arrived, share_memory=False, tls=tls, log_all=True
+            job, name, secret, host, self._on_connection, share_memory=False, tls=tls, log_all=True
         )
         self.address = self._listener.address
 
@@ -164,7 +167,7 @@ class ReductionServer:
         self._listener.close()
         self._connections.close()
 
-    def _arrived(self) -> None:
+    def _on_connection(self) -> None:
         self._connections.arrived(self._listener)
 
     # ------------------------------------------------------------------- The thread of a connection

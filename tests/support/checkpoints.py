@@ -11,7 +11,7 @@ import torch
 
 from harness.waiting import TIMEOUT
 from reknit.checkpoint.chunks import verify
-from reknit.checkpoint.latest import read_latest
+from reknit.checkpoint.latest import LATEST_RUN, RunSelection, read_latest
 from reknit.checkpoint.listing import list_manifests
 from reknit.checkpoint.manifest import Manifest, StoredFile, assign, file_numbers, write_manifest
 from reknit.checkpoint.naming import checkpoint_id, directory_name
@@ -184,9 +184,9 @@ def save(
 
 
 def latest_verified(
-    checkpoint_dir: Path, job: str, **which: Any
+    checkpoint_dir: Path, job: str, selection: RunSelection = LATEST_RUN
 ) -> tuple[Manifest | None, tuple[str, ...]]:
     """Return the latest valid checkpoint (or None), and the reasons why later checkpoints were
     skipped.
     """
-    return read_latest(checkpoint_dir, job, verify, **which)
+    return read_latest(checkpoint_dir, job, verify, selection)

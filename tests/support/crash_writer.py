@@ -19,6 +19,7 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
+from reknit.checkpoint.latest import RunSelection
 from reknit.checkpoint.manifest import MANIFEST, is_checkpoint_file
 from reknit.checkpoint.restore import open_latest
 from reknit.events import CheckpointFailed
@@ -70,7 +71,7 @@ def one_round(root: Path, first: int, seconds: float) -> tuple[int, int, list[st
     os.close(reading)
     committed = int.from_bytes(reported[-4:], "big") if reported else first - 1
 
-    restored, skipped = open_latest(root, JOB, run=RUN)
+    restored, skipped = open_latest(root, JOB, RunSelection(RUN))
     assert skipped == (), skipped
     found = 0
     if restored is not None:

@@ -19,7 +19,12 @@ from reknit._utils.errors import CheckpointError, StateError, StoreUnreachable, 
 from reknit.checkpoint.chunks import verify_file
 from reknit.checkpoint.deadline import call_with_retries, call_within
 from reknit.checkpoint.history_file import change_path, read_changes
-from reknit.checkpoint.latest import candidates, rollback_target, run_of_listed
+from reknit.checkpoint.latest import (
+    RunSelection,
+    candidates,
+    rollback_target,
+    run_of_listed,
+)
 from reknit.checkpoint.lineage import ancestry
 from reknit.checkpoint.local_cache import fetch_file, list_checkpoints
 from reknit.checkpoint.manifest import Manifest
@@ -173,9 +178,7 @@ class HistoryRequests:
             raise UsageError("only state.loop() can skip steps, but this script uses a Trainer")
 
         listed = self._retrying(lambda: list_checkpoints(context.checkpoint_dir, context.job))
-        usable = candidates(
-            listed, run=context.run, resume=context.resume, after=context.resume_run
-        )
+        usable = candidates(listed, RunSelection.of(context))
         target = None
         target_number = None
         if request.rollback_to is not None:

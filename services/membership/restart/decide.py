@@ -25,7 +25,7 @@ from reknit.services.membership.publications import (
     world_event,
 )
 from reknit.services.membership.state import LogState, MembershipState
-from reknit.services.membership.state_updates import put, update_local
+from reknit.services.membership.state_updates import put, update_liveness, update_local
 from reknit.services.membership.targets import propose_targets
 
 from . import growth_deferral, missing_nodes, node_selection, reconfiguration, remediation
@@ -43,12 +43,17 @@ def on_tick(state: MembershipState, now: float) -> Decision[MembershipState]:
 def on_disconnect(
     state: MembershipState, client: Disconnected, now: float
 ) -> Decision[MembershipState]:
-    """Probe an agent that has lost its broker connection. Only a refusal stops the ranks early."""
+    """Probe an agent that has lost its broker connection.
+
+    If its port refuses the TCP probe, the agent has died, and the ranks are stopped without waiting
+    for the heartbeat timeout.
+    """
     role, _, node = client.name.partition("/")
     if role != "agent" or node not in state.log_state.present_nodes:
         return Decision(state)
 
-    state = update_local(state, disconnected=put(state.local.disconnected, node_key(node), now))
+    disconnected = put(state.local.liveness.disconnected, node_key(node), now)
+    state = update_liveness(state, disconnected=disconnected)
     state, probes = probe_agents(state, {node}, now)
     return Decision(state, actions=probes)
 
@@ -57,10 +62,12 @@ def _update_timers(state: MembershipState, unresponsive: set[str], now: float) -
     """Start or reset the timers. Each condition depends on the timers that precede it."""
     log_state = state.log_state
     running = log_state.attempts.running_nodes
-    idle_since = update_timer(state.local.idle_since, now, is_active=not running)
-    state = update_local(state, idle_since=idle_since)
-    if is_local_outage(state.local, now) or unresponsive.intersection(running):
-        state = update_local(state, outage_at=now)
+    idle_since = update_timer(state.local.restart.idle_since, now, is_active=not running)
+    is_in_outage = is_local_outage(state.local, now) or not unresponsive.isdisjoint(running)
+    restart = replace(state.local.restart, idle_since=idle_since, is_in_outage=is_in_outage)
+    if is_in_outage:
+        restart = replace(restart, outage_at=now)
+    state = update_local(state, restart=restart)
 
     lacks_nodes = missing_nodes.describe_shortage(log_state, state.local, now) is not None
     missing_since = update_timer(state.local.missing_since, now, is_active=lacks_nodes)
@@ -83,7 +90,7 @@ def _has_enough_ready_nodes(log_state: LogState, local: LocalObservations, now: 
 def _decide(state: MembershipState, now: float) -> Decision[MembershipState]:
     """Publish the events about nodes, and either new targets or the attempt's next event.
 
-    An alert is remediated only if neither of the latter is due.
+    An alert is remediated only on a tick without new targets and without an event of the attempt.
     """
     log_state = state.log_state
     publications = node_events(state, now)
@@ -106,13 +113,15 @@ def _decide(state: MembershipState, now: float) -> Decision[MembershipState]:
         case JobFinished():
             publications.append(finished_event(state, proposal))
             reason = proposal.reason
-        case ResizePlanned() if attempt is not None:
+        case ResizePlanned():
+            assert attempt is not None  # Only a running attempt is resized.
             message_id = f"planned/{state.job}/{attempt.generation}/{attempt.plan.announcements}"
             publications.append(Publication(proposal, id=message_id))
             reason = "a resize is planned"
-        case GrowthDeferred() if targets is None:
+        case GrowthDeferred() if targets is None:  # The deferral of targets takes precedence.
             publications.append(_deferral_event(state, proposal))
-        case SizeLimited() if attempt is not None:
+        case SizeLimited():
+            assert attempt is not None  # Only a running attempt has a size.
             message_id = f"limited/{state.job}/{attempt.generation}/{attempt.limit_announcements}"
             publications.append(Publication(proposal, id=message_id))
         case WorkerFailed():

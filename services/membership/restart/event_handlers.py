@@ -33,22 +33,18 @@ from .retries import handle_failure
 def apply(log_state: LogState, event: Event, seq: int) -> LogState:
     """Update the restart-mode state of a job with one event.
 
-    Return the same object if the event has no effect.
+    The event first updates the attempt itself, so that the handlers for health checks, requested
+    restarts and world sizes see its result. An ended attempt is evaluated last, because that
+    depends on all of them. Return the same object if the event has no effect.
     """
     if not log_state.open or log_state.mode == "ring":
         return log_state
 
     before = log_state.attempts.latest
-    match event:
-        case WorldChanged(run=log_state.run) if before is None:
-            log_state = _with_omitted_attempts(log_state, event)
+    if before is None and isinstance(event, WorldChanged) and event.run == log_state.run:
+        log_state = _with_omitted_attempts(log_state, event)
 
-    if isinstance(event, WorkerFailed) and event.is_root_cause:
-        attempts = _record_failure(log_state.attempts, event)
-    else:
-        attempts = _apply_to_attempts(log_state, event, seq)
-    if isinstance(event, HistoryChanged) and event.run == log_state.run:
-        attempts = rollbacks.cancel_replay(attempts)
+    attempts = _apply_to_attempts(log_state, event, seq)
     attempts = health.apply(attempts, event, log_state.run)
     attempts = requested_restarts.apply(attempts, event, log_state.run)
     attempts = world_sizes.apply(attempts, event, log_state.run)
@@ -94,7 +90,7 @@ def _with_omitted_attempts(log_state: LogState, world: WorldChanged) -> LogState
     return replace(log_state, attempts=attempts, restarts=max(log_state.restarts, world.restarts))
 
 
-def _apply_to_attempts(log_state: LogState, event: Event, seq: int) -> Attempts:
+def _apply_to_attempts(log_state: LogState, event: Event, seq: int) -> Attempts:  # noqa: PLR0911 - one case per event type
     """Apply an event that makes a node ready, or that starts, stops or resizes an attempt."""
     attempts = log_state.attempts
     match event:
@@ -115,15 +111,19 @@ def _apply_to_attempts(log_state: LogState, event: Event, seq: int) -> Attempts:
             attempts = replace(attempts, awaiting=event.awaiting)
             if event.status == "running":
                 return _record_start(log_state, attempts, event)
-            attempts = _record_stop(attempts, event)
+            return _record_stop(attempts, event)
         case ResizePlanned() | NodePrepared() | NodeResizing() if attempts.latest is not None:
-            attempts = replace(attempts, latest=resize_plan.apply(attempts.latest, event))
+            return replace(attempts, latest=resize_plan.apply(attempts.latest, event))
+        case WorkerFailed() if event.is_root_cause:
+            return _record_failure(attempts, event)
         case WorkerLeaving() | WorkerExited():
             return _on_worker_event(attempts, event)
         case NumericalFaultReported(run=log_state.run):
-            attempts = rollbacks.apply(attempts, event)
+            return rollbacks.apply(attempts, event)
+        case HistoryChanged(run=log_state.run):
+            return rollbacks.cancel_replay(attempts)
         case WorkerUnreachable(refused=True):
-            attempts = _record_dead_agent(log_state, event.address)
+            return _record_dead_agent(log_state, event.address)
     return attempts
 
 
@@ -165,7 +165,7 @@ def _new_attempt(attempts: Attempts, world: WorldChanged, at: float) -> Attempts
     # them.
     outdated = {
         member.node: f"the processes on {member.node} have changed"
-        for member in members
+        for member in world.members
         if member.node not in used
     }
     stop_reason = next(iter(outdated.values()), None)

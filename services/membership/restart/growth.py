@@ -66,16 +66,22 @@ def apply(before: LogState, after: LogState, event: Event, at: float) -> LogStat
     else:
         growth = _with_event(after, attempt, event, at)
         if attempt is not previous and _has_just_ended(previous, attempt):
-            idle_times = [
-                exit_.idle_seconds for exit_ in attempt.exits.values() if exit_.idle_seconds
-            ]
-            growth = replace(growth, stopped_at=at - min(idle_times, default=0.0))
+            growth = replace(growth, stopped_at=at - _idle_seconds(attempt))
         if after.attempts.dead_agents != before.attempts.dead_agents:
             growth = _record_departures(growth, attempt, after.attempts.dead_agents)
 
     if growth is after.growth:
         return after
     return replace(after, growth=growth)
+
+
+def _idle_seconds(attempt: Attempt) -> float:
+    """Return for how long no rank had trained before it exited, for example during a hang.
+
+    This time must not reduce the backoff. Ranks that report no idle time are ignored.
+    """
+    reported = [exit_.idle_seconds for exit_ in attempt.exits.values() if exit_.idle_seconds]
+    return min(reported, default=0.0)
 
 
 def _has_just_ended(previous: Attempt, attempt: Attempt) -> bool:
@@ -102,8 +108,9 @@ def _with_event(log_state: LogState, attempt: Attempt, event: Event, at: float) 
             if event.awaiting or event.retry_at is not None:
                 growth = replace(growth, has_waited=True)
             if event.planned and at >= backoff_end(log_state, attempt):
-                # The exits may revise the training time, but a restart for new nodes must still
-                # admit them.
+                # The backoff has expired, so the ranks may be stopping to admit nodes. Their exits
+                # can then report less training than was assumed, which revives the backoff. If the
+                # job were still flapping, it would withhold the nodes for which it has stopped.
                 growth = replace(growth, is_flapping=False)
         case JobScaled(is_manual=True) | JobRestartRequested(run=log_state.run):
             growth = replace(growth, requested=_spares(log_state, attempt))
@@ -200,24 +207,36 @@ def _deduct_training_time(log_state: LogState, attempt: Attempt) -> Growth:
     has reported no step. Once the backoff has expired, no node counts as new or flapping.
     """
     growth = log_state.growth
-    is_flapping = growth.is_flapping or not growth.new_nodes <= _survivors(log_state, attempt)
     duration = 0.0
     if growth.stopped_at is not None:
         duration = max(0.0, growth.stopped_at - attempt.started_at)
 
-    if not growth.has_stepped:
-        if attempt.worked_seconds:
-            growth = replace(growth, setup_seconds=max(0.0, duration - attempt.worked_seconds))
-        elif is_flapping and attempt.exits:
-            # Without this lower bound, a flapping node could interrupt every attempt before its
-            # setup has been measured.
-            growth = replace(growth, setup_seconds=max(growth.setup_seconds, duration))
-
+    growth = replace(growth, setup_seconds=_estimate_setup(log_state, attempt, duration))
     training_seconds = max(0.0, duration - growth.setup_seconds)
     remaining = total_backoff(log_state, growth) - training_seconds
     if remaining <= 0:
         return replace(growth, backoff=remaining, new_nodes=frozenset(), is_flapping=False)
-    return replace(growth, backoff=remaining, is_flapping=is_flapping)
+    return replace(growth, backoff=remaining, is_flapping=_has_lost_new_node(log_state, attempt))
+
+
+def _has_lost_new_node(log_state: LogState, attempt: Attempt) -> bool:
+    """Return whether a new node has left, in this attempt or earlier in the same backoff."""
+    growth = log_state.growth
+    return growth.is_flapping or not growth.new_nodes <= _survivors(log_state, attempt)
+
+
+def _estimate_setup(log_state: LogState, attempt: Attempt, duration: float) -> float:
+    """Return the seconds of setup of an attempt that has ended after `duration` seconds."""
+    growth = log_state.growth
+    if growth.has_stepped:
+        return growth.setup_seconds
+    if attempt.worked_seconds:
+        return max(0.0, duration - attempt.worked_seconds)
+    if attempt.exits and _has_lost_new_node(log_state, attempt):
+        # Without this lower bound, a flapping node could interrupt every attempt before its setup
+        # has been measured.
+        return max(growth.setup_seconds, duration)
+    return growth.setup_seconds
 
 
 def total_backoff(log_state: LogState, growth: Growth) -> float:

@@ -66,11 +66,14 @@ def _lags_behind(local: LocalObservations, node: str) -> bool:
     Unlike a timeout, this survives a pause of the service.
     """
     received_at = _last_heartbeat_at(local, node)
-    return received_at is not None and local.last_heartbeat - received_at > SUSPECT_AFTER
+    latest = local.liveness.last_heartbeat
+    if received_at is None or latest is None:
+        return False
+    return latest - received_at > SUSPECT_AFTER
 
 
 def _last_heartbeat_at(local: LocalObservations, node: str) -> float | None:
-    window = local.heartbeat_windows.get(node_key(node))
+    window = local.liveness.heartbeat_windows.get(node_key(node))
     if window is None or not window.intervals:
         return None
     return window.last_received
@@ -81,7 +84,7 @@ def usable_nodes(log_state: LogState, local: LocalObservations, now: float) -> s
     usable = live_nodes(log_state, local, now) - unresponsive_nodes(log_state, local, now)
     # An agent can send heartbeats although it never starts a process, for example if an import
     # hangs.
-    if local.idle_since is not None and now - local.idle_since > RETURN_TIMEOUT:
+    if local.restart.idle_since is not None and now - local.restart.idle_since > RETURN_TIMEOUT:
         usable.intersection_update(log_state.attempts.ready)
     return usable - log_state.attempts.dead_agents
 
@@ -109,11 +112,11 @@ def delays_final_save(log_state: LogState, local: LocalObservations, now: float)
 
 
 def snapshot_holders(
-    log_state: LogState, local: LocalObservations, present: Collection[str]
+    log_state: LogState, local: LocalObservations, sources: Collection[str]
 ) -> set[str]:
-    """Return the latest attempt's nodes that hold a snapshot part which the present nodes lack."""
+    """Return the latest attempt's nodes that hold a snapshot part which all of `sources` lack."""
     attempt = log_state.attempts.latest
-    known_parts = {part for parts in local.snapshot_parts.values() for part in parts}
+    known_parts = {part for parts in local.restart.snapshot_parts.values() for part in parts}
     if attempt is None or not known_parts:
         return set()
 
@@ -123,15 +126,17 @@ def snapshot_holders(
     }
     if latest_generation == attempt.generation:
         needed = {(latest_generation, rank) for rank in range(len(attempt.members))}
-    for node in present:
-        needed.difference_update(local.snapshot_parts.get(node, ()))
+    for node in sources:
+        needed.difference_update(local.restart.snapshot_parts.get(node, ()))
 
     if not needed:
         return set()
 
     # A service that has restarted during the outage does not know what the absent nodes hold.
-    unknown = attempt.nodes - local.snapshot_parts.keys()
-    holders = {node for node, parts in local.snapshot_parts.items() if needed.intersection(parts)}
+    unknown = attempt.nodes - local.restart.snapshot_parts.keys()
+    holders = {
+        node for node, parts in local.restart.snapshot_parts.items() if needed.intersection(parts)
+    }
     return unknown | (holders & attempt.nodes)
 
 
@@ -144,13 +149,15 @@ def snapshot_spares(
         return ()
 
     # The latest heartbeat of a node that has just run ranks may precede their first snapshot.
-    holders = attempt.nodes | {node for node, parts in local.snapshot_parts.items() if parts}
-    staying = log_state.staying_nodes.keys() - log_state.attempts.dead_agents
-    spares = (holders & staying).difference(selected, unresponsive_nodes(log_state, local, now))
+    holders = attempt.nodes | {
+        node for node, parts in local.restart.snapshot_parts.items() if parts
+    }
+    holders &= log_state.staying_nodes.keys() & _joined_nodes(log_state)
+    spares = holders.difference(selected, unresponsive_nodes(log_state, local, now))
     return tuple(
         (node, address)
         for node in sorted(spares)
-        if (address := local.snapshot_addresses.get(node))
+        if (address := local.restart.snapshot_addresses.get(node))
     )
 
 
@@ -160,7 +167,7 @@ def awaits_heartbeats(log_state: LogState, local: LocalObservations, now: float)
     if attempt is None or not attempt.lost:
         return False
     survivors = (attempt.nodes - attempt.lost.keys()) & live_nodes(log_state, local, now)
-    return not survivors.issubset(local.snapshot_parts)
+    return not survivors.issubset(local.restart.snapshot_parts)
 
 
 def describe_shortage(log_state: LogState, local: LocalObservations, now: float) -> str | None:
@@ -203,7 +210,10 @@ def has_too_few_nodes(log_state: LogState, local: LocalObservations, now: float)
 
 
 def is_waiting(log_state: LogState, local: LocalObservations, now: float) -> bool:
-    """Return whether the run lacks nodes, and its time to wait for them has not expired."""
+    """Return whether the run lacks nodes, and its time to wait for them has not expired.
+
+    With a ``join_timeout`` of 0, the run waits indefinitely for a sufficient number of nodes.
+    """
     if local.missing_since is None:
         return False
     waited = now - local.missing_since

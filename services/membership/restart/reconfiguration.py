@@ -42,7 +42,7 @@ from reknit.job.run.hangs import find_hang
 from reknit.services.membership import quarantine
 from reknit.services.membership.attempts import Attempt, AttemptPhase
 from reknit.services.membership.local_state import LocalObservations
-from reknit.services.membership.observations import node_is_gone, quarantined_nodes
+from reknit.services.membership.observations import is_recent, node_is_gone, quarantined_nodes
 from reknit.services.membership.participants import key_of
 from reknit.services.membership.runs import describe_join_timeout
 from reknit.services.membership.state import LogState, MembershipState
@@ -169,8 +169,9 @@ def _failure_event(log_state: LogState, local: LocalObservations, now: float) ->
             reason=attempts.join_timeout_reason,
             missing_nodes=True,
         )
-    if (failure := attempts.fatal_failure) is not None:
-        reason = f"{failure.error}; {attempts.give_up_reason}"
+    if attempts.fatal_failure is not None:
+        failure = attempts.fatal_failure.event
+        reason = f"{failure.error}; {attempts.fatal_failure.reason}"
         if failure.unattributed:
             return JobFinished(
                 run=log_state.run, outcome="failed", reason=reason, unattributed=True
@@ -223,7 +224,7 @@ def _hang_or_growth(state: MembershipState, attempt: Attempt, now: float) -> Pro
     """Check an attempt that has no reason to stop for a hang, and then for a resize."""
     if state.log_state.stop_request is not None:
         return None
-    if state.local.is_in_outage(now):
+    if state.local.restart.is_in_outage:
         return None  # The ranks of an unresponsive node could not save for a resize.
     if failure := _detect_hang(state, attempt, now):
         return failure
@@ -235,11 +236,12 @@ def _hang_or_growth(state: MembershipState, attempt: Attempt, now: float) -> Pro
 def _detect_hang(state: MembershipState, attempt: Attempt, now: float) -> WorkerFailed | None:
     timeout = state.log_state.settings.stuck_after
     # An outage explains a hang, so only the time after it counts.
-    if not timeout or now - state.local.outage_at < timeout:
+    if not timeout or is_recent(state.local.restart.outage_at, timeout, now):
         return None
 
     stalls = [
-        state.local.stalls.get(member.node, {}).get(key_of(member)) for member in attempt.members
+        state.local.restart.stalls.get(member.node, {}).get(key_of(member))
+        for member in attempt.members
     ]
     # A node that has not preloaded the script's imports starts much later than its peers. That is
     # not a hang.
@@ -288,7 +290,15 @@ def _layout_of(attempt: Attempt, selected: Mapping[str, int]) -> Layout:
 def _advance_resize(
     state: MembershipState, attempt: Attempt, layout: Layout, joining: Sequence[NodeReady]
 ) -> Proposal | None:
-    """Announce the next layout, and stop the ranks for joining nodes once it is prepared."""
+    """Announce the next layout, and stop the ranks for joining nodes once it is prepared.
+
+    1. If a plan is in progress, or a joining node's processes depend on their ranks, the service
+       announces `layout`, and waits until its nodes have prepared (see `resize_plan`).
+    2. It announces that the plan is ready.
+    3. The ranks are stopped by the nodes that have requested the resize, or else by the service.
+
+    `_NO_LAYOUT` withdraws an announced layout, and lets any requesting nodes proceed unprepared.
+    """
     plan = attempt.plan
     if plan.is_active or any(report.depends_on_rank for report in joining):
         if announcement := resize_plan.propose(attempt, layout, state.log_state.run):
@@ -387,7 +397,7 @@ def _announce_waiting(state: MembershipState, now: float) -> WorldChanged | None
     awaiting = missing_nodes.describe_shortage(state.log_state, state.local, now)
     if awaiting is None or awaiting == state.log_state.attempts.awaiting:
         return None
-    if now - state.local.world_at < _ANNOUNCE_AFTER:
+    if is_recent(state.local.world_at, _ANNOUNCE_AFTER, now):
         return None
     return _world(state, "paused", "nodes are missing", awaiting=awaiting)
 

@@ -17,7 +17,7 @@ def propose(
 ) -> DrainRequested | JobScaled | None:
     """Return the first remediation that is due and safe, if any."""
     attempt = log_state.attempts.latest
-    has_outage = local.is_in_outage(now)
+    has_outage = local.restart.is_in_outage
     if attempt is None or has_outage:
         return None
     for alert in due_alerts(log_state, local.broker_time(now)):

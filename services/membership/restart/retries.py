@@ -1,4 +1,11 @@
-"""Decides whether a failed attempt is retried, quarantines a node, or ends the run."""
+"""Decides whether a failed attempt is retried, quarantines a node, or ends the run.
+
+The run's `stop_on_repeat` selects one of two policies:
+
+* If it is false, `max_restarts` limits the total number of restarts, as in torchrun.
+* If it is true, `max_restarts` limits the restarts since the job last made progress. The run also
+  ends when the script has kept failing for too long (see `FailureSeries`).
+"""
 
 from __future__ import annotations
 
@@ -7,7 +14,7 @@ from dataclasses import replace
 from reknit._utils.formatting import format_count
 from reknit.events import WorkerFailed
 from reknit.services.membership import quarantine
-from reknit.services.membership.attempts import Attempt, Attempts
+from reknit.services.membership.attempts import Attempt, Attempts, FatalFailure
 from reknit.services.membership.failure_series import FailureSeries
 from reknit.services.membership.state import LogState
 
@@ -33,29 +40,26 @@ def _count_failure(log_state: LogState, attempt: Attempt, failure: WorkerFailed)
     """
     log_state = _extend_series(log_state, attempt, failure)
     node = attempt.members[failure.rank].node
-    blames_script = _is_repeated(log_state, failure) and not _may_be_faulty(
-        log_state, node, failure
-    )
+    is_repeated = _is_repeated(log_state, failure)
+    blames_script = is_repeated and not _may_be_faulty(log_state, node, failure)
     if reason := _reason_to_give_up(log_state, failure, blames_script=blames_script):
         log_state = _give_up(log_state, failure, reason)
     else:
-        log_state = _permit_restart(log_state, attempt, node, failure)
-    # This must be last, because the decisions above compare the failure with the previous one.
+        if failure.is_script_failure:
+            log_state = _count_against_node(log_state, node, failure, is_repeated=is_repeated)
+        log_state = _permit_restart(log_state, attempt, failure)
     return _remember_failure(log_state, attempt, failure)
 
 
 def _give_up(log_state: LogState, failure: WorkerFailed, reason: str) -> LogState:
-    attempts = replace(log_state.attempts, give_up_reason=reason, fatal_failure=failure)
+    attempts = replace(log_state.attempts, fatal_failure=FatalFailure(failure, reason))
     return replace(log_state, attempts=attempts)
 
 
-def _permit_restart(
-    log_state: LogState, attempt: Attempt, node: str, failure: WorkerFailed
-) -> LogState:
+def _permit_restart(log_state: LogState, attempt: Attempt, failure: WorkerFailed) -> LogState:
     if failure.is_script_failure:
-        log_state = _count_against_node(log_state, node, failure)
         log_state = replace(log_state, attempts=_schedule_retry(log_state, attempt))
-    attempts = replace(log_state.attempts, give_up_reason=None, fatal_failure=None)
+    attempts = replace(log_state.attempts, fatal_failure=None)
     return replace(log_state, attempts=attempts, restarts=log_state.restarts + 1)
 
 
@@ -90,13 +94,15 @@ def _can_run_without(log_state: LogState, node: str) -> bool:
     return node_selection.can_run(log_state, other_nodes, log_state.clock)
 
 
-def _count_against_node(log_state: LogState, node: str, failure: WorkerFailed) -> LogState:
+def _count_against_node(
+    log_state: LogState, node: str, failure: WorkerFailed, *, is_repeated: bool
+) -> LogState:
     """Count a new failure toward a quarantine, or quarantine a node that alone repeats one."""
     if failure.unattributed:
         return log_state
 
     histories = log_state.node_histories
-    if not _is_repeated(log_state, failure):
+    if not is_repeated:
         alone = not _can_run_without(log_state, node)
         histories = quarantine.record_failure(
             histories, node, log_state.clock, failure.error, alone=alone

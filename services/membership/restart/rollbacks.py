@@ -114,5 +114,5 @@ def awaits_health_checks(log_state: LogState, local: LocalObservations, now: flo
     if nodes & health.being_checked(attempts):
         return True  # The agents enforce the timeout of the check.
     # Only its `node.ready` shows whether a node has a health check.
-    may_return = not has_elapsed(local.idle_since, RETURN_TIMEOUT, now)
+    may_return = not has_elapsed(local.restart.idle_since, RETURN_TIMEOUT, now)
     return may_return and not nodes.issubset(attempts.ready)

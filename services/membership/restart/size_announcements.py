@@ -40,20 +40,30 @@ def announce_limit(
     size = len(attempt.members)
     if log_state.scale_request.workers is not None:
         reason = _describe_rounding(log_state, size, log_state.scale_request.workers, limits)
-        is_deferred = target_worker_counts(log_state, lift_temporary=True) != log_state.targets
+        is_deferred = _is_scaling_deferred(log_state)
     else:
         reason = _describe_spares(log_state, attempt, rank_counts, limits)
         is_deferred = False
         if reason is not None and may_grow:
-            is_deferred = (
-                _largest_size(log_state, rank_counts, sizes.without_temporary(limits)) > size
-            )
+            is_deferred = _is_growth_deferred(log_state, size, rank_counts, limits)
 
     announced = attempt.announced_limit
     if announced is None:
         announced = SizeLimited(log_state.run, attempt.generation, reason=None)
     limited = SizeLimited(log_state.run, attempt.generation, reason, is_deferred)
     return None if limited == announced else limited
+
+
+def _is_scaling_deferred(log_state: LogState) -> bool:
+    """Return whether the nodes would get other targets without the temporary rejections."""
+    return target_worker_counts(log_state, lift_temporary=True) != log_state.targets
+
+
+def _is_growth_deferred(
+    log_state: LogState, size: int, rank_counts: Mapping[str, int], limits: SizeLimits
+) -> bool:
+    """Return whether the job could grow beyond `size` without the temporary rejections."""
+    return _largest_size(log_state, rank_counts, sizes.without_temporary(limits)) > size
 
 
 def _describe_rounding(

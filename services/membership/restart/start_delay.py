@@ -69,7 +69,7 @@ def _is_prepared(local: LocalObservations, node: str, ready: set[str], selected:
     """Return whether a node can start ranks, or serve its snapshot at a known address."""
     if node not in ready:
         return False
-    return node in selected or node in local.snapshot_addresses
+    return node in selected or node in local.restart.snapshot_addresses
 
 
 def _awaits_known_nodes(

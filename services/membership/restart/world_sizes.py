@@ -10,11 +10,15 @@
 For example, a job trains with 8 ranks, grows to 12 and crashes before its next step. Size 12 has
 failed, so the job restarts with the fallback 8, and avoids 12 for `MIN_BACKOFF` seconds.
 
+`record_end` updates the fallback after each attempt. If the attempt has failed, `blame_size` then
+decides whether its size has failed. `select_next` applies the result to the next attempt.
+
 All functions are pure. See docs/design/resizing.md.
 """
 
 from __future__ import annotations
 
+import enum
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
 
@@ -40,8 +44,9 @@ from reknit.services.membership.state import LogState
 
 from . import node_selection
 
-# Seconds for which the job avoids a failed size. This exceeds the default ``join_timeout``, so that
-# a wait can end.
+# The minimum seconds for which the job avoids a failed size. A job without another size may wait
+# for nodes meanwhile. This exceeds the default ``join_timeout``, so that this wait can time out
+# before a retry of the failed size interrupts it.
 MIN_BACKOFF = 900.0
 
 _MAX_BACKOFF = 86_400.0
@@ -51,6 +56,17 @@ _BACKOFF_FACTOR = 3.0
 _SETUP_SECONDS = 60.0
 # The number of restarts without progress that SIGKILL may cause before the size is suspected.
 _KILLS_BY_CHANCE = 3
+
+
+class _Training(enum.Enum):
+    """What an ended attempt has shown about the script at its world size."""
+
+    # The script works at this size, which becomes the fallback.
+    TRAINED = enum.auto()
+    # A script that reports no steps has worked, but may still have been in its setup.
+    UNCERTAIN = enum.auto()
+    # The script has not trained, so a single failure suffices to suspect the size.
+    UNTRAINED = enum.auto()
 
 
 def apply(attempts: Attempts, event: Event, run: str) -> Attempts:
@@ -76,7 +92,8 @@ def apply(attempts: Attempts, event: Event, run: str) -> Attempts:
             limits = sizes.without_failures(limits)
         case JobRestartRequested() if event.run == run:
             limits = sizes.without_failures(limits)
-            # Only an attempt can show whether the operator has removed the restriction.
+            # The job may be waiting for nodes because the ranks have rejected the available sizes.
+            # The operator may have changed the script since, so let the ranks report them again.
             if attempts.awaiting:
                 limits = msgspec.structs.replace(limits, reports=())
 
@@ -98,16 +115,24 @@ def _has_script_failed(attempt: Attempt) -> bool:
     return attempt.has_failed
 
 
-def _has_trained(attempts: Attempts, attempt: Attempt) -> bool:
-    """Return whether an ended attempt has shown that the script works at its world size.
+def _classify(attempts: Attempts, attempt: Attempt) -> _Training:
+    """Classify an ended attempt by its steps or, without `reknit.State`, by its working time."""
+    is_rejected = attempt.rejection is not None
+    if attempts.uses_state:
+        if _has_stepped(attempt) and not is_rejected:
+            return _Training.TRAINED
+        return _Training.UNTRAINED
 
-    With `reknit.State`, each rank that has exited must have passed the restored step and its first
-    gradient accumulation. Otherwise, the time for which the ranks worked is the only evidence.
-    """
-    if not attempts.uses_state:
-        min_seconds = _SETUP_SECONDS if _has_script_failed(attempt) else MIN_WORK
-        return attempt.worked_seconds >= min_seconds
+    if attempt.worked_seconds < MIN_WORK:
+        return _Training.UNTRAINED
+    has_failed_early = _has_script_failed(attempt) and attempt.worked_seconds < _SETUP_SECONDS
+    if has_failed_early or is_rejected:
+        return _Training.UNCERTAIN
+    return _Training.TRAINED
 
+
+def _has_stepped(attempt: Attempt) -> bool:
+    """Return whether each exited rank passed the restored step and one gradient accumulation."""
     restored = attempt.restored_step
     if restored is None:
         return False
@@ -143,7 +168,7 @@ def record_end(log_state: LogState, attempt: Attempt) -> Attempts:
     if attempt.rejection is not None:
         return attempts
     is_first = attempts.size_limits.fallback is None and not _has_script_failed(attempt)
-    if is_first or _has_trained(attempts, attempt):
+    if is_first or _classify(attempts, attempt) is _Training.TRAINED:
         return _with_fallback(attempts, attempt)
     return attempts
 
@@ -174,82 +199,101 @@ def blame_size(
 ) -> LogState | None:
     """Count a failure against the attempt's size, or return ``None`` if it has another cause."""
     attempts = log_state.attempts
-    if not _may_have_caused(attempts, attempt, failure, would_end_run=would_end_run):
+    if attempt.lost or not _can_fall_back(attempts, attempt):
         return None
-    blamed = replace(
-        log_state, attempts=_record_failure(attempts, attempt, failure, log_state.clock)
-    )
-    if not _may_have_trained(attempts, attempt):
-        return blamed
+    training = _classify(attempts, attempt)
+    # Before the run ends, the fallback is worth an attempt even without evidence against the size.
+    if not would_end_run and not _is_size_suspect(attempts, attempt, failure, training):
+        return None
 
-    # Uncertain evidence justifies an attempt at another size, but not a wait for nodes.
-    if log_state.scale_request.workers is not None or has_alternative(
-        blamed, blamed.healthy_nodes, blamed.clock
-    ):
+    blamed = replace(log_state, attempts=_avoid_size(attempts, attempt, failure, log_state.clock))
+    if training is _Training.UNTRAINED:
+        return blamed
+    # Weaker evidence justifies an attempt at another size, but not a wait for nodes.
+    is_scaled = log_state.scale_request.workers is not None
+    if is_scaled or has_alternative(blamed, blamed.healthy_nodes, blamed.clock):
         return blamed
     return None
 
 
-def _may_have_trained(attempts: Attempts, attempt: Attempt) -> bool:
-    """Return whether a script that reports no steps has worked long enough to have trained.
-
-    This is weaker than `_has_trained`. A script that fails after `MIN_WORK` seconds, but before
-    `_SETUP_SECONDS`, may have been training or may still have been in its setup.
-    """
-    return not attempts.uses_state and attempt.worked_seconds >= MIN_WORK
-
-
-def _may_have_caused(
-    attempts: Attempts, attempt: Attempt, failure: WorkerFailed, *, would_end_run: bool
-) -> bool:
-    """Return whether the attempt's world size may have caused its failure.
-
-    This requires that no node was lost, and that the job can return to a different, usable size
-    (the fallback). The size is then suspected if the run would otherwise end, if the size is
-    already excluded, if the script failed before it could have trained, or if failures recur.
-    """
+def _can_fall_back(attempts: Attempts, attempt: Attempt) -> bool:
+    """Return whether the job has a usable fallback that differs from the attempt's size."""
     limits = sizes.without_temporary(attempts.size_limits)
-    size = len(attempt.members)
-    if limits.fallback is None or limits.fallback == size:
+    if limits.fallback is None or limits.fallback == len(attempt.members):
         return False
-    if attempt.lost or not sizes.is_usable(limits, limits.fallback):
-        return False
-    if would_end_run or not sizes.is_usable(limits, size):
-        return True
+    return sizes.is_usable(limits, limits.fallback)
+
+
+def _is_size_suspect(
+    attempts: Attempts, attempt: Attempt, failure: WorkerFailed, training: _Training
+) -> bool:
+    """Return whether there is evidence that the attempt's world size has caused its failure."""
+    limits = sizes.without_temporary(attempts.size_limits)
+    if not sizes.is_usable(limits, len(attempt.members)):
+        return True  # The size has already failed or been rejected.
     # The agent cannot always recognize that a rank was killed for its memory.
     if not failure.is_script_failure:
         return attempts.restarts_without_progress >= _KILLS_BY_CHANCE
-    return not _may_have_trained(attempts, attempt) or failure.signature == attempts.last_signature
+
+    has_failed_before_training = training is _Training.UNTRAINED
+    is_repeated = failure.signature == attempts.last_signature
+    return has_failed_before_training or is_repeated
 
 
-def _record_failure(
+def _merge_failures(earlier: FailedSize, new: FailedSize, worked_seconds: float) -> FailedSize:
+    """Add a new failure to the earlier ones at the same size.
+
+    The result names a node only if every failure was attributed to that node. It is persistent if
+    the new failure is, or if the failures have lasted longer than an outage is expected to.
+    """
+    common_node = new.node if new.node == earlier.node else None
+    has_outlasted_outage = new.first_at - earlier.first_at >= retry_period(worked_seconds)
+    return msgspec.structs.replace(
+        new,
+        node=common_node,
+        count=earlier.count + new.count,
+        first_at=earlier.first_at,
+        is_persistent=new.is_persistent or has_outlasted_outage,
+    )
+
+
+def _backoff(failed: FailedSize, now: float) -> float:
+    """Return the seconds for which the job avoids a size that has just failed.
+
+    If the size fails again whenever its backoff has expired, the timeline is::
+
+        Failure at   Backoff
+               0 s      900 s (the minimum)
+             900 s    2,700 s
+           3,600 s   10,800 s
+    """
+    return min(max(_BACKOFF_FACTOR * (now - failed.first_at), MIN_BACKOFF), _MAX_BACKOFF)
+
+
+def _avoid_size(
     attempts: Attempts, attempt: Attempt, failure: WorkerFailed, now: float
 ) -> Attempts:
     """Make the job avoid the size of a failed attempt. ``now`` is on the broker's clock."""
     size = len(attempt.members)
     failed = {entry.size: entry for entry in attempts.size_limits.failed}
     node = None if failure.unattributed else attempt.members[failure.rank].node
-    count = 1
-    first_at = now
-    is_persistent = failure.fatal
+    entry = FailedSize(
+        size, failure.error, node, count=1, first_at=now, is_persistent=failure.fatal
+    )
     if earlier := failed.get(size):
-        count += earlier.count
-        first_at = earlier.first_at
-        if earlier.node != node:
-            node = None
-        if now - first_at >= retry_period(attempts.worked_seconds):
-            is_persistent = True  # The failure has lasted longer than an outage would.
-    failed[size] = FailedSize(size, failure.error, node, count, first_at, is_persistent)
+        entry = _merge_failures(earlier, entry, attempts.worked_seconds)
+    failed[size] = entry
 
-    backoff = min(max(_BACKOFF_FACTOR * (now - first_at), MIN_BACKOFF), _MAX_BACKOFF)
     # A temporary rejection keeps the job at the size with which it is reading a data stream. This
     # attempt has not trained, so such a rejection must not prevent the return to the fallback.
     limits = sizes.without_temporary(attempts.size_limits)
     # All sizes share one backoff. With separate ones, size A could become usable again while size B
     # is being tried, and the job would alternate between them forever.
-    limits = msgspec.structs.replace(limits, failed=tuple(failed.values()), retry_at=now + backoff)
+    retry_at = now + _backoff(entry, now)
+    limits = msgspec.structs.replace(limits, failed=tuple(failed.values()), retry_at=retry_at)
 
-    pause = retry_pause(count, attempts.worked_seconds)
+    # This shorter pause applies only if the nodes allow no other size, so that this one is retried.
+    pause = retry_pause(entry.count, attempts.worked_seconds)
     attempt = replace(attempt, has_failed_size=True, retry_pause=pause)
     return replace(attempts, latest=attempt, size_limits=limits)
 

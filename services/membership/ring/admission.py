@@ -93,23 +93,25 @@ def syncing_joiners(log_state: LogState, gone: Collection[str]) -> tuple[Worker,
 
 def is_admission_due(local: LocalObservations, now: float, *, has_syncing_workers: bool) -> bool:
     """Return whether the delay that batches joining workers has expired."""
-    if local.joins_since is None:
+    if local.ring.joins_since is None:
         return False
     window = JOIN_SYNC_WINDOW if has_syncing_workers else JOIN_WINDOW
-    return now >= max(local.joins_since + window, local.world_at + QUIET_AFTER_WORLD)
+    if local.world_at is not None and now < local.world_at + QUIET_AFTER_WORLD:
+        return False
+    return now >= local.ring.joins_since + window
 
 
 def admission_deadlines(local: LocalObservations) -> list[float]:
     """Return the ends of the windows in which joining workers are batched."""
-    if local.joins_since is None:
+    if local.ring.joins_since is None:
         return []
-    return [local.joins_since + JOIN_WINDOW, local.joins_since + JOIN_SYNC_WINDOW]
+    return [local.ring.joins_since + JOIN_WINDOW, local.ring.joins_since + JOIN_SYNC_WINDOW]
 
 
 def is_suspect(log_state: LogState, local: LocalObservations, worker: Worker, now: float) -> bool:
     """Return whether a joining worker shows any sign of failure, such as missed heartbeats."""
     name = worker.worker
-    if name in local.disconnected or is_unresponsive(local, name, now):
+    if name in local.liveness.disconnected or is_unresponsive(local, name, now):
         return True
     if worker.frozen_state and has_open_report(log_state, local, "frozen", name):
         return True

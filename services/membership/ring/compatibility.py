@@ -161,7 +161,7 @@ def minority_datasets(workers: Sequence[Worker]) -> dict[WorkerIncarnation, str]
     groups: list[list[Worker]] = []
     for worker in workers:
         for group in groups:
-            if is_same_data(group[0].content, worker.content):
+            if is_same_data(group[0].dataset, worker.dataset):
                 group.append(worker)
                 break
         else:
@@ -172,7 +172,7 @@ def minority_datasets(workers: Sequence[Worker]) -> dict[WorkerIncarnation, str]
     majority = max(groups, key=len)
     groups.remove(majority)
     return {
-        worker.key: _describe_dataset_difference(majority[0], worker.content)
+        worker.key: _describe_dataset_difference(majority[0], worker.dataset)
         for worker in itertools.chain.from_iterable(groups)
     }
 
@@ -185,13 +185,13 @@ def dataset_difference(log_state: LogState, event: WorkerRegistered) -> str | No
         worker for worker in log_state.workers.values() if worker.key in log_state.member_keys
     ]
     peers = [
-        worker for worker in members if worker.content.samples and worker.worker != event.worker
+        worker for worker in members if worker.dataset.samples and worker.worker != event.worker
     ]
     if not peers:
         return None
 
     reference = min(peers, key=lambda worker: worker.seq)
-    if is_same_data(reference.content, event.terms.dataset_fingerprint):
+    if is_same_data(reference.dataset, event.terms.dataset_fingerprint):
         return None
     return _describe_dataset_difference(reference, event.terms.dataset_fingerprint)
 
@@ -201,8 +201,8 @@ def dataset_fingerprint(log_state: LogState) -> DatasetFingerprint:
     if not log_state.has_committed:
         return log_state.compatibility.resumed_fingerprint
     for worker in log_state.workers.values():
-        if worker.key not in log_state.compatibility.refusals and worker.content.samples:
-            return worker.content
+        if worker.key not in log_state.compatibility.refusals and worker.dataset.samples:
+            return worker.dataset
     return DatasetFingerprint()
 
 
@@ -233,12 +233,12 @@ def script_difference(log_state: LogState, event: WorkerRegistered) -> str | Non
 
 def _expected_digests(log_state: LogState, node: str, name: str, *, is_script: bool) -> set[str]:
     """Return the versions of a source file that a node may run; empty if any is acceptable."""
-    workers = [worker for worker in log_state.workers.values() if name in worker.code]
-    on_node = {worker.code[name] for worker in workers if worker.node == node}
+    workers = [worker for worker in log_state.workers.values() if name in worker.source_digests]
+    on_node = {worker.source_digests[name] for worker in workers if worker.node == node}
     if on_node:
         return on_node
 
-    digests = {worker.code[name] for worker in workers}
+    digests = {worker.source_digests[name] for worker in workers}
     is_shared = is_script or len(nodes_of(workers)) > 1
     if is_shared and len(digests) == 1:
         return digests
@@ -246,7 +246,7 @@ def _expected_digests(log_state: LogState, node: str, name: str, *, is_script: b
 
 
 def _describe_dataset_difference(reference: Worker, content: DatasetFingerprint) -> str:
-    samples = _format_samples(find_differences(reference.content, content))
+    samples = _format_samples(find_differences(reference.dataset, content))
     return (
         f"its data or labels differ from those of {reference.worker} in {samples} of the dataset. "
         "Check for different files or file order, an unseeded split (see --seed), and values "

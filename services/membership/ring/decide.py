@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Mapping
 
+from reknit._utils import frozen
 from reknit.bus.service_runner.reducer_types import Decision, Publication
 from reknit.events import JobInexact, WorkerRefused, WorkerUnreachable, WorldChanged
 from reknit.services.membership import tracing
@@ -43,6 +44,7 @@ from .failure_batching import (
     removable_workers,
     removal_deadlines,
     ring_rebuild_delay,
+    update_removal,
 )
 from .failure_detector import Verdict, classify_workers
 from .run_outcome import count_missing_nodes, outcome, stop_for_missing_nodes
@@ -139,7 +141,7 @@ def _refusal_event(state: MembershipState, process: WorkerIncarnation, reason: s
     return Publication(
         WorkerRefused(worker=worker, incarnation=incarnation, reason=reason),
         id=f"refused/{state.job}/{worker}/{incarnation}",
-        trace=state.local.join_traces.get(worker, ""),
+        trace=state.local.traces.joins.get(worker, ""),
         error=reason,
     )
 
@@ -198,28 +200,25 @@ def _update_timers(state: MembershipState, verdict: Verdict, now: float) -> Memb
     """Start or reset the timers that delay evictions, admissions and the start of training."""
     log_state = state.log_state
     local = state.local
-    removable = removable_workers(log_state, verdict)
-    if removable != local.removable:
-        since = local.removable_since if local.removable else now
-        state = update_local(
-            state, removable=removable, removable_changed_at=now, removable_since=since
-        )
-
     alive = log_state.members_except(verdict.gone)
     waiting = [worker.member("active") for worker in waiting_workers(log_state)]
     has_ring = log_state.has_ring and bool(alive)
     could_start = not has_ring and has_quorum(log_state, alive + waiting)
     could_admit = bool(workers_to_admit(log_state, local, verdict.gone, now))
     lacks_nodes = count_missing_nodes(log_state, local, now) > 0
+    is_stopping = log_state.stop_request is not None
+    ring = frozen.replace(
+        local.ring,
+        removal=update_removal(local.ring.removal, removable_workers(log_state, verdict), now),
+        joins_since=update_timer(local.ring.joins_since, now, is_active=could_admit),
+        no_ring_since=update_timer(local.ring.no_ring_since, now, is_active=not has_ring),
+        stop_since=update_timer(local.ring.stop_since, now, is_active=is_stopping),
+    )
     return update_local(
         state,
-        joins_since=update_timer(local.joins_since, now, is_active=could_admit),
+        ring=ring,
         ready_since=update_timer(local.ready_since, now, is_active=could_start),
-        no_ring_since=update_timer(local.no_ring_since, now, is_active=not has_ring),
         missing_since=update_timer(local.missing_since, now, is_active=lacks_nodes),
-        stop_since=update_timer(
-            local.stop_since, now, is_active=log_state.stop_request is not None
-        ),
     )
 
 
@@ -236,7 +235,7 @@ def _suspects(
     for name in verdict.suspect:
         if name not in log_state.workers:
             continue
-        broken_at = local.failure_reported_at.get(("ring", name))
+        broken_at = local.liveness.failure_reported_at.get(("ring", name))
         is_unexplained = not verdict.dead and has_elapsed(broken_at, LINK_PROBE_DELAY, now)
         if is_unexplained or is_unresponsive(local, name, now):
             suspects.append(log_state.workers[name].key)
@@ -249,14 +248,14 @@ def _next_wakeup(
     """Return the seconds until the next time-critical decision, or ``None`` if there is none."""
     due = admission_deadlines(local)
     if verdict.gone:
-        due += removal_deadlines(local)
+        due += removal_deadlines(local, verdict)
     if verdict.nearly_dead:
         due.append(now + RECHECK_DELAY)
-    if local.breaks_since is not None and not verdict.dead:
+    if local.ring.breaks_since is not None and not verdict.dead:
         # No death explains the broken link, so its peer is probed, and then the ring is rebuilt.
         due += [
-            local.breaks_since + LINK_PROBE_DELAY,
-            local.breaks_since + ring_rebuild_delay(log_state),
+            local.ring.breaks_since + LINK_PROBE_DELAY,
+            local.ring.breaks_since + ring_rebuild_delay(log_state),
         ]
 
     # Include deadlines that have just passed, because floating-point rounding may have kept them

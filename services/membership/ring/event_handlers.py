@@ -84,6 +84,7 @@ def on_ring_changed(log_state: LogState, world: WorldChanged) -> LogState:
         log_state = _mark_initial_members(log_state, world)
         has_ring = bool(processes)
     else:
+        # A pause creates no ring. An existing one survives if at least one of its members remains.
         has_ring = log_state.has_ring and not processes.isdisjoint(log_state.member_keys)
     if not world.planned:
         log_state = frozen.replace(log_state, oldest_running_generation=world.generation)

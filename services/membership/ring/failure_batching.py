@@ -12,7 +12,7 @@ slightly longer than `SETTLE_SECONDS`, in case a death turns out to be the cause
 from __future__ import annotations
 
 from reknit.events import Member
-from reknit.services.membership.local_state import LocalObservations
+from reknit.services.membership.local_state import LocalObservations, PendingRemoval
 from reknit.services.membership.observations import has_elapsed, node_is_gone
 from reknit.services.membership.participants import key_of
 from reknit.services.membership.state import LogState
@@ -43,49 +43,63 @@ DIVERGENCE_REBUILD_DELAY = 0.01
 _MAX_DOUBLINGS = 8
 
 
+def update_removal(
+    removal: PendingRemoval | None, workers: frozenset[str], now: float
+) -> PendingRemoval | None:
+    """Return the pending removal, given the current result of `removable_workers`."""
+    if not workers:
+        return None
+    if removal is None:
+        return PendingRemoval(workers, started_at=now, changed_at=now)
+    if workers != removal.workers:
+        return PendingRemoval(workers, started_at=removal.started_at, changed_at=now)
+    return removal
+
+
 def is_removal_due(
     log_state: LogState, local: LocalObservations, verdict: Verdict, now: float
 ) -> bool:
     """Return whether the workers that have failed or left should be removed from the job now."""
-    gone = removable_workers(log_state, verdict)
-    if not gone:
+    removal = local.ring.removal
+    if removal is None:
         return False
-    waited = now - local.removable_since
+    waited = now - removal.started_at
     if waited >= MAX_DELAY:
         return True
 
-    is_stable = now - local.removable_changed_at >= SETTLE_SECONDS
+    is_stable = now - removal.changed_at >= SETTLE_SECONDS
     if not verdict.certain:
         awaits_unstable = waited < UNSTABLE_WAIT and bool(verdict.unstable)
         return is_stable and not awaits_unstable
-    if not verdict.dead and any(map(log_state.is_leaving, log_state.members_except(gone))):
+    remaining = log_state.members_except(removal.workers)
+    if not verdict.dead and any(map(log_state.is_leaving, remaining)):
         # Workers that leave at the same step boundary share one membership change.
         return is_stable
     if waited < PROBE_WAIT and _has_pending_probes(log_state, local, verdict, now):
         return False
-    return _has_burst_wait_expired(local, verdict, now) or not _is_burst(
-        log_state, local, verdict, now
-    )
+    has_paused = now - removal.changed_at >= _burst_wait(verdict)
+    has_waited_enough = has_paused or waited >= MAX_BURST_WAIT
+    return has_waited_enough or not _is_burst(log_state, local, verdict, now)
 
 
-def _has_burst_wait_expired(local: LocalObservations, verdict: Verdict, now: float) -> bool:
-    """Return whether deaths have paused: for 30 ms after two, 45 ms after three, and so on."""
-    if now - local.removable_since >= MAX_BURST_WAIT:
-        return True
+def _burst_wait(verdict: Verdict) -> float:
+    """Return how long to wait for a further death: 30 ms after two, 45 ms after three, etc."""
     additional_deaths = max(0, len(verdict.dead) - 2)
-    quiet_period = BURST_WAIT + BURST_WAIT_PER_FAILURE * additional_deaths
-    return now - local.removable_changed_at >= quiet_period
+    return BURST_WAIT + BURST_WAIT_PER_FAILURE * additional_deaths
 
 
-def removal_deadlines(local: LocalObservations) -> list[float]:
+def removal_deadlines(local: LocalObservations, verdict: Verdict) -> list[float]:
     """Return the times at which `is_removal_due` should be checked between the regular ticks."""
-    probes = [probe.at + PROBE_WAIT for probe in local.pending_probes.values() if probe.urgent]
+    removal = local.ring.removal
+    if removal is None:
+        return []
+    probes = local.liveness.pending_probes.values()
     return [
-        *probes,
-        local.removable_changed_at + SETTLE_SECONDS,
-        local.removable_changed_at + BURST_WAIT,
-        local.removable_since + UNSTABLE_WAIT,
-        local.removable_since + MAX_BURST_WAIT,
+        *(probe.at + PROBE_WAIT for probe in probes if probe.urgent),
+        removal.changed_at + SETTLE_SECONDS,
+        removal.changed_at + _burst_wait(verdict),
+        removal.started_at + UNSTABLE_WAIT,
+        removal.started_at + MAX_BURST_WAIT,
     ]
 
 
@@ -117,7 +131,7 @@ def _has_pending_probes(
 ) -> bool:
     probed = {
         (worker, probe.incarnation)
-        for worker, probe in local.pending_probes.items()
+        for worker, probe in local.liveness.pending_probes.items()
         if probe.urgent and now - probe.at < PROBE_WAIT
     }
     return any(key_of(member) in probed for member in log_state.members_except(verdict.gone))
@@ -146,7 +160,7 @@ def is_ring_rebuild_due(
     """Return whether to rebuild the ring because a connection broke, although no worker died."""
     if not log_state.breaks or verdict.dead:
         return False
-    return has_elapsed(local.breaks_since, ring_rebuild_delay(log_state), now)
+    return has_elapsed(local.ring.breaks_since, ring_rebuild_delay(log_state), now)
 
 
 def ring_rebuild_delay(log_state: LogState) -> float:

@@ -3,6 +3,14 @@
 A worker is declared dead after one conclusive observation, such as a process exit, or after two
 independent inconclusive observations. A single inconclusive observation only marks the worker as
 suspected. `failure_batching` decides when dead workers are removed.
+
+*Phi* rates a sender's silence: at phi = n, a healthy sender would be silent for that long with a
+probability of 10**-n (see `phi_accrual`). The thresholds are, in ascending order:
+
+    above 0           The member is examined.
+    LATE_PHI          It is *late*, which confirms reports that its node is unreachable.
+    SLOW_PHI          It is *slow*. If it is also suspected, it can delay the removal of others.
+    UNRESPONSIVE_PHI  It is *unresponsive*, which is one inconclusive observation.
 """
 
 from __future__ import annotations
@@ -51,10 +59,11 @@ class Verdict:
         dead: Workers with sufficient failure evidence.
         done: Members that finished or left gracefully.
         suspect: Workers with insufficient failure evidence.
-        slow: Members whose heartbeats are late.
+        slow: Members that have reached `SLOW_PHI`.
         disputed: Members with late heartbeats on nodes that some observers, but too few, report as
             unreachable.
-        nearly_dead: Members on unreachable nodes whose heartbeats are just starting to be late.
+        nearly_dead: Members on unreachable nodes whose phi is above 0, while they or their agents
+            are not late yet.
     """
 
     dead: Mapping[str, tuple[Evidence, ...]]
@@ -71,7 +80,7 @@ class Verdict:
 
     @property
     def unstable(self) -> frozenset[str]:
-        """The workers whose heartbeats are late, without enough evidence of a failure."""
+        """The workers that are disputed, or both slow and suspected."""
         return (self.slow & frozenset(self.suspect)) | self.disputed
 
     @property
@@ -93,7 +102,9 @@ class RingWaits:
 
 def classify_workers(log_state: LogState, local: LocalObservations, now: float) -> Verdict:
     """Classify the members of a ring by the evidence of their failure."""
-    reported = {worker for _, worker in local.failure_reported_at} | local.disconnected.keys()
+    reported = {
+        worker for _, worker in local.liveness.failure_reported_at
+    } | local.liveness.disconnected.keys()
     candidates = [
         member
         for member in log_state.members
@@ -153,7 +164,7 @@ def _is_healthy(log_state: LogState, local: LocalObservations, member: Member, n
     """Return whether a member is running, sends its heartbeats on time, and is not stuck."""
     if log_state.termination_of(member) is not None or phi_of(local, member.worker, now) > 0.0:
         return False
-    computation = local.computations.get(member.worker)
+    computation = local.liveness.computations.get(member.worker)
     return (
         computation is None or now - computation.started_at <= log_state.settings.ring_stuck_after
     )
@@ -195,7 +206,7 @@ def _heartbeat_evidence(
     If other nodes report the worker's node as unreachable, fewer missed heartbeats are required.
     """
     if reporters or is_unresponsive(local, member.worker, now):
-        silence = local.heartbeat_windows[member.worker].silence(now)
+        silence = local.liveness.heartbeat_windows[member.worker].silence(now)
         phi = phi_of(local, member.worker, now)
         detail = f"no heartbeat for {silence:.1f} s (phi {phi:.0f})"
         yield make_evidence("heartbeat", member.worker, "membership", detail)
@@ -210,7 +221,7 @@ def _connection_evidence(
     """Yield the evidence from a worker's broker connection and from TCP probes."""
     if is_cut_off(local, now):
         return
-    if worker.worker in local.disconnected:
+    if worker.worker in local.liveness.disconnected:
         yield make_evidence("disconnect", worker.worker, "broker", "disconnected from the broker")
     if worker.probe_error and has_open_report(log_state, local, "unreachable", worker.worker):
         detail = f"{worker.address} is unreachable ({worker.probe_error})"
@@ -244,7 +255,7 @@ def _ring_waits(log_state: LogState, local: LocalObservations, now: float) -> Ri
     waiting = []
     computing = set()
     for member in log_state.members:
-        heartbeat = local.heartbeats.get(member.worker)
+        heartbeat = local.liveness.heartbeats.get(member.worker)
         if heartbeat is None or heartbeat.incarnation != member.incarnation:
             continue
         if heartbeat.generation < log_state.oldest_running_generation:
@@ -268,7 +279,7 @@ def _longest_wait(
     local: LocalObservations, waiting: Sequence[WorkerHeartbeat], now: float
 ) -> float:
     waits = (
-        heartbeat.in_phase + local.heartbeat_windows[heartbeat.worker].silence(now)
+        heartbeat.in_phase + local.liveness.heartbeat_windows[heartbeat.worker].silence(now)
         for heartbeat in waiting
     )
     return max(waits, default=0.0)
@@ -278,7 +289,7 @@ def _stuck_evidence(
     log_state: LogState, local: LocalObservations, member: Member, ring_waits: RingWaits, now: float
 ) -> Evidence | None:
     """Return certain evidence if a worker's computation has blocked its peers for too long."""
-    computation = local.computations.get(member.worker)
+    computation = local.liveness.computations.get(member.worker)
     if computation is None or computation.incarnation != member.incarnation:
         return None
     timeout = log_state.settings.ring_stuck_after
@@ -323,17 +334,19 @@ def _waiting_names(waiting: Sequence[WorkerHeartbeat]) -> str:
 def compute_reachability(log_state: LogState, local: LocalObservations, now: float) -> Reachability:
     """Find the nodes that their neighbors cannot reach, from the agents' recent reports."""
     recent = {
-        node: None if report.is_isolated else report.unreachable
-        for node, report in local.reachability_reports.items()
+        node: report
+        for node, report in local.liveness.reachability_reports.items()
         if now - report.at < REPORT_TTL
     }
-    reports = {node: peers for node, peers in recent.items() if peers is not None}
+    reports = {
+        node: report.unreachable for node, report in recent.items() if not report.is_isolated
+    }
     if not reports:
         return NO_REPORTS
 
     names = sorted(name for name, node in log_state.present_nodes.items() if node.gossip_address)
     watched = _watched(tuple(names), TRAIN)
-    isolated = frozenset(recent.keys() - reports.keys())
+    isolated = frozenset(node for node, report in recent.items() if report.is_isolated)
     relevant = {node: peers for node, peers in reports.items() if node in watched}
     return aggregate_reports(relevant, watched, TRAIN, isolated)
 

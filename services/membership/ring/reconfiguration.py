@@ -20,7 +20,7 @@ from reknit.events import Evidence, Member, WorldChanged
 from reknit.services.membership.evidence import make_evidence
 from reknit.services.membership.link_history import LinkHistory
 from reknit.services.membership.local_state import LocalObservations
-from reknit.services.membership.observations import has_elapsed
+from reknit.services.membership.observations import has_elapsed, is_recent
 from reknit.services.membership.participants import Worker, key_of
 from reknit.services.membership.state import LogState, MembershipState
 from reknit.services.membership.state_updates import break_counts_with
@@ -312,9 +312,9 @@ def _should_announce_wait(
     grace_period = log_state.settings.last_call
     if has_starting_workers(log_state):
         grace_period += REGISTRATION_GRACE_SECONDS
-    if not has_elapsed(local.no_ring_since, grace_period, now):
+    if not has_elapsed(local.ring.no_ring_since, grace_period, now):
         return False
-    if now - local.world_at < ANNOUNCE_INTERVAL or can_run(log_state, members):
+    if is_recent(local.world_at, ANNOUNCE_INTERVAL, now) or can_run(log_state, members):
         return False
 
     world = log_state.world

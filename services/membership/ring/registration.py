@@ -86,8 +86,8 @@ def _accept(log_state: LogState, event: WorkerRegistered, seq: int) -> LogState:
         client_id=event.client_id,
         state_step=_state_step(event),
         seq=seq,
-        content=event.terms.dataset_fingerprint,
-        code=event.terms.source_digests,
+        dataset=event.terms.dataset_fingerprint,
+        source_digests=event.terms.source_digests,
     )
     return frozen.replace(
         log_state,
@@ -154,8 +154,8 @@ def _on_registered_again(
             log_state,
             previous,
             client_id=event.client_id,
-            content=terms.dataset_fingerprint,
-            code=terms.source_digests,
+            dataset=terms.dataset_fingerprint,
+            source_digests=terms.source_digests,
         )
     if ending.how != "evicted":
         return log_state

@@ -327,7 +327,7 @@ def _has_stopped(
 ) -> bool:
     """Return whether all processes have ended or are lost, or an immediate stop is overdue."""
     assert log_state.stop_request is not None
-    is_overdue = local.stop_since is not None and now - local.stop_since > STOP_TIMEOUT
+    is_overdue = local.ring.stop_since is not None and now - local.ring.stop_since > STOP_TIMEOUT
     if log_state.stop_request.at_once and is_overdue:
         return True
     if alive:

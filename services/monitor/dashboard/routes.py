@@ -129,7 +129,7 @@ class _Handlers:
 
     def _states(self) -> dict[str, str]:
         return {
-            name: state_of(view.status, live=self._jobs.live)
+            name: state_of(view.status, has_heartbeats=self._jobs.live)
             for name, view in self._jobs.views().items()
         }
 
@@ -183,7 +183,8 @@ class _Handlers:
                 {"error": "the monitor is still reading the job's history"}, 503, headers=_LIVE
             )
         return JSONResponse(
-            view.report() | {"state": state_of(view.status, live=self._jobs.live)}, headers=_LIVE
+            view.report() | {"state": state_of(view.status, has_heartbeats=self._jobs.live)},
+            headers=_LIVE,
         )
 
     async def runs(self, request: Request) -> Response:

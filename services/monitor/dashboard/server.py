@@ -95,6 +95,7 @@ async def serving(
     )
     server = _Server(config)
     task = asyncio.create_task(_serve(server, settings, on_listening))
+    task.add_done_callback(_log_crash)
     try:
         yield
     finally:
@@ -103,6 +104,11 @@ async def serving(
             await asyncio.wait({task}, timeout=3.0)
         task.cancel()
         await asyncio.gather(task, return_exceptions=True)
+
+
+def _log_crash(task: asyncio.Task[None]) -> None:
+    if not task.cancelled() and (error := task.exception()) is not None:
+        _log.error("the dashboard has stopped unexpectedly", exc_info=error)
 
 
 async def _serve(

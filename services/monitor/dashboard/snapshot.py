@@ -40,13 +40,13 @@ _PROGRESS_FIELDS = (
 _WORLD_FIELDS = ("generation", "status", "size", "spares", "awaiting", "restarts")
 
 
-def state_of(status: Status, *, live: bool) -> str:
+def state_of(status: Status, *, has_heartbeats: bool) -> str:
     """Return the job's state for the dashboard.
 
     A stored event log cannot show whether nodes are still running.
     """
     is_open = status.spec is not None and status.finished is None
-    if is_open and not live and not status.interrupted:
+    if is_open and not has_heartbeats and not status.interrupted:
         return "unknown"
     return status.state
 
@@ -59,7 +59,7 @@ def snapshot(view: View, now: float | None) -> JsonObject:
     """
     status = view.status
     details = report(view.status, now)
-    state = state_of(status, live=now is not None)
+    state = state_of(status, has_heartbeats=now is not None)
     # The reason applies only to the state in the event log.
     reason = details["reason"] if state == status.state else ""
     resume = details["resume"]["mismatch"] or details["resume"]["test"]
@@ -85,7 +85,7 @@ def snapshot(view: View, now: float | None) -> JsonObject:
         "reduction": details["reduction"]["reason"],
         "alerts": {f"{alert['alert']} {alert['subject']}": alert for alert in details["alerts"]},
         "checkpoint": _select(details["checkpoint"], ("requested", "failed")),
-        **_history_fields(view.history, status, live=now is not None),
+        **_history_fields(view.history, status, has_heartbeats=now is not None),
     }
     return _without_none(fields)
 
@@ -102,7 +102,7 @@ def _progress(progress: JsonObject) -> JsonObject:
     return _without_none(fields)
 
 
-def _history_fields(history: JobHistory, status: Status, *, live: bool) -> JsonObject:
+def _history_fields(history: JobHistory, status: Status, *, has_heartbeats: bool) -> JsonObject:
     changes = history.changes
     checkpoints = {}
     for time, event in history.checkpoints:
@@ -114,7 +114,10 @@ def _history_fields(history: JobHistory, status: Status, *, live: bool) -> JsonO
         "checkpoints": checkpoints,
         "compared": history.verified_slots,
         "curves": {"logged": list(history.logged), "measured": list(history.evaluations)},
-        "runs": {run.run: _run(run, status, live=live) for run in history.all_runs(status)},
+        "runs": {
+            run.run: _run(run, status, has_heartbeats=has_heartbeats)
+            for run in history.all_runs(status)
+        },
     }
 
 
@@ -127,13 +130,13 @@ def _summarize_change(change: Change) -> JsonObject:
     return _without_none(fields)
 
 
-def _run(run: Run, status: Status, *, live: bool) -> JsonObject:
+def _run(run: Run, status: Status, *, has_heartbeats: bool) -> JsonObject:
     names = ("started", "ended", "outcome", "steps", "samples", "changes", "workers")
     fields = {name: getattr(run, name) for name in names}
     if run.run == status.run:
-        fields["outcome"] = state_of(status, live=live)
-        if live and status.finished is None:
-            fields["ended"] = 0.0
+        fields["outcome"] = state_of(status, has_heartbeats=has_heartbeats)
+        if has_heartbeats and status.finished is None:
+            fields["ended"] = 0.0  # In the dashboard's JSON, this marks a run that is in progress.
     if run.loss:
         fields["loss"] = run.loss[-1].mean
     return _without_none(fields)

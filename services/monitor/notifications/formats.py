@@ -59,7 +59,7 @@ def slack(notifications: Sequence[Notification]) -> Any:
                 "color": color,
                 "title": title_of(group),
                 "text": "\n".join(lines),
-                "fallback": f"{title_of(group)}: {group.reason}",
+                "fallback": _escaped(f"{title_of(group)}: {group.reason}"),
                 "mrkdwn_in": ["text"],
             }
         )

@@ -132,6 +132,18 @@ class Backlog:
             selection = await self._read_all_events()
         self.is_abridged = selection.is_abridged
         events = deque(_in_order(selection.messages, self.log_end))
+        if self.selects_records and self.ledger_end.seq >= _FIRST_SEQ:
+            await self._merge_ledger(events, sink, abridged=abridged)
+
+        if self._event_log.name != self.log_end.stream:
+            raise LogReplaced("the broker has lost its event log while it was being read")
+        while events:
+            sink(events.popleft())
+
+    async def _merge_ledger(
+        self, events: deque[StoredMessage], sink: Callable[[StoredMessage], None], *, abridged: bool
+    ) -> None:
+        """Deliver each ledger record after the events that precede it, and remove those events."""
 
         def merge(record: StoredMessage) -> None:
             if not self._includes(record):
@@ -140,21 +152,17 @@ class Backlog:
                 sink(events.popleft())
             sink(record)
 
-        if self.selects_records and self.ledger_end.seq >= _FIRST_SEQ:
-            first = _FIRST_SEQ
-            if abridged and self.ledger_end.has_old_messages:
-                first = self.ledger_end.first_recent
-                old = await self._latest_old(self._ledger, self._record_filters, events, first)
-                self.is_abridged |= old.is_abridged
-                for record in old.messages:
-                    merge(record)
-            with contextlib.suppress(LogReplaced):  # The events are valid without the ledger.
-                await self._ledger.read(self._record_filters, merge, self._deadline, from_seq=first)
-
-        if self._event_log.name != self.log_end.stream:
-            raise LogReplaced("the broker has lost its event log while it was being read")
-        while events:
-            sink(events.popleft())
+        first = _FIRST_SEQ
+        if abridged and self.ledger_end.has_old_messages:
+            first = self.ledger_end.first_recent
+            old = await self._latest_before(
+                self._ledger, self._record_filters, _jobs_of(events), first
+            )
+            self.is_abridged |= old.is_abridged
+            for record in old.messages:
+                merge(record)
+        with contextlib.suppress(LogReplaced):  # The events are valid without the ledger.
+            await self._ledger.read(self._record_filters, merge, self._deadline, from_seq=first)
 
     def _includes(self, record: StoredMessage) -> bool:
         """Return whether a record is within the incarnations and bounds of this read."""
@@ -181,22 +189,14 @@ class Backlog:
                 periodic, events.append, self._deadline, from_seq=first_recent
             )
         standing = narrow(self._filters, STANDING_KINDS)
-        old = await self._latest_old(self._event_log, standing, events, first_recent)
+        old = await self._latest_before(self._event_log, standing, _jobs_of(events), first_recent)
         return _Selection(events + old.messages, is_abridged or old.is_abridged)
 
-    async def _latest_old(
-        self,
-        stream: EventLog,
-        filters: Sequence[str],
-        events: Iterable[StoredMessage],
-        first_recent: int,
+    async def _latest_before(
+        self, stream: EventLog, filters: Sequence[str], jobs: Iterable[str], first_recent: int
     ) -> _Selection:
-        """Return the latest message per filter and per job in `events`, unless it is recent."""
-        job_filters: set[str] = set()
-        for subject in {event.subject for event in events}:
-            job, _area = job_and_area(subject)
-            job_filters.update(_for_job(filters, job))
-
+        """Return the latest message per filter and job, if it precedes `first_recent`."""
+        job_filters = {subject for job in jobs for subject in _for_job(filters, job)}
         replies = [await stream.last(subject, self._deadline) for subject in job_filters]
         latest = [message for message in replies if message is not None]
         old = [message for message in latest if message.seq < first_recent]
@@ -277,6 +277,11 @@ def _in_order(events: Iterable[StoredMessage], end: ReadPosition) -> list[Stored
     """Sort events, and drop those that were stored after `end`."""
     included = [event for event in events if event.seq <= end.seq]
     return sorted(included, key=lambda event: event.seq)
+
+
+def _jobs_of(events: Iterable[StoredMessage]) -> set[str]:
+    subjects = {event.subject for event in events}
+    return {job for job, _area in map(job_and_area, subjects)}
 
 
 def _kind(event: StoredMessage) -> str:

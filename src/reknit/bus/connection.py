@@ -55,6 +55,13 @@ PINGS_OUTSTANDING = 2
 _RECONNECT_STALL_TIMEOUT = 15.0
 _PERMISSION_VIOLATION = re.compile(r'permissions violation for (publish|subscription) to "([^"]+)"')
 
+# Seconds between two checks of the connection's state in `wait_connected`.
+_RECHECK_INTERVAL = 0.25
+# Seconds to wait for a callback that nats-py is about to run.
+_CALLBACK_WAIT = 0.005
+# Seconds within which a replacement client must connect.
+_NEW_CLIENT_TIMEOUT = 30.0
+
 _log = log.get("bus")
 
 
@@ -281,10 +288,10 @@ class Connection:
             if remaining <= 0:
                 raise self._unreachable("the connection is down")
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._usable.wait(), min(remaining, 0.25))
+                await asyncio.wait_for(self._usable.wait(), min(remaining, _RECHECK_INTERVAL))
             if self._usable.is_set() and not self._client.is_connected:
                 # nats-py has seen the disconnect, and its callback is about to run.
-                await asyncio.sleep(0.005)
+                await asyncio.sleep(_CALLBACK_WAIT)
 
     # Messaging
 
@@ -484,7 +491,7 @@ class Connection:
         pause = RECONNECT_WAIT
         while not self._closing:
             try:
-                await self._connect(30.0)
+                await self._connect(_NEW_CLIENT_TIMEOUT)
             except ControlPlaneUnreachable as error:
                 self._usable.clear()
                 self._last_error = str(error)
@@ -541,12 +548,16 @@ class Subscriber:
         self._queue = queue
         self._bounded = bounded
         self._subscription: Subscription | None = None
+        self._client: Client | None = None
 
     async def activate(self, client: Client) -> None:
         """Activate this subscription on a nats-py client.
 
-        This is repeated whenever the client is replaced.
+        This is repeated whenever the client is replaced. A subscriber that is created while a new
+        client connects is activated on it twice, and the second call has no effect.
         """
+        if client is self._client:
+            return
         # nats-py treats 0 as no limit.
         max_messages = PENDING_MESSAGES if self._bounded else 0
         max_bytes = PENDING_BYTES if self._bounded else 0
@@ -557,6 +568,7 @@ class Subscriber:
             pending_msgs_limit=max_messages,
             pending_bytes_limit=max_bytes,
         )
+        self._client = client
 
     def is_served_by(self, subscription: Subscription) -> bool:
         """Return whether the given nats-py subscription delivers this object's messages."""

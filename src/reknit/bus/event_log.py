@@ -389,19 +389,28 @@ class EventLog:
 
         To miss no messages, subscribe to the `live.*` subjects, which carry new messages, before
         calling this method.
+
+        Raises:
+            StreamUnavailable: If the event log is replaced meanwhile, so that messages are omitted.
         """
         await self._verifier.verify_if_needed()
         name = self.name
+        is_truncated = False
 
         def deliver(stored: StoredMessage) -> None:
-            if name == self.name:
-                self.record_seen(stored.seq, stored.time)
-                sink(stored)
+            nonlocal is_truncated
+            if name != self.name:
+                is_truncated = True
+                return
+            self.record_seen(stored.seq, stored.time)
+            sink(stored)
 
         async with self._reading():
             await replay(
                 self._connection, name, filters, from_seq, deliver, headers_only=headers_only
             )
+        if is_truncated:
+            raise StreamUnavailable("the event log was replaced while it was being read")
 
     # Internals
 

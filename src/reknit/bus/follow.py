@@ -122,6 +122,11 @@ class LogSubscription:
     The subclasses in `merged_subscription` extend these hooks: `_attach` connects to the source of
     live messages, `_on_live` receives one, `_deliver` passes one message to the sink, `_drain`
     empties the buffer, and `_catch_up` runs the replay phase.
+    An override must preserve these invariants:
+
+    * No live message is delivered while `_is_replaying`, which only `_catch_up` resets.
+    * `_replay_requested` is cleared before each replay, so a request during one causes another.
+    * While `_drain_is_due`, a call of `_drain` is scheduled, and that call must reset it.
     """
 
     def __init__(
@@ -350,6 +355,8 @@ class LogSubscription:
 
         self._is_replaying = False
         self._drain()
+        # A gap that `_drain` has found concerns an event that the replay did not see as stored.
+        # The next replay delivers it like any new event, so the subscriber need not wait for it.
         self.caught_up.set()
         if not self._first_replay.done():
             self._first_replay.set_result(None)

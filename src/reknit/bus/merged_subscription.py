@@ -123,7 +123,8 @@ class MergedSubscription(LogSubscription):
     async def _catch_up(self) -> None:
         """Replay the event log, after a short wait for missed records that may precede events."""
         # In a cluster, the election of the ledger's leader must not delay a membership change.
-        if self._first_replay.done() and not self._connection.clustered:
+        is_later_replay = self._first_replay.done()
+        if is_later_replay and not self._connection.clustered:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(_LEDGER_WAIT):
                     await self._records.caught_up.wait()

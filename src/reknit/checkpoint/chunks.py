@@ -46,6 +46,10 @@ def _ceil_div(dividend: int, divisor: int) -> int:
     return (dividend + divisor - 1) // divisor
 
 
+def _durable_bytes(synced: list[bytes]) -> int:
+    return len(synced) * BLOCK_BYTES
+
+
 def write_chunk(
     path: Path,
     data: memoryview,
@@ -65,7 +69,7 @@ def write_chunk(
         direct: See `DurableFile`.
     """
     header = _header(len(data))
-    resume_at = HEADER_BYTES + len(synced) * BLOCK_BYTES if synced else None
+    resume_at = HEADER_BYTES + _durable_bytes(synced) if synced else None
     with DurableFile(path, direct=direct, resume_at=resume_at) as file:
         if file.written == 0:
             synced.clear()
@@ -73,10 +77,10 @@ def write_chunk(
             on_progress(file.written)
 
         hashes = list(synced)
-        for start in range(len(synced) * BLOCK_BYTES, len(data), BLOCK_BYTES):
-            if start - len(synced) * BLOCK_BYTES >= SYNC_BYTES:
+        for start in range(_durable_bytes(synced), len(data), BLOCK_BYTES):
+            if start - _durable_bytes(synced) >= SYNC_BYTES:
                 file.sync()
-                synced += hashes[len(synced) :]
+                synced[:] = hashes  # The caller keeps this list for a retry.
             block = data[start : start + BLOCK_BYTES]
             hashes.append(xxhash.xxh3_128_digest(block))
             file.write(block)

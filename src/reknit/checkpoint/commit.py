@@ -79,28 +79,36 @@ def _commit_manifest(
             (path / MANIFEST).unlink(missing_ok=True)
 
     _check_files(path, draft, on_checked)
-    superseded = _superseded_directories(path.parent, draft) if isinstance(path, Path) else set()
-    listed = list_manifests(root, draft.job, optional=superseded)
+    older = _older_directories(path.parent, draft) if isinstance(path, Path) else set()
+    listed = list_manifests(root, draft.job, optional=older)
     _check_order(draft, usable_manifests(listed))
 
     number = highest_number(listed) + 1
     manifest = msgspec.structs.replace(draft, number=number, created=time.time())
     if isinstance(path, ObjectPath):
-        number = claim(path.parent, path.name, manifest.number)
-        (path / MANIFEST).create(encode_manifest(msgspec.structs.replace(manifest, number=number)))
-        # Another process may have committed it first.
-        return sync_and_clean(path, read_manifest(path))
-
+        return sync_and_clean(path, _write_to_object_store(path, manifest))
     assert isinstance(path, Path)
+    return sync_and_clean(path, _write_to_directory(path, manifest))
+
+
+def _write_to_object_store(path: ObjectPath, manifest: Manifest) -> Manifest:
+    """Claim a number, create the manifest, and return the one that is stored."""
+    number = claim(path.parent, path.name, manifest.number)
+    (path / MANIFEST).create(encode_manifest(msgspec.structs.replace(manifest, number=number)))
+    return read_manifest(path)  # Another process may have committed it first.
+
+
+def _write_to_directory(path: Path, manifest: Manifest) -> Manifest:
+    """Write the manifest, and return the one that is stored."""
     try:
         write_manifest(path, manifest)
     except FileNotFoundError:
         # Another process committed it and removed our temporary file.
-        manifest = read_manifest(path)
-    return sync_and_clean(path, manifest)
+        return read_manifest(path)
+    return manifest
 
 
-def _superseded_directories(job: Path, draft: Manifest) -> set[str]:
+def _older_directories(job: Path, draft: Manifest) -> set[str]:
     """Return the directories with an earlier step than the draft's committed predecessor.
 
     The draft's number does not depend on them, so a permanent I/O error in one of them must not
@@ -133,7 +141,8 @@ def _check_order(draft: Manifest, committed: list[Manifest]) -> None:
     """
     # In restart mode, a loop may save its final step 100, and the code after it may then fail. The
     # job deliberately saves an earlier snapshot, so that the next run repeats the end of the loop.
-    is_deliberate_rewind = draft.after_failure and draft.has_parts
+    is_restart_mode = draft.has_parts  # Only restart mode saves a part for each rank.
+    is_deliberate_rewind = draft.after_failure and is_restart_mode
     if is_deliberate_rewind:
         return
     for other in committed:

@@ -1,20 +1,21 @@
 """Finds the latest usable checkpoint of a run, or of the earlier runs from which it resumes.
 
-The *ancestors* of a run are the runs that it was resumed from, directly or indirectly. The
-arguments `run`, `resume` and `after` mirror the run's submission, and select these runs:
+The *ancestors* of a run are the runs that it was resumed from, directly or indirectly. A
+`RunSelection` determines whose checkpoints are considered:
 
-    run="b"                           Only b, which has started from scratch.
-    run="b", resume=True, after="a"   b, a and their ancestors.
-    run="b", resume=True              b, the run with the latest checkpoint, and their ancestors.
-
-A caller that has no run yet omits `run`. It can only look for earlier runs, so `resume` is implied.
+    RunSelection("b")                             Only b, which has started from scratch.
+    RunSelection("b", resume_from="a")            b, a and their ancestors.
+    RunSelection("b", resume_from=Resume.LATEST)  b, the latest run, and their ancestors.
+    RunSelection(resume_from="a")                 a and its ancestors.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Sequence
+import dataclasses
+import enum
+from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
-from typing import TypeVar
+from typing import Protocol, TypeVar
 
 from reknit._utils.errors import CheckpointError, ReknitError, StoreUnreachable, UsageError
 
@@ -30,9 +31,47 @@ T = TypeVar("T")
 _NO_CHECKPOINT = ""  # The name that a rank contributes if it has found no checkpoint.
 
 
-def candidates(
-    listed: Sequence[Listed], *, run: str = "", resume: bool = False, after: str = ""
-) -> list[Listed]:
+class Resume(enum.Enum):
+    """Identifies the run to resume without its ID."""
+
+    LATEST = enum.auto()  # The run that wrote the job's latest checkpoint.
+
+
+class _Submission(Protocol):
+    """The fields of `JobSubmitted` that a worker's context also has."""
+
+    @property
+    def run(self) -> str: ...
+    @property
+    def resume(self) -> bool: ...
+    @property
+    def resume_run(self) -> str: ...
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class RunSelection:
+    """The runs whose checkpoints may be loaded.
+
+    Attributes:
+        run: The ID of the caller's run, or None if the caller has none.
+        resume_from: The earlier run that the caller resumes, or None if it starts from scratch.
+    """
+
+    run: str | None = None
+    resume_from: str | Resume | None = None
+
+    @classmethod
+    def of(cls, submission: _Submission) -> RunSelection:
+        """Return the selection with which a run was submitted."""
+        if not submission.resume:
+            return cls(submission.run)
+        return cls(submission.run, resume_from=submission.resume_run or Resume.LATEST)
+
+
+LATEST_RUN = RunSelection(resume_from=Resume.LATEST)
+
+
+def candidates(listed: Sequence[Listed], selection: RunSelection = LATEST_RUN) -> list[Listed]:
     """Return the checkpoints that a run may start from, latest first and unreadable ones last.
 
     A run's own checkpoints always precede those of the runs that it was resumed from. An earlier
@@ -41,10 +80,7 @@ def candidates(
 
     Args:
         listed: All checkpoints of the job, latest first, as `list_checkpoints` returns them.
-        run: The ID of the run, or an empty string for a new run that resumes an earlier one.
-        resume: Whether to include the checkpoints of the run `after` and of the runs that it was
-            resumed from.
-        after: The ID of the run to resume. Default: the run that wrote the latest checkpoint.
+        selection: The runs whose checkpoints are considered.
 
     Raises:
         UnsupportedFormat: If one of those runs has a checkpoint of another format.
@@ -54,23 +90,33 @@ def candidates(
     abandoned = [item for item in listed if item.is_abandoned]
     manifests = readable_manifests(eligible + abandoned)
 
-    is_resuming = resume or not run
-    if not is_resuming:
-        runs = frozenset({run})
-    elif after:
-        runs = ancestry(manifests, run) | ancestry(manifests, after)
-    else:
-        latest_run = manifests[0].run if manifests else run
-        runs = ancestry(manifests, run) | ancestry(manifests, latest_run)
+    runs = _selected_runs(selection, manifests)
+    check_formats(_written_by(eligible, runs))
 
-    # A run whose manifests are all unreadable may be the latest. Include it, so that the problem is
-    # reported.
-    may_be_latest = _unreadable_runs(eligible, manifests) if is_resuming and not after else set()
-    included_runs = runs | may_be_latest
-    selected = [item for item in eligible if run_of_listed(item) in included_runs]
-    # The format of such a run is an error only if the job has no readable checkpoint at all.
-    check_formats(selected, runs if manifests else None)
-    return _sort_by_preference(selected, manifests, run, runs)
+    included_runs = runs
+    if selection.resume_from is Resume.LATEST:
+        # A run whose manifests are all unreadable may be the latest. Include it, so that the
+        # problem is reported. Its format is an error only if the job has no readable checkpoint.
+        included_runs = runs | _unreadable_runs(eligible, manifests)
+        if not manifests:
+            check_formats(eligible)
+    return _sort_by_preference(_written_by(eligible, included_runs), manifests, selection.run, runs)
+
+
+def _selected_runs(selection: RunSelection, manifests: Sequence[Manifest]) -> frozenset[str]:
+    """Return the IDs of the selected runs, given the job's manifests with the latest first."""
+    runs = [] if selection.run is None else [selection.run]
+    if selection.resume_from is None:
+        return frozenset(runs)
+    if selection.resume_from is not Resume.LATEST:
+        runs.append(selection.resume_from)
+    elif manifests:
+        runs.append(manifests[0].run)
+    return frozenset(ancestor for run in runs for ancestor in ancestry(manifests, run))
+
+
+def _written_by(listed: Sequence[Listed], runs: frozenset[str]) -> list[Listed]:
+    return [item for item in listed if run_of_listed(item) in runs]
 
 
 def _unreadable_runs(listed: Sequence[Listed], manifests: Sequence[Manifest]) -> set[str]:
@@ -79,7 +125,10 @@ def _unreadable_runs(listed: Sequence[Listed], manifests: Sequence[Manifest]) ->
 
 
 def _sort_by_preference(
-    listed: Sequence[Listed], manifests: Sequence[Manifest], run: str, lineage: frozenset[str]
+    listed: Sequence[Listed],
+    manifests: Sequence[Manifest],
+    run: str | None,
+    lineage: frozenset[str],
 ) -> list[Listed]:
     """Order checkpoints by their run. The sort is stable, so each run's latest one stays first."""
     owners = lineage & {run_of_listed(item) for item in listed}
@@ -111,15 +160,10 @@ def rollback_target(usable: Sequence[Listed], step: int) -> Manifest:
     )
 
 
-def check_formats(listed: Sequence[Listed], runs: Container[str] | None) -> None:
-    """Raise `UnsupportedFormat` if one of `runs` has a checkpoint of another format.
-
-    None stands for all runs.
-    """
+def check_formats(listed: Iterable[Listed]) -> None:
+    """Raise `UnsupportedFormat` if one of these checkpoints has another format."""
     for item in listed:
-        if item.format_error is None:
-            continue
-        if runs is None or run_of_listed(item) in runs:
+        if item.format_error is not None:
             raise item.format_error
 
 
@@ -127,10 +171,7 @@ def read_latest(
     checkpoint_dir: Path | str,
     job: str,
     read: Callable[[Path], T],
-    *,
-    run: str = "",
-    resume: bool = False,
-    after: str = "",
+    selection: RunSelection = LATEST_RUN,
 ) -> tuple[T | None, tuple[str, ...]]:
     """Load a job's latest usable checkpoint with `read`, falling back to older ones on errors.
 
@@ -142,41 +183,43 @@ def read_latest(
 
     Raises:
         CheckpointError: If checkpoints exist but none is usable, so that a run never silently
-            starts from scratch. Also raised if the run `after` is to be resumed but has no
+            starts from scratch. Also raised if `selection` names a run to resume, but there is no
             checkpoint.
         StoreUnreachable: If an outage of the directory or object store prevents listing or reading.
     """
-    return _read_latest(
-        checkpoint_dir, job, lambda path: read(fetch(path)), run=run, resume=resume, after=after
-    )
+    return _read_latest(checkpoint_dir, job, lambda path: read(fetch(path)), selection)
+
+
+def _reading_order(preferred: Sequence[Listed]) -> tuple[list[Listed], list[str]]:
+    """Return the `candidates` to try in order, and the reasons why others are passed over.
+
+    A checkpoint with NaN or Inf weights is used only as a last resort.
+    """
+    # An unreadable checkpoint may be newer than the one that is loaded, so all are reported.
+    skipped = [item.problem for item in preferred if item.problem]
+    readable = [item for item in preferred if not item.problem]
+    finite = [item for item in readable if not _is_non_finite(item)]
+    non_finite = [item for item in readable if _is_non_finite(item)]
+    if finite:
+        newer = filter(_is_non_finite, preferred[: preferred.index(finite[0])])
+        skipped += [f"{item.path.name}: the weights contain NaN or Inf" for item in newer]
+    return finite + non_finite, skipped
+
+
+def _is_non_finite(item: Listed) -> bool:
+    return item.manifest is not None and not item.manifest.finite
 
 
 def _read_latest(
     checkpoint_dir: Path | str,
     job: str,
     read: Callable[[StoragePath], T],
-    *,
-    run: str,
-    resume: bool,
-    after: str,
+    selection: RunSelection,
 ) -> tuple[T | None, tuple[str, ...]]:
     """Implement `read_latest`, but pass the stored path to `read` without downloading it."""
     stored = call_with_retries(lambda: list_checkpoints(checkpoint_dir, job), checkpoint_dir)
-    listed = candidates(stored, run=run, resume=resume, after=after)
-
-    # An unreadable checkpoint may be newer than the one that is loaded, so all are reported.
-    skipped = [item.problem for item in listed if item.problem]
-    non_finite = [item for item in listed if item.manifest is not None and not item.manifest.finite]
-    valid = [item for item in listed if item not in non_finite and not item.problem]
-    if valid:
-        # A checkpoint with NaN or Inf weights is used only as a last resort.
-        newer = [item for item in non_finite if listed.index(item) < listed.index(valid[0])]
-        skipped += [f"{item.path.name}: the weights contain NaN or Inf" for item in newer]
-        listed = valid + non_finite
-
-    for item in listed:
-        if item.problem:
-            continue
+    ordered, skipped = _reading_order(candidates(stored, selection))
+    for item in ordered:
         try:
             return read(item.path), tuple(skipped)
         except StoreUnreachable:
@@ -196,9 +239,10 @@ def _read_latest(
                 "or use a different job name"
             ),
         )
-    if resume and after:
+    if isinstance(selection.resume_from, str):
         raise CheckpointError(
-            f"failed to resume run {after}: it has no checkpoint in {checkpoint_dir}",
+            f"failed to resume run {selection.resume_from}: it has no checkpoint in "
+            f"{checkpoint_dir}",
             hint=(
                 "check that all nodes share that directory; if another launch of this job has "
                 "deleted the checkpoints, pass --resume latest"
@@ -212,10 +256,7 @@ def read_latest_on_all_ranks(
     job: str,
     read: Callable[[StoragePath], T],
     all_gather: Callable[[str], Sequence[str]],
-    *,
-    run: str,
-    resume: bool = False,
-    after: str = "",
+    selection: RunSelection,
 ) -> tuple[T | None, tuple[str, ...]]:
     """Like `read_latest`, but load the latest checkpoint that every rank can read.
 
@@ -241,9 +282,7 @@ def read_latest_on_all_ranks(
         return path.name, read(path)
 
     while True:
-        loaded, skipped = _read_latest(
-            checkpoint_dir, job, read_unless_rejected, run=run, resume=resume, after=after
-        )
+        loaded, skipped = _read_latest(checkpoint_dir, job, read_unless_rejected, selection)
         name, result = loaded or (_NO_CHECKPOINT, None)
         names = set(all_gather(name))
         if len(names) == 1:

@@ -16,7 +16,7 @@ from reknit._utils.errors import CheckpointError, StateError, WireError, parsing
 
 from .chunks import BLOCK_BYTES
 from .description import Description
-from .latest import read_latest
+from .latest import LATEST_RUN, RunSelection, read_latest
 from .manifest import Manifest
 from .part_layout import Segments, StoredPart, build_layout
 from .storage import StoragePath
@@ -169,12 +169,9 @@ def _merge_adjacent(entries: Iterable[Entry]) -> Iterator[tuple[int, int]]:
 
 
 def open_latest(
-    checkpoint_dir: Path | str, job: str, *, run: str = "", resume: bool = False, after: str = ""
+    checkpoint_dir: Path | str, job: str, selection: RunSelection = LATEST_RUN
 ) -> tuple[CheckpointReader | None, tuple[str, ...]]:
-    """Find and verify a job's latest valid checkpoint.
-
-    Only checkpoints of `run` are considered. With `resume`, so are those of the run `after` and of
-    the runs that it was resumed from. `after` defaults to the run that saved the latest checkpoint.
+    """Find and verify the latest valid checkpoint of the selected runs.
 
     Returns:
         The checkpoint (None if there is none), and the reasons why newer checkpoints were skipped.
@@ -182,4 +179,4 @@ def open_latest(
     Raises:
         CheckpointError: If checkpoints exist but none is usable.
     """
-    return read_latest(checkpoint_dir, job, open_verified, run=run, resume=resume, after=after)
+    return read_latest(checkpoint_dir, job, open_verified, selection)

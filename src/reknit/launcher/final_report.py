@@ -9,7 +9,7 @@ from reknit._utils.errors import ReknitError
 from reknit._utils.output import Screen
 from reknit.bus.bus import Bus
 from reknit.checkpoint.deadline import in_thread, list_within
-from reknit.checkpoint.latest import candidates
+from reknit.checkpoint.latest import RunSelection, candidates
 from reknit.deploy.job_reader import read_timeline
 from reknit.events import (
     JobFinished,
@@ -97,9 +97,8 @@ async def update_status_from_storage(observer: RunObserver, screen: Screen) -> N
         )
         return
 
-    usable = candidates(
-        listed, run=spec.run, resume=spec.resume and not is_ring, after=spec.resume_run
-    )
+    selection = RunSelection(spec.run) if is_ring else RunSelection.of(spec)
+    usable = candidates(listed, selection)
     latest = usable[0].manifest if usable else None
     if latest is not None:
         observer.on_checkpoint_found(latest, str(usable[0].path))

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from reknit._utils.errors import UsageError
 from reknit.checkpoint.deadline import call_with_retries
 from reknit.checkpoint.history_file import read_changes
-from reknit.checkpoint.latest import candidates, rollback_target
+from reknit.checkpoint.latest import Resume, RunSelection, candidates, rollback_target
 from reknit.checkpoint.listing import Listed
 from reknit.checkpoint.object_store import storage_path
 from reknit.events import History, HistoryRequest, JobSubmitted, StepRanges
@@ -122,7 +122,7 @@ def with_history(
 
     # Validate the pending requests now, so that an invalid one fails before any rank starts.
     for pending in run_history.pending:
-        usable = candidates(listed, after=spec.resume_run)
+        usable = candidates(listed, RunSelection(resume_from=spec.resume_run or Resume.LATEST))
         if pending.rollback_to is not None:
             target = rollback_target(usable, pending.rollback_to)
             notice = (

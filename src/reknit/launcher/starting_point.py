@@ -10,7 +10,12 @@ from reknit._utils.errors import CheckpointError, UsageError
 from reknit._utils.formatting import format_count
 from reknit.checkpoint.deadline import call_with_retries
 from reknit.checkpoint.formats.weight_files import weight_files
-from reknit.checkpoint.latest import candidates, check_formats, run_of_listed
+from reknit.checkpoint.latest import (
+    RunSelection,
+    candidates,
+    check_formats,
+    run_of_listed,
+)
 from reknit.checkpoint.lineage import Lineage, group_lineages, select_lineage
 from reknit.checkpoint.listing import Listed
 from reknit.checkpoint.local_cache import list_checkpoints
@@ -55,7 +60,8 @@ def choose_starting_point(
     spec = history_options.select_run(spec, job, last, runs_with_checkpoints)
 
     eligible = [checkpoint for checkpoint in all_checkpoints if not checkpoint.is_excluded]
-    check_formats(eligible, _runs_to_read(spec, last, automatic=automatic))
+    runs = _runs_to_read(spec, last, automatic=automatic)
+    check_formats(item for item in eligible if runs is None or run_of_listed(item) in runs)
     unfinished_run = None
     if automatic and not spec.resume:
         unfinished_run = _run_after_rollback(
@@ -81,7 +87,7 @@ def _run_after_rollback(all_checkpoints: Sequence[Listed], run: str) -> str:
     }
     if run not in abandoned_runs:
         return run
-    usable = candidates(all_checkpoints, after=run)
+    usable = candidates(all_checkpoints, RunSelection(resume_from=run))
     return run_of_listed(usable[0]) if usable else run
 
 

@@ -31,7 +31,7 @@ from reknit._utils.errors import (
 from reknit._utils.output import Screen
 from reknit.bus.bus import Bus, Received
 from reknit.checkpoint.deadline import call_with_retries, call_within, in_thread, list_within
-from reknit.checkpoint.latest import candidates
+from reknit.checkpoint.latest import RunSelection, candidates
 from reknit.checkpoint.run_record import RunRecords
 from reknit.config.home import JobDirectory
 from reknit.deploy.job_reader import ACTIVE_RUN, responding_nodes, run_service
@@ -451,7 +451,7 @@ def resume_message(spec: JobSubmitted, job: str) -> str:
     except StoreUnreachable:
         return message  # The worker that restores the checkpoint reports the error.
 
-    usable = candidates(listed, run=spec.run, resume=spec.resume, after=spec.resume_run)
+    usable = candidates(listed, RunSelection.of(spec))
     steps = [checkpoint.manifest.step for checkpoint in usable if checkpoint.manifest is not None]
     if steps and steps[0] > 0:
         return f"{message} from step {steps[0]}; {FRESH_START_HINT}"

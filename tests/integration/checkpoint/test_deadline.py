@@ -13,7 +13,7 @@ from harness.waiting import TIMEOUT
 from reknit._utils.errors import CheckpointError, StoreUnreachable
 from reknit.checkpoint.chunks import verify
 from reknit.checkpoint.deadline import call_with_retries, list_within
-from reknit.checkpoint.latest import read_latest
+from reknit.checkpoint.latest import RunSelection, read_latest
 from reknit.checkpoint.listing import list_manifests
 from reknit.checkpoint.manifest import MANIFEST, read_manifest
 from support.checkpoints import JOB, RUN, save
@@ -51,7 +51,7 @@ def test_io_error_does_not_cause_a_fallback_to_an_older_checkpoint(tmp_path: Pat
     latest = save(tmp_path, 20)
     make_unreadable(latest / read_manifest(latest).chunks[0].file)
     with pytest.raises(StoreUnreachable):
-        read_latest(tmp_path, JOB, verify, run=RUN)
+        read_latest(tmp_path, JOB, verify, RunSelection(RUN))
 
 
 def test_only_the_errors_of_an_outage_are_retried(tmp_path: Path) -> None:

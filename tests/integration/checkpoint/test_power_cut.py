@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from reknit.checkpoint.commit import commit
+from reknit.checkpoint.latest import RunSelection
 from reknit.checkpoint.restore import open_latest
 from reknit.services.checkpoint import cleanup
 from reknit.worker.ring.replica.serialization import load
@@ -51,7 +52,7 @@ def resumable_step(directory: Path) -> int:
     """Load and validate the checkpoint that a run would resume from, and return its step, or 0 if
     there is none.
     """
-    restored, skipped = open_latest(directory, JOB, run=RUN)
+    restored, skipped = open_latest(directory, JOB, RunSelection(RUN))
     assert not skipped
     if restored is None:
         return 0

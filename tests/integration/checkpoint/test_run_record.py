@@ -12,7 +12,7 @@ import pytest
 from reknit._utils.errors import CheckpointError, UnsupportedFormat, UsageError
 from reknit.checkpoint import run_record
 from reknit.checkpoint.commit import commit
-from reknit.checkpoint.latest import candidates
+from reknit.checkpoint.latest import RunSelection, candidates
 from reknit.checkpoint.listing import list_manifests
 from reknit.checkpoint.manifest import FORMAT, INDEX_NUMBER, Manifest, StoredFile, write_manifest
 from reknit.checkpoint.object_store import storage_path
@@ -60,7 +60,8 @@ class Job:
 
     def steps(self) -> list[int]:
         return [
-            one.manifest.step for one in candidates(list_manifests(self.root, "job"), run="run")
+            one.manifest.step
+            for one in candidates(list_manifests(self.root, "job"), RunSelection("run"))
         ]
 
 

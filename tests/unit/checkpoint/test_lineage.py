@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from reknit._utils.errors import CheckpointError, UsageError
-from reknit.checkpoint.latest import candidates, read_latest
+from reknit.checkpoint.latest import Resume, RunSelection, candidates, read_latest
 from reknit.checkpoint.lineage import ancestry, group_lineages, select_lineage
 from reknit.checkpoint.listing import Listed
 from reknit.checkpoint.manifest import Manifest, StoredFile, write_manifest
@@ -97,41 +97,45 @@ def steps(found: list[Listed]) -> list[tuple[str, int]]:
 def test_fallback_candidates_stay_within_lineage() -> None:
     # Run c resumes from run a, which the user selected even though run b is more recent.
     manifests = saved(("a", 10, ""), ("a", 20, "a-10"), ("b", 5, ""), ("c", 30, "a-20"))
-    assert steps(candidates(listed(manifests), run="c", resume=True, after="a")) == [
+    assert steps(candidates(listed(manifests), RunSelection("c", resume_from="a"))) == [
         ("c", 30),
         ("a", 20),
         ("a", 10),
     ]
-    assert steps(candidates(listed(manifests[:3]), run="c", resume=True, after="a")) == [
+    assert steps(candidates(listed(manifests[:3]), RunSelection("c", resume_from="a"))) == [
         ("a", 20),
         ("a", 10),
     ]
-    assert steps(candidates(listed(manifests[:3]), run="c", resume=True)) == [("b", 5)]
-    assert steps(candidates(listed(manifests), run="b", resume=False)) == [("b", 5)]
+    assert steps(
+        candidates(listed(manifests[:3]), RunSelection("c", resume_from=Resume.LATEST))
+    ) == [("b", 5)]
+    assert steps(candidates(listed(manifests), RunSelection("b"))) == [("b", 5)]
 
 
 def test_own_checkpoints_precede_later_ones_of_the_resumed_run() -> None:
     """Run a keeps training after b has resumed from it, and c resumes from b."""
     entries = listed(saved(("a", 10, ""), ("b", 20, "a-10"), ("a", 90, "a-10")))
-    assert steps(candidates(entries, run="b", resume=True, after="a"))[0] == ("b", 20)
-    assert steps(candidates(entries, run="c", resume=True, after="b"))[0] == ("b", 20)
-    assert steps(candidates(entries, run="a")) == [("a", 90), ("a", 10)]
+    assert steps(candidates(entries, RunSelection("b", resume_from="a")))[0] == ("b", 20)
+    assert steps(candidates(entries, RunSelection("c", resume_from="b")))[0] == ("b", 20)
+    assert steps(candidates(entries, RunSelection("a"))) == [("a", 90), ("a", 10)]
 
 
 def test_resumed_run_fails_when_its_checkpoints_were_deleted(tmp_path: Path) -> None:
     where = place(tmp_path, saved(("b", 20, "a-10")))
     with pytest.raises(CheckpointError):
-        read_latest(where, "j", str, run="c", resume=True, after="a")
-    assert read_latest(where, "j", str, run="c") == (None, ())
+        read_latest(where, "j", str, RunSelection("c", resume_from="a"))
+    with pytest.raises(CheckpointError, match="failed to resume run a"):
+        read_latest(where, "j", str, RunSelection(resume_from="a"))
+    assert read_latest(where, "j", str, RunSelection("c")) == (None, ())
 
 
 def test_unreadable_checkpoint_is_candidate_when_it_may_be_latest() -> None:
     torn = Listed(Path("step-00000007-x-7"), None, "torn")
     found = [*listed(SHORT_AFTER_LONG), torn]
-    assert torn in candidates(found, run="new", resume=True)
-    assert torn not in candidates(found, run="new", resume=True, after="a")
-    assert torn not in candidates(found, run="new")
-    assert torn in candidates(found, run="x")
+    assert torn in candidates(found, RunSelection("new", resume_from=Resume.LATEST))
+    assert torn not in candidates(found, RunSelection("new", resume_from="a"))
+    assert torn not in candidates(found, RunSelection("new"))
+    assert torn in candidates(found, RunSelection("x"))
 
 
 def place(root: Path, manifests: list[Manifest]) -> str:

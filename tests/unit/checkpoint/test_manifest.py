@@ -14,6 +14,7 @@ import pytest
 from reknit._utils.errors import CheckpointError, UnsupportedFormat
 from reknit.checkpoint.chunks import verify
 from reknit.checkpoint.delete import delete
+from reknit.checkpoint.latest import RunSelection
 from reknit.checkpoint.listing import list_manifests
 from reknit.checkpoint.manifest import (
     FORMAT,
@@ -229,13 +230,13 @@ def test_latest_is_determined_by_commit_number_not_step(tmp_path: Path) -> None:
 
 def test_run_argument_restricts_search_to_that_run(tmp_path: Path) -> None:
     save(tmp_path, 100, run="old")
-    assert steps(latest_verified(tmp_path, JOB, run="new")) is None
-    assert steps(latest_verified(tmp_path, JOB, run="old")) == 100
+    assert steps(latest_verified(tmp_path, JOB, RunSelection("new"))) is None
+    assert steps(latest_verified(tmp_path, JOB, RunSelection("old"))) == 100
     assert steps(latest_verified(tmp_path, JOB)) == 100
     save(tmp_path, 10, run="new")
-    assert steps(latest_verified(tmp_path, JOB, run="new")) == 10
+    assert steps(latest_verified(tmp_path, JOB, RunSelection("new"))) == 10
     assert steps(latest_verified(tmp_path, JOB)) == 10
-    assert steps(latest_verified(tmp_path, JOB, run="old")) == 100
+    assert steps(latest_verified(tmp_path, JOB, RunSelection("old"))) == 100
 
 
 def test_corrupt_lineage_does_not_fall_back_to_other_lineage(tmp_path: Path) -> None:
@@ -246,11 +247,11 @@ def test_corrupt_lineage_does_not_fall_back_to_other_lineage(tmp_path: Path) -> 
     assert "--resume RUN" in caught.value.hint
     for find in (latest_verified, open_latest):
         with pytest.raises(CheckpointError):
-            find(tmp_path, JOB, run="next", resume=True, after="new")
-    assert steps(latest_verified(tmp_path, JOB, run="next", resume=True, after="old")) == 100
+            find(tmp_path, JOB, RunSelection("next", resume_from="new"))
+    assert steps(latest_verified(tmp_path, JOB, RunSelection("next", resume_from="old"))) == 100
     # The lineage includes the run's own checkpoints, and the fallback stays within the lineage.
     flip(save(tmp_path, 110, run="next", parent="old-100"))
-    found, skipped = latest_verified(tmp_path, JOB, run="next", resume=True, after="old")
+    found, skipped = latest_verified(tmp_path, JOB, RunSelection("next", resume_from="old"))
     assert found is not None
     assert (found.run, found.step) == ("old", 100)
     assert len(skipped) == 1
@@ -258,9 +259,9 @@ def test_corrupt_lineage_does_not_fall_back_to_other_lineage(tmp_path: Path) -> 
 
 def test_corrupt_manifest_of_other_run_does_not_block_fresh_run(tmp_path: Path) -> None:
     tear_manifest(save(tmp_path, 100, run="old"))
-    assert latest_verified(tmp_path, JOB, run="new") == (None, ())
+    assert latest_verified(tmp_path, JOB, RunSelection("new")) == (None, ())
     with pytest.raises(CheckpointError):
-        latest_verified(tmp_path, JOB, run="old")
+        latest_verified(tmp_path, JOB, RunSelection("old"))
     with pytest.raises(CheckpointError):
         latest_verified(tmp_path, JOB)
 

@@ -10,7 +10,7 @@ from functools import partial
 from pathlib import Path
 
 from reknit._utils.errors import CheckpointError
-from reknit.checkpoint.latest import candidates
+from reknit.checkpoint.latest import RunSelection, candidates
 from reknit.checkpoint.listing import list_manifests
 from reknit.checkpoint.manifest import Manifest, file_numbers
 from reknit.checkpoint.naming import checkpoint_id, saver_claim_name
@@ -114,7 +114,9 @@ def _owns_claim(claim: StoragePath, node: str) -> bool:
 
 def _latest_checkpoint(request: RingSave, root: StoragePath) -> Manifest | None:
     listed = list_manifests(root, request.context.job)
-    return next((item.manifest for item in candidates(listed, run=request.context.run)), None)
+    return next(
+        (item.manifest for item in candidates(listed, RunSelection(request.context.run))), None
+    )
 
 
 def _unsaved_snapshots(request: RingSave, pair: FilePair, latest: Manifest | None) -> list[Part]:

@@ -27,7 +27,7 @@ from reknit._utils.errors import (
 from reknit.bus.bus_thread import BusThread
 from reknit.checkpoint import restore
 from reknit.checkpoint.deadline import list_within
-from reknit.checkpoint.latest import candidates
+from reknit.checkpoint.latest import RunSelection, candidates
 from reknit.checkpoint.manifest import Manifest
 from reknit.checkpoint.restore import CheckpointReader
 from reknit.checkpoint.storage import is_outage
@@ -132,9 +132,7 @@ class ReplicaRestorer:
         if not context.checkpoint_dir:
             return None
         listed = list_within(context.checkpoint_dir, context.job, timeout=_STORE_TIMEOUT)
-        lineage = candidates(
-            listed, run=context.run, resume=context.resume, after=context.resume_run
-        )
+        lineage = candidates(listed, RunSelection.of(context))
         for candidate in lineage:
             if candidate.manifest is not None:
                 return candidate.manifest
@@ -304,9 +302,7 @@ class ReplicaRestorer:
             return wait_for_latest_state(
                 context.checkpoint_dir,
                 context.job,
-                run=context.run,
-                resume=context.resume,
-                after=context.resume_run,
+                RunSelection.of(context),
                 on_error=record,
             )
         finally:
@@ -395,7 +391,7 @@ class ReplicaRestorer:
 
 
 def wait_for_latest_state(
-    directory: str, job: str, *, run: str, resume: bool, after: str, on_error: Callable[[str], None]
+    directory: str, job: str, selection: RunSelection, *, on_error: Callable[[str], None]
 ) -> tuple[CheckpointReader | None, tuple[str, ...]]:
     """Call ``open_latest``, and retry while the store is unreachable or the local cache is full.
 
@@ -404,7 +400,7 @@ def wait_for_latest_state(
     """
     while True:
         try:
-            return restore.open_latest(directory, job, run=run, resume=resume, after=after)
+            return restore.open_latest(directory, job, selection)
         except StoreUnreachable as error:
             _log.warning(
                 "failed to restore the latest checkpoint; retrying",

@@ -22,7 +22,7 @@ from reknit._utils.formatting import format_names
 from reknit.checkpoint.commit import Superseded, commit
 from reknit.checkpoint.deadline import RETRY_PAUSE, in_background
 from reknit.checkpoint.delete import has_manifest
-from reknit.checkpoint.latest import candidates
+from reknit.checkpoint.latest import RunSelection, candidates
 from reknit.checkpoint.local_cache import commit_locally, list_checkpoints, mark_uploaded
 from reknit.checkpoint.manifest import Manifest
 from reknit.checkpoint.naming import is_saver_checkpoint
@@ -504,9 +504,7 @@ class Committer:
                 raise  # Retention needs the link to the resumed run.
             return self.parent  # One unreadable checkpoint must not prevent all commits.
 
-        usable = candidates(
-            listed, run=context.run, resume=context.resume, after=context.resume_run
-        )
+        usable = candidates(listed, RunSelection.of(context))
         manifests = [
             item.manifest
             for item in usable

@@ -9,7 +9,11 @@ from typing import TypeVar
 
 from reknit._utils.errors import CheckpointError, StoreUnreachable
 from reknit.checkpoint.deadline import list_within
-from reknit.checkpoint.latest import candidates, read_latest_on_all_ranks
+from reknit.checkpoint.latest import (
+    RunSelection,
+    candidates,
+    read_latest_on_all_ranks,
+)
 from reknit.checkpoint.manifest import Manifest
 from reknit.checkpoint.policy import latest_up_to
 from reknit.checkpoint.storage import StoragePath
@@ -130,9 +134,7 @@ class CheckpointFinder:
             context.job,
             read_checkpoint,
             lambda name: self._group.all_gather(name, str),
-            run=context.run,
-            resume=context.resume,
-            after=context.resume_run,
+            RunSelection.of(context),
         )
         for reason in skipped:
             self._group.report(f"warning: skipped a checkpoint: {reason}")
@@ -162,7 +164,5 @@ class CheckpointFinder:
         """Return the intact checkpoints that this run may resume from, latest first."""
         context = self._context
         listed = list_within(context.checkpoint_dir, context.job)
-        usable = candidates(
-            listed, run=context.run, resume=context.resume, after=context.resume_run
-        )
+        usable = candidates(listed, RunSelection.of(context))
         return [item.manifest for item in usable if item.manifest and not item.problem]

@@ -261,15 +261,15 @@ class Encoder:
         return encoded
 
 
-def decode(encoded: Any, tensor: Callable[[int], torch.Tensor]) -> Any:
-    """Restore a value that `Encoder.encode` produced, calling `tensor(index)` for each tensor.
+def decode(encoded: Any, load_tensor: Callable[[int], torch.Tensor]) -> Any:
+    """Restore a value that `Encoder.encode` produced. `load_tensor` receives each tensor index.
 
     Raises `WireError` if the encoding is malformed.
     """
     if not isinstance(encoded, list):
         return encoded
     try:
-        return _DECODERS[encoded[0]](encoded[1:], tensor)
+        return _DECODERS[encoded[0]](encoded[1:], load_tensor)
     except (ReknitError, torch.OutOfMemoryError, torch.AcceleratorError):
         raise
     except Exception as error:  # Malformed input can make any of the constructors raise.
@@ -296,13 +296,13 @@ def tensor_index(leaf: Any) -> int | None:
 
 
 def _decode_array(
-    payload: list[Any], tensor: Callable[[int], torch.Tensor]
+    payload: list[Any], load_tensor: Callable[[int], torch.Tensor]
 ) -> np.ndarray[Any, Any]:
     name, shape, number = payload
     dtype = np.dtype(name)
     if dtype.kind in _UNSUPPORTED_KINDS:
         raise WireError(f"arrays of dtype {name} cannot be deserialized")
-    raw = tensor(number).numpy()
+    raw = load_tensor(number).numpy()
     if math.prod(map(operator.index, shape)) * dtype.itemsize != raw.nbytes or not dtype.itemsize:
         raise WireError(
             f"an array of dtype {name} and shape {shape} does not match the stored size of "
@@ -312,6 +312,14 @@ def _decode_array(
     if array.nbytes:
         array.reshape(-1).view(np.uint8)[...] = raw
     return array
+
+
+def _decode_dtype(name: str) -> torch.dtype:
+    """Restore a dtype value. Unlike in `parse_dtype`, its tensors need not be serializable."""
+    dtype = vars(torch).get(name)  # getattr could trigger an import.
+    if not isinstance(dtype, torch.dtype):
+        raise StateError(f"dtype {name!r} is not supported with torch {torch.__version__}")
+    return dtype
 
 
 def _decode_scalar(payload: list[Any], _: Callable[[int], torch.Tensor]) -> Any:
@@ -324,20 +332,20 @@ def _decode_scalar(payload: list[Any], _: Callable[[int], torch.Tensor]) -> Any:
 
 
 def _decode_pairs(
-    payload: list[Any], tensor: Callable[[int], torch.Tensor]
+    payload: list[Any], load_tensor: Callable[[int], torch.Tensor]
 ) -> list[tuple[Any, Any]]:
     if len(payload) % 2:
         raise WireError("a dict in the serialized state has a key without a value")
     return [
-        (decode(payload[i], tensor), decode(payload[i + 1], tensor))
+        (decode(payload[i], load_tensor), decode(payload[i + 1], load_tensor))
         for i in range(0, len(payload), 2)
     ]
 
 
-def _decode_ordered(payload: list[Any], tensor: Callable[[int], torch.Tensor]) -> Any:
-    ordered: Any = collections.OrderedDict(_decode_pairs(payload[1:], tensor))
+def _decode_ordered(payload: list[Any], load_tensor: Callable[[int], torch.Tensor]) -> Any:
+    ordered: Any = collections.OrderedDict(_decode_pairs(payload[1:], load_tensor))
     if payload[0] is not None:
-        torch_internals.set_state_dict_metadata(ordered, decode(payload[0], tensor))
+        torch_internals.set_state_dict_metadata(ordered, decode(payload[0], load_tensor))
     return ordered
 
 
@@ -346,10 +354,10 @@ _DECODERS: dict[str, Callable[[list[Any], Callable[[int], torch.Tensor]], Any]] 
     _Tag.SURROGATE_STR: lambda payload, _: payload[0].decode("utf-8", "surrogatepass"),
     _Tag.COMPLEX: lambda payload, _: complex(payload[0], payload[1]),
     _Tag.BYTEARRAY: lambda payload, _: bytearray(memoryview(payload[0])),
-    _Tag.TENSOR: lambda payload, tensor: tensor(payload[0]),
+    _Tag.TENSOR: lambda payload, load_tensor: load_tensor(payload[0]),
     _Tag.NUMPY_ARRAY: _decode_array,
     _Tag.NUMPY_SCALAR: _decode_scalar,
-    _Tag.DTYPE: lambda payload, _: parse_dtype(payload[0]),
+    _Tag.DTYPE: lambda payload, _: _decode_dtype(payload[0]),
     _Tag.DEVICE: lambda payload, _: torch.device(payload[0]),
     _Tag.SIZE: lambda payload, _: torch.Size(payload),
     _Tag.DATETIME: lambda payload, _: datetime.datetime.fromisoformat(payload[0]).replace(
@@ -359,18 +367,22 @@ _DECODERS: dict[str, Callable[[list[Any], Callable[[int], torch.Tensor]], Any]] 
     _Tag.TIMEDELTA: lambda payload, _: datetime.timedelta(*payload),
     _Tag.PATH: lambda payload, _: pathlib.Path(*payload),
     _Tag.ENUM: lambda payload, _: _decode_member(*payload),
-    _Tag.LIST: lambda payload, tensor: [decode(item, tensor) for item in payload],
-    _Tag.TUPLE: lambda payload, tensor: tuple(decode(item, tensor) for item in payload),
-    _Tag.SET: lambda payload, tensor: {decode(item, tensor) for item in payload},
-    _Tag.FROZENSET: lambda payload, tensor: frozenset(decode(item, tensor) for item in payload),
-    _Tag.DEQUE: lambda payload, tensor: collections.deque(
-        (decode(item, tensor) for item in payload[1:]), maxlen=payload[0]
+    _Tag.LIST: lambda payload, load_tensor: [decode(item, load_tensor) for item in payload],
+    _Tag.TUPLE: lambda payload, load_tensor: tuple(decode(item, load_tensor) for item in payload),
+    _Tag.SET: lambda payload, load_tensor: {decode(item, load_tensor) for item in payload},
+    _Tag.FROZENSET: lambda payload, load_tensor: frozenset(
+        decode(item, load_tensor) for item in payload
     ),
-    _Tag.DICT: lambda payload, tensor: dict(_decode_pairs(payload, tensor)),
+    _Tag.DEQUE: lambda payload, load_tensor: collections.deque(
+        (decode(item, load_tensor) for item in payload[1:]), maxlen=payload[0]
+    ),
+    _Tag.DICT: lambda payload, load_tensor: dict(_decode_pairs(payload, load_tensor)),
     _Tag.ORDERED_DICT: _decode_ordered,
-    _Tag.COUNTER: lambda payload, tensor: collections.Counter(dict(_decode_pairs(payload, tensor))),
-    _Tag.DEFAULTDICT: lambda payload, tensor: collections.defaultdict(
-        _DEFAULTDICT_FACTORIES[payload[0]], _decode_pairs(payload[1:], tensor)
+    _Tag.COUNTER: lambda payload, load_tensor: collections.Counter(
+        dict(_decode_pairs(payload, load_tensor))
+    ),
+    _Tag.DEFAULTDICT: lambda payload, load_tensor: collections.defaultdict(
+        _DEFAULTDICT_FACTORIES[payload[0]], _decode_pairs(payload[1:], load_tensor)
     ),
 }
 

@@ -12,7 +12,7 @@ import typer
 from reknit._utils import output
 from reknit._utils.errors import ControlPlaneUnreachable, RunFailed, StoreUnreachable, UsageError
 from reknit.checkpoint.deadline import in_thread, list_within
-from reknit.checkpoint.latest import candidates, rollback_target
+from reknit.checkpoint.latest import RunSelection, candidates, rollback_target
 from reknit.checkpoint.run_record import RunRecords
 from reknit.cli import options
 from reknit.cli.app import app, command_handler
@@ -125,7 +125,7 @@ def _check_target(spec: JobSubmitted, job: str, step: int) -> None:
     """
     with contextlib.suppress(StoreUnreachable, OSError):
         listed = list_within(spec.checkpoint_dir, job)
-        usable = candidates(listed, run=spec.run, resume=spec.resume, after=spec.resume_run)
+        usable = candidates(listed, RunSelection.of(spec))
         # The run's mark distinguishes its empty directory from one that is not mounted on this
         # machine.
         if usable or RunRecords.of(spec, job).is_marked(spec.run):

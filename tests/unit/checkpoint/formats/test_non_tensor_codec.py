@@ -295,3 +295,8 @@ def test_tensor_subclass_is_accepted_only_when_its_elements_are_its_whole_state(
     tensor.scale = 0.5
     with pytest.raises(StateError, match="only plain tensors"):
         check_tensor(tensor, "weight")
+
+
+def test_quantized_dtype_is_restored_as_a_value() -> None:
+    encoded = Encoder(lambda _tensor, _path: 0).encode(torch.qint8, "dtype")
+    assert decode(encoded, torch.empty) is torch.qint8

@@ -52,7 +52,9 @@ def test_job_is_interrupted_only_when_every_node_has_exited(
 def test_dashboard_reports_interrupted_only_when_every_launcher_has_exited(
     exited: list[str], state: str
 ) -> None:
-    assert state_of(with_exited_launchers(job(a=True, b=True), exited), live=False) == state
+    assert (
+        state_of(with_exited_launchers(job(a=True, b=True), exited), has_heartbeats=False) == state
+    )
 
 
 def test_unknown_state_names_the_cause_and_the_nodes() -> None:

@@ -25,7 +25,7 @@ def test_tick_applies_pending_heartbeats_with_their_times_of_receipt() -> None:
         MembershipState("job", "m0"), ReducerInput("job", NodeHeartbeat(node="a"), 1.0)
     ).state
     view = decide(view, ReducerInput("job", Tick(), 1.1)).state
-    assert view.local.heartbeat_windows[node_key("a")].last_received == 1.0
+    assert view.local.liveness.heartbeat_windows[node_key("a")].last_received == 1.0
     assert view.pending_heartbeats == ()
 
 
@@ -34,5 +34,5 @@ def test_changed_reachability_report_is_applied_immediately() -> None:
         MembershipState("job", "m0"),
         ReducerInput("job", NodeHeartbeat(node="a", silent=("b",)), 1.0),
     )
-    assert decision.state.local.reachability_reports == {"a": (1.0, ("b",))}
+    assert decision.state.local.liveness.reachability_reports == {"a": (1.0, ("b",), False)}
     assert decision.wake is not None

@@ -70,9 +70,10 @@ def test_join_continues_worker_trace_unless_worker_died() -> None:
     assert trace_start is not None
     # The join trace is kept until the worker is part of a running membership.
     assert (
-        tracing.reset(local, world("a", "b", "c", status="paused")).join_traces == local.join_traces
+        tracing.reset(local, world("a", "b", "c", status="paused")).traces.joins
+        == local.traces.joins
     )
-    assert tracing.reset(local, world("a", "b", "c")).join_traces == {}
+    assert tracing.reset(local, world("a", "b", "c")).traces.joins == {}
 
 
 def test_paused_membership_starts_no_trace() -> None:
@@ -97,13 +98,13 @@ def test_trace_starts_at_earliest_recent_evidence() -> None:
     local = note_exit(
         note_exit(LocalObservations(), 1000.2), 1000.0
     )  # The second publisher has a different clock or a slower path to the broker.
-    assert local.trace_started_at == 1000.0
-    assert note_exit(local, 1000.5).trace_started_at == 1000.0
-    assert note_exit(local, 1000.0 + tracing.STALE_AFTER + 1.0).trace_started_at == 1011.0
+    assert local.traces.started_at == 1000.0
+    assert note_exit(local, 1000.5).traces.started_at == 1000.0
+    assert note_exit(local, 1000.0 + tracing.STALE_AFTER + 1.0).traces.started_at == 1011.0
     unknown = WorkerExited(worker="x", incarnation=1, node="x", pid=1, code=-9)
     assert (
         tracing.record_trace_cause(
             HEALTHY, LocalObservations(), unknown, "", 1000.0
-        ).trace_started_at
+        ).traces.started_at
         is None
     )

@@ -205,3 +205,12 @@ def test_alert_is_cleared_when_its_name_is_unknown() -> None:
     )
     _, (publication,) = reconcile(PendingAlerts(), with_alert(Status("j"), alert, 0.0), [], (), 1.0)
     assert publication.id == "alert/j/removed-rule/j/1/cleared"
+
+
+def test_retried_publication_does_not_count_as_a_flap() -> None:
+    finding = Finding(next(iter(AlertType)), "j", "a problem")
+    pending = PendingAlerts()
+    for now in (0.0, 100.0, 200.0):
+        pending, publications = reconcile(pending, Status("j"), [finding], (), now)
+        assert len(publications) == 1
+    assert list(pending.raised_at.values()) == [{1: 0.0}]

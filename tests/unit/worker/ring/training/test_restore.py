@@ -7,6 +7,7 @@ from unittest.mock import Mock
 import pytest
 
 from reknit._utils.errors import CheckpointError, StoreUnreachable
+from reknit.checkpoint.latest import RunSelection
 from reknit.worker.ring.training import restore
 
 
@@ -23,11 +24,9 @@ def test_restore_waits_for_the_store_but_reports_damaged_checkpoints(
     monkeypatch.setattr(restore, "_RETRY_PAUSE", 0.0)
     errors: list[str] = []
     found = restore.wait_for_latest_state(
-        "s3://b/runs", "j", run="r", resume=False, after="", on_error=errors.append
+        "s3://b/runs", "j", RunSelection("r"), on_error=errors.append
     )
     assert found == (None, ())
     assert errors == ["no reply", "disk full"]
     with pytest.raises(CheckpointError, match="damaged"):
-        restore.wait_for_latest_state(
-            "s3://b/runs", "j", run="r", resume=False, after="", on_error=errors.append
-        )
+        restore.wait_for_latest_state("s3://b/runs", "j", RunSelection("r"), on_error=errors.append)

@@ -1,0 +1,160 @@
+"""Records the failures of workers, and counts them toward restarts and quarantines."""
+
+from __future__ import annotations
+
+import functools
+from typing import Literal
+
+from reknit._utils import frozen
+from reknit._utils.errors import EXTERNAL_EXIT_CODES
+from reknit._utils.formatting import exception_line
+from reknit.events import (
+    WorkerExited,
+    WorkerFailed,
+)
+from reknit.job.status.exit_status import failure_line
+
+from . import quarantine
+from .participants import (
+    Failure,
+    WorkerIncarnation,
+    key_of,
+)
+from .ring import retries
+from .state import LogState
+from .state_updates import (
+    count_node_failure,
+)
+
+_KEPT_FAILURES = 256
+
+
+def count_unexpected_exit(
+    log_state: LogState, process: WorkerIncarnation, event: WorkerExited
+) -> LogState:
+    """Record the failure unless `WorkerFailed` has done so, and count it as a restart if due."""
+    # Recording the failure may itself quarantine the node, so this must be checked first.
+    is_exempt = _is_quarantined_non_member(log_state, event.node, process)
+    if not failures_of(log_state, process):
+        registered = log_state.is_registered(process)
+        log_state = record_failure(log_state, process, event, registered=registered)
+
+    if not is_exempt and any(
+        failure.counts_as_restart for failure in failures_of(log_state, process)
+    ):
+        return frozen.replace(log_state, restarts=log_state.restarts + 1)
+    return log_state
+
+
+def failures_of(log_state: LogState, process: WorkerIncarnation) -> list[Failure]:
+    """Return the recorded failures of one process."""
+    return [failure for failure in log_state.failures if key_of(failure) == process]
+
+
+def _is_quarantined_non_member(log_state: LogState, node: str, process: WorkerIncarnation) -> bool:
+    """Return whether a worker is on a quarantined node and has not joined the job.
+
+    The failure of such a worker does not count toward `--max-restarts`.
+    """
+    if process in log_state.member_keys:
+        return False
+    history = log_state.node_histories.get(node)
+    return history is not None and log_state.clock < history.quarantined_until
+
+
+def describe_exit(event: WorkerExited) -> str:
+    """Describe a process exit: the signal, or the exit code and the error in stderr."""
+    if event.code < 0 or event.signal:
+        text = f"signal {-event.code}" if event.code < 0 else f"signal {event.signal}"
+        if event.out_of_memory:
+            text += ", out of memory"
+        return text
+
+    text = f"exit code {event.code}"
+    cause = exception_line(event.stderr_tail)
+    if event.code != 0 and cause:
+        text += f": {cause}"
+    return text
+
+
+def _cause_of_exit(event: WorkerExited) -> Literal["exit", "crash", "external"]:
+    if event.code in EXTERNAL_EXIT_CODES:
+        return "external"
+    if event.code >= 0 and not event.signal:
+        return "exit"
+    return "external" if quarantine.is_external(event) else "crash"
+
+
+def record_failure(
+    log_state: LogState,
+    process: WorkerIncarnation,
+    event: WorkerFailed | WorkerExited,
+    *,
+    registered: bool,
+) -> LogState:
+    """Record a failure, and apply it to the retries, its node's history and the run's progress."""
+    failure = _make_failure(log_state, process, event, registered=registered)
+    if not failure.leased:  # A failure in a leased shard counts against the shard instead.
+        if failure.is_script_error:
+            log_state, failure = _count_against_attempt(log_state, failure)
+        if failure.cause != "external":
+            log_state = _count_against_node(log_state, failure)
+    log_state = _infer_commit(log_state, _reported_step(event))
+    return frozen.replace(log_state, failures=(*log_state.failures, failure)[-_KEPT_FAILURES:])
+
+
+def _reported_step(event: WorkerFailed | WorkerExited) -> int | None:
+    """Return the step in which a worker has failed, if it is known."""
+    step = event.step if isinstance(event, WorkerFailed) else event.last_step
+    return step if step >= 0 else None
+
+
+def _make_failure(
+    log_state: LogState,
+    process: WorkerIncarnation,
+    event: WorkerFailed | WorkerExited,
+    *,
+    registered: bool,
+) -> Failure:
+    name, incarnation = process
+    step = _reported_step(event)
+    failed_step = log_state.committed if step is None else step
+    new_failure = functools.partial(
+        Failure,
+        worker=name,
+        incarnation=incarnation,
+        step=failed_step,
+        registered=registered,
+        committed=log_state.committed,
+        at=log_state.clock,
+        leased=process in log_state.leasing_workers,
+    )
+    if isinstance(event, WorkerFailed):
+        return new_failure(
+            text=failure_line(event),
+            cause="exception",
+            error_type=event.error_type,
+            usage_error=event.usage_error,
+        )
+    return new_failure(text=describe_exit(event), cause=_cause_of_exit(event), log=event.log)
+
+
+def _count_against_attempt(log_state: LogState, failure: Failure) -> tuple[LogState, Failure]:
+    """Add a script error to the ring's attempt, in which only one failure counts as a restart."""
+    attempt = retries.with_failure(log_state, failure)
+    failure = frozen.replace(failure, counts_as_restart=attempt.counted_process == key_of(failure))
+    return frozen.replace(log_state, ring_attempt=attempt), failure
+
+
+def _count_against_node(log_state: LogState, failure: Failure) -> LogState:
+    owner = log_state.workers.get(failure.worker, log_state.started_processes.get(failure.worker))
+    if owner is None:
+        return log_state
+    return count_node_failure(log_state, owner.node, failure.text)
+
+
+def _infer_commit(log_state: LogState, failed_step: int | None) -> LogState:
+    """Record that the steps before a failed one are committed, even without a ledger record."""
+    if failed_step is not None and failed_step > log_state.start_step:
+        return frozen.replace(log_state, has_committed=True)
+    return log_state

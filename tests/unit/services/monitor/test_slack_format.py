@@ -1,0 +1,21 @@
+"""Tests for the payload of Slack webhooks."""
+
+from __future__ import annotations
+
+from reknit.events import Alert
+from reknit.services.monitor.notifications.formats import slack
+from reknit.services.monitor.notifications.notification import Notification
+
+
+def test_reason_cannot_mention_a_channel() -> None:
+    alert = Alert(
+        alert="worker-lost",
+        subject="j",
+        state="raised",
+        severity="warning",
+        reason="<!channel>",
+        number=1,
+    )
+    (attachment,) = slack([Notification(alert, job="j", since=0.0, at=0.0)])["attachments"]
+    assert "&lt;!channel&gt;" in attachment["text"]
+    assert "&lt;!channel&gt;" in attachment["fallback"]
