@@ -39,7 +39,7 @@ def traces_of(timeline: Timeline, numbers: range) -> tuple[RecoveryTrace, ...]:
     """Return the traces of some incidents that have ended."""
     if not numbers:
         return ()
-    spans = list(divide(timeline.incidents, timeline.ended or timeline.latest))
+    spans = list(divide(timeline.incidents, timeline.ended or timeline.last_event_at))
     traces = []
     for number in numbers:
         incident = timeline.incidents[number]

@@ -123,7 +123,7 @@ class RunRecords:
         # The record is read only if it matters, so that a damaged one does not block a new run.
         is_needed = spec.continuation is not None or latest_term >= spec.term
         record = _read(self._path(latest_term)) if is_needed else None
-        return terms.standing(record, spec, event_log)
+        return terms.term_status(record, spec, event_log)
 
     def claim(self, spec: JobSubmitted, event_log: str) -> bool:
         """Claim a run's term and end all earlier ones.

@@ -148,7 +148,7 @@ class ControlDirectory:
         write_private(self.endpoint_file, to_json(endpoint, indent=2))
 
     @contextlib.contextmanager
-    def control(self, owner: str, *, wait: float = 0.0) -> Iterator[bool]:
+    def lock_broker(self, owner: str, *, wait: float = 0.0) -> Iterator[bool]:
         """Acquire the file lock that a process must hold to run a broker in this directory.
 
         The context manager yields False if another process holds the lock. The kernel releases the
@@ -162,7 +162,10 @@ class ControlDirectory:
 
     @property
     def is_broker_locked(self) -> bool:
-        """Whether a process holds this directory's lock, so that its broker is running."""
+        """Whether a process holds this directory's lock, so that its broker is running.
+
+        This briefly takes a free lock, so callers of `lock_broker` must pass a positive `wait`.
+        """
         if not (self.path / "control.lock").is_file():
             return False
         with _open_lock_file(self.path / "control.lock") as fd:
@@ -200,7 +203,7 @@ class JobDirectory(ControlDirectory):
         return stored_secret(self.path / "secret")
 
     @contextlib.contextmanager
-    def reserve(self) -> Iterator[bool]:
+    def lock_job_name(self) -> Iterator[bool]:
         """Lock the job's name for a single-node run.
 
         Yield False if another `reknit run` command holds the lock.
@@ -209,7 +212,7 @@ class JobDirectory(ControlDirectory):
             yield lock(fd)
 
     @contextlib.contextmanager
-    def claim(self, node: str) -> Iterator[bool]:
+    def lock_node_name(self, node: str) -> Iterator[bool]:
         """Lock a node name on this machine. Yield False if another launcher is using the name."""
         directory = self.path / "nodes"
         directory.mkdir(mode=0o700, exist_ok=True)
@@ -219,11 +222,11 @@ class JobDirectory(ControlDirectory):
     def launchers(self) -> dict[str, bool]:
         """Map each node that was launched from this directory to whether its launcher runs.
 
-        This briefly takes each free lock. A launcher whose `claim` fails because of that retries.
+        This briefly takes each free lock. A launcher that fails to lock its name therefore retries.
         """
         running = {}
         for file in (self.path / "nodes").glob("*.lock"):
-            with self.claim(file.stem) as free:
+            with self.lock_node_name(file.stem) as free:
                 running[file.stem] = not free
         return running
 

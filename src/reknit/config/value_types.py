@@ -107,7 +107,8 @@ def _node_span(value: Any) -> NodeSpan:
     counts = _node_counts(text)
     if not counts or counts[0] < 1:
         raise ValueError(value)
-    has_gaps = len(counts) <= counts[-1] - counts[0]
+    full_range_size = counts[-1] - counts[0] + 1
+    has_gaps = len(counts) < full_range_size
     if has_gaps:
         return NodeSpan(counts[0], counts[-1], tuple(counts))
     return NodeSpan(counts[0], counts[-1])

@@ -149,9 +149,12 @@ def store_directory(home: Home, job: JobDirectory) -> ControlDirectory | None:
 
     # Find the store that belongs to the job's endpoint. A secured endpoint has no password, and
     # all stores of a rendezvous have the same one, so these are matched by the server's name.
-    has_server_name = bool(endpoint.key or endpoint.store)
-    field = "server_name" if has_server_name else "password"
-    expected = endpoint.store or endpoint.password
+    if endpoint.key or endpoint.store:
+        field = "server_name"
+        expected = endpoint.store  # A store is identified by the name of its server.
+    else:
+        field = "password"
+        expected = endpoint.password
     for directory in (home.up, job):
         if expected and _stored_credential(directory, field) == expected:
             return directory
@@ -254,7 +257,7 @@ def _lock_unless_served(
 ) -> bool:
     """Hold a broker's lock until `stack` closes, or return False if a lasting broker has it."""
     deadline = time.monotonic() + READER_TIMEOUT
-    while not stack.enter_context(directory.control(READ_ONLY_HOLDER, wait=0.3)):
+    while not stack.enter_context(directory.lock_broker(READ_ONLY_HOLDER, wait=0.3)):
         # Another read-only command may stop its temporary broker at any time, so wait for its lock
         # instead of connecting. Any other holder runs a lasting broker, which can be shared.
         if not directory.holder().startswith(READ_ONLY_HOLDER):

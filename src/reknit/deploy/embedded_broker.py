@@ -482,6 +482,7 @@ class Broker:
         """
         config = self._working_files.config
         write_private(config, self._config(port, credentials).encode())
+        # The hints name the store's log, because `start` copies the log there after a failure.
         log_from = self._working_files.log_size()
         self._checked_log_size = log_from
         command = [str(program), "--config", config.name]
@@ -512,7 +513,7 @@ class Broker:
                     raise _PortTaken
                 raise ControlPlaneUnreachable(
                     f"nats-server exited with code {code}: {messages or 'no log'}",
-                    hint=f"see {self._working_files.log}",
+                    hint=f"see {self._files.log}",
                 )
             problem = _probe(_connect_address(self.host), port, credentials, self._key_file)
             if problem is None:
@@ -521,7 +522,7 @@ class Broker:
         self.kill()
         raise ControlPlaneUnreachable(
             f"nats-server did not respond on port {port} within {_STARTUP_TIMEOUT:g} s: {problem}",
-            hint=f"see {self._working_files.log}",
+            hint=f"see {self._files.log}",
         )
 
     def _config(self, port: int, credentials: BrokerCredentials) -> str:

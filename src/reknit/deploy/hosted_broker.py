@@ -66,7 +66,7 @@ class HostedBroker:
 
         identity = address.identity
         with contextlib.ExitStack() as lock:
-            if not lock.enter_context(directory.control(holder, wait=timeout)):
+            if not lock.enter_context(directory.lock_broker(holder, wait=timeout)):
                 return None
             broker = broker_lookup.start_broker(
                 directory,

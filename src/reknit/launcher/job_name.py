@@ -171,7 +171,7 @@ class JobNamer:
         directory = self._home.job(rdzv_id)
         created_directory = None if directory.path.exists() else directory
         directory.make()
-        has_lock = self._locks.enter_context(directory.reserve())
+        has_lock = self._locks.enter_context(directory.lock_job_name())
         name = rdzv_id if has_lock else random_name(rdzv_id)
         return ReservedName(name, created_directory=created_directory)
 

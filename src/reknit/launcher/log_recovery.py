@@ -11,7 +11,7 @@ from reknit.bus.bus import Bus
 from reknit.deploy.notify import Notify
 from reknit.events import RunRemembered
 from reknit.events.job import JOIN_TIMEOUT
-from reknit.job.run.terms import registration
+from reknit.job.run.terms import decide_registration
 
 from .departure import StopCauses
 from .observer import RunObserver
@@ -72,7 +72,7 @@ class LogRecovery:
         register, so that a resubmitted command can open a new run.
         """
         spec = recovery_state.spec
-        decision = registration(await read_own_record(spec, self._job), spec)
+        decision = decide_registration(await read_own_record(spec, self._job), spec)
         if decision == "defer" and not self._log_has_run.is_set():
             self._notify(
                 f"waiting for a node with a more recent state of run {spec.run} to reconnect"

@@ -252,7 +252,7 @@ class Submission:
 
     async def _lock_name_or_back_off(self, node: str) -> bool:
         """Lock a node name on this machine. If it is taken, pause and return False."""
-        if self._node_name_lock.enter_context(self._directory.claim(node)):
+        if self._node_name_lock.enter_context(self._directory.lock_node_name(node)):
             return True
         # Another local launcher holds this node name for a run that is starting or stopping.
         await asyncio.sleep(_RETRY_INTERVAL)
@@ -501,7 +501,7 @@ def _build_submission(
 ) -> tuple[JobSubmitted, str]:
     """Return the `JobSubmitted` event for a new run, and a message about its starting point."""
     previous = resume.previous_run(run_state, _read_latest_record(launch))
-    may_resume = decision.has_started_fresh or not decision.spec.fresh
+    may_resume = decision.is_fresh_already_applied or not decision.spec.fresh
     automatic = launch.auto_resume and may_resume
     spec, notice = choose_starting_point(decision.spec, launch.job, previous, automatic=automatic)
     return with_weights(spec), notice

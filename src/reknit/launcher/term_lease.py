@@ -83,7 +83,7 @@ async def wait_for_next_term(
         read = functools.partial(_read_leases, spec, launch.job)
         latest, leases = await in_thread(call_with_retries, read, spec.checkpoint_dir)
         waited = time.monotonic() - started
-        watch = watch.after(leases, waited)
+        watch = watch.with_reading(leases, waited)
 
         verdict = watch.verdict(broker, awaits_survivors=waited < join_timeout)
         if verdict == "free":

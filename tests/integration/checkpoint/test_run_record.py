@@ -19,7 +19,7 @@ from reknit.checkpoint.object_store import storage_path
 from reknit.checkpoint.run_record import Fenced, RunRecords
 from reknit.events import Continuation, JobSubmitted
 from reknit.job.run.resume import RunRecord, run_to_resume
-from reknit.job.run.terms import LauncherLease, registration
+from reknit.job.run.terms import LauncherLease, decide_registration
 from reknit.launcher.starting_point import choose_starting_point
 from reknit.services.checkpoint.cleanup import clean_up_checkpoints
 from reknit.services.checkpoint.decide import Catalog
@@ -171,12 +171,12 @@ def test_survivor_cannot_continue_a_completed_run(job: Job) -> None:
 def test_survivor_learns_from_the_records_what_it_has_missed(job: Job) -> None:
     spec = JobSubmitted(run="run", script="t.py", term=1)
     job.claim(1, "first")
-    assert registration(job.records.latest_of(spec), spec) == "now"
+    assert decide_registration(job.records.latest_of(spec), spec) == "now"
     job.claim(2, "second")
-    assert registration(job.records.latest_of(spec), spec) == "defer"
+    assert decide_registration(job.records.latest_of(spec), spec) == "defer"
     job.records.record_completion("run", "second")
     job.claim(3, "third", "resubmission")
-    assert registration(job.records.latest_of(spec), spec) == "completed"
+    assert decide_registration(job.records.latest_of(spec), spec) == "completed"
 
 
 def test_late_checkpoint_is_deleted_once_a_later_step_is_saved(job: Job) -> None:

@@ -232,7 +232,7 @@ def test_down_explains_why_nothing_was_stopped(tmp_path: Path) -> None:
     assert "nothing to stop" in result.stderr
     other = Home.at(str(tmp_path / "home")).job("mine")
     other.make()
-    with other.control("run", wait=1.0) as held:
+    with other.lock_broker("run", wait=1.0) as held:
         assert held
         message = call("down").stderr
     assert "jobs with their own broker: mine" in message

@@ -19,7 +19,7 @@ import sys
 from pathlib import Path
 from reknit.config.home import Home
 job = Home(Path(sys.argv[1])).job("j")
-with job.control("run") as mine, job.claim("n") as named:
+with job.lock_broker("run") as mine, job.lock_node_name("n") as named:
     print(mine, named, flush=True)
     sys.stdin.read()
 """
@@ -89,16 +89,16 @@ def test_locks_are_released_when_holder_dies(home: Home) -> None:
         assert job.is_broker_locked
         assert job.holder() == f"run {holder.pid}"
         assert job.claimed() == {"n"}
-        with job.control("read", wait=0.05) as acquired:
+        with job.lock_broker("read", wait=0.05) as acquired:
             assert not acquired
-        with job.claim("n") as acquired:
+        with job.lock_node_name("n") as acquired:
             assert not acquired
     finally:
         holder.kill()
         holder.communicate()
     assert not job.is_broker_locked
     assert job.claimed() == set()
-    with job.control("read") as acquired:
+    with job.lock_broker("read") as acquired:
         assert acquired
 
 

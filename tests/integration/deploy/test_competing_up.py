@@ -25,6 +25,6 @@ def test_loser_keeps_the_files_of_the_winner(
     (directory.path / PID_FILE).touch()
 
     loser = _Supervisor(directory, "", resolve({}, {}, tmp_path).control)
-    with directory.control("up"), pytest.raises(UsageError, match="already runs the broker"):
+    with directory.lock_broker("up"), pytest.raises(UsageError, match="already runs the broker"):
         asyncio.run(loser.run())
     assert (directory.path / PID_FILE).exists()

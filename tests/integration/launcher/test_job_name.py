@@ -106,7 +106,7 @@ def test_unfinished_run_is_reported_until_it_completes(
     path = job.checkpoints / job.name / manifest.directory
     path.mkdir(parents=True)
     write_manifest(path, manifest)
-    with job.claim("node"):
+    with job.lock_node_name("node"):
         assert not notice(), "the job is running"
     first.record_exit(job, 143)
     assert "step 134; to resume that run, add --job earlier" in notice()

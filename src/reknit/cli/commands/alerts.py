@@ -129,7 +129,7 @@ def silence(
     elif rows:
         columns = ("alert", "about", "until", "reason")
         cells = [
-            (entry.alert, entry.subject or "all", _format_time(entry.until), entry.reason)
+            (entry.alert, entry.subject or "all", _format_expiry(entry.until), entry.reason)
             for entry in rows
         ]
         output.table(columns, cells)
@@ -148,7 +148,7 @@ async def _silence(settings: Settings, name: str, about: str, seconds: float, re
     if about:
         target += f" about {about}"
     if seconds:
-        output.note(f"silenced {target} until {_format_time(request.until)}")
+        output.note(f"silenced {target} until {_format_expiry(request.until)}")
     else:
         output.note(f"removed the silence for {target}")
 
@@ -160,7 +160,7 @@ async def _read(reader: JobReader) -> tuple[Status, list[tuple[Received, Alert]]
     events: list[Received] = []
     await reader.bus.read(events.append, job=reader.job, abridged=True)
     for received in events:
-        status = apply_event(status, received.event, 0.0, received.time, received.seq)
+        status = apply_event(status, received.event, now=0.0, wall=received.time, seq=received.seq)
         if isinstance(received.event, Alert):
             log.append((received, received.event))
     return status, log
@@ -182,7 +182,7 @@ def _row(received: Received, alert: Alert, status: Status | None = None) -> tupl
     if status is not None and alert.state == "raised":
         until = silenced_until(status, alert.alert, alert.subject)
         if until > time.time():
-            state = f"silenced until {_format_time(until)}"
+            state = f"silenced until {_format_expiry(until)}"
     return (
         _format_time(received.time),
         state,
@@ -192,6 +192,11 @@ def _row(received: Received, alert: Alert, status: Status | None = None) -> tupl
         alert.reason,
         alert.suggestion,
     )
+
+
+def _format_expiry(unix_time: float) -> str:
+    """Format the end of a silence, which may be days away."""
+    return time.strftime("%F %T", time.localtime(unix_time))
 
 
 def _format_time(unix_time: float) -> str:

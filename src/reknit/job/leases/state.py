@@ -215,13 +215,13 @@ def _on_reported(state: Leases, event: ShardsReported) -> Leases:
     state = dataclasses.replace(state, interrupted_shards=_forget_interrupted_shard(state, event))
     lease = apply_report(state.leases[event.lease], event)
     if event.left:
-        lease, interrupted_shards = release_holders(lease, lambda other: other == holder)
-        if holder in interrupted_shards:
+        lease, shard_by_holder = release_holders(lease, lambda other: other == holder)
+        if holder in shard_by_holder:
             state = dataclasses.replace(
                 state,
                 interrupted_shards={
                     **state.interrupted_shards,
-                    event.worker: (event.lease, interrupted_shards[holder]),
+                    event.worker: (event.lease, shard_by_holder[holder]),
                 },
             )
     return _with_lease(state, event.lease, lease)

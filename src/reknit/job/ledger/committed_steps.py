@@ -241,7 +241,14 @@ class StepHistory:
         owners_index = self._register_owners(owners_of(record.ranges))
         chains = array("Q", record.chains[: end - record.first])
         span = StepSpan(
-            record.first, end, record.generation, owners_index, seq, seq, chains, record.dead
+            first=record.first,
+            end=end,
+            generation=record.generation,
+            owners_index=owners_index,
+            first_seq=seq,
+            last_seq=seq,
+            chains=chains,
+            bypassed_members=record.dead,
         )
         if self._insert_span(span):
             self._has_own_steps = True
@@ -277,9 +284,9 @@ class StepHistory:
         for old in overlapping:
             self._request_rebuild_if_needed(old, new)
             cuts |= {old.first, old.end, first_difference(old, new)}
-        for first, last in itertools.pairwise(sorted(cuts)):
+        for first, part_end in itertools.pairwise(sorted(cuts)):
             parts = [
-                span.part(first, last)
+                span.part(first, part_end)
                 for span in (*overlapping, new)
                 if span.first <= first < span.end
             ]

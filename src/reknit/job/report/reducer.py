@@ -59,12 +59,12 @@ def apply_event(timeline: Timeline, event: Event, status: Status, at: float) -> 
 
     if isinstance(event, JobSubmitted) and event.continuation is not None:
         timeline = dataclasses.replace(timeline, has_lost_events=True)
-    # `latest` estimates when the nodes were last alive. Services and users can publish the
+    # `last_event_at` estimates when the nodes were last alive. Services and users can publish the
     # following events long after that, so these must not advance it.
     is_reported_loss = isinstance(event, AgentLeft) and event.is_third_party_report
     if is_reported_loss or isinstance(event, Alert | AlertSilenced):
         return timeline
-    return dataclasses.replace(timeline, latest=at)
+    return dataclasses.replace(timeline, last_event_at=at)
 
 
 def _apply_submission(timeline: Timeline, spec: JobSubmitted, at: float) -> Timeline:
@@ -80,7 +80,7 @@ def _apply_submission(timeline: Timeline, spec: JobSubmitted, at: float) -> Time
             runs=(spec.run,), first_run=first_run, incidents=(start,), counts_steps=is_ring
         )
 
-    left_at = timeline.ended or timeline.latest
+    left_at = timeline.ended or timeline.last_event_at
     timeline = _ensure_open_incident(timeline, left_at)
 
     incident = timeline.incident.enter("waiting_for_nodes", left_at, has_nodes=False)
@@ -105,10 +105,7 @@ def _ensure_open_incident(timeline: Timeline, at: float) -> Timeline:
 
 
 def _apply_run_end(timeline: Timeline, event: JobFinished, status: Status, at: float) -> Timeline:
-    """End the timeline, and label its last incident with the reason for the end of the run.
-
-    A stopped run counts as a `stop` if that was requested, and as a `preemption` otherwise.
-    """
+    """End the timeline, and label its last incident with the reason for the end of the run."""
     attempt = timeline.attempt
     has_nodes = any(node.up for node in status.nodes.values())
     # A live node reports the exits of its ranks, which disrupts the attempt before the run ends.
@@ -117,12 +114,16 @@ def _apply_run_end(timeline: Timeline, event: JobFinished, status: Status, at: f
     if is_abandoned and event.outcome == "stopped":
         # The nodes may have disappeared days before the run was stopped. The timeline ends at
         # their last event, so that those days do not count as time that the run has used.
-        at = timeline.latest
+        at = timeline.last_event_at
     if status.mode != "ring":
         timeline = restart_mode.disrupt(timeline, at)
     elif not ring_mode.is_paused(timeline):
         timeline = ring_mode.disrupt(timeline, at)
+    return dataclasses.replace(_label_run_end(timeline, event, status, at), ended=at)
 
+
+def _label_run_end(timeline: Timeline, event: JobFinished, status: Status, at: float) -> Timeline:
+    """Label the last incident. A stop that was not requested counts as a `preemption`."""
     kind = timeline.incident.kind
     if event.outcome == "stopped" and kind not in _KINDS_KEPT_ON_STOP:
         if status.stop_reason:
@@ -141,4 +142,4 @@ def _apply_run_end(timeline: Timeline, event: JobFinished, status: Status, at: f
             # Add an incident instead of relabeling the first, which accounts for the startup.
             timeline = timeline.begin("failure", at, at)
         timeline = timeline.amend(kind="failure", cause=event.reason, node=node)
-    return dataclasses.replace(timeline, ended=at)
+    return timeline

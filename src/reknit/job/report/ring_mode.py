@@ -66,7 +66,7 @@ def disrupt(timeline: Timeline, at: float, generation: int = _NO_RECOVERY) -> Ti
     """
     start = at if timeline.progress_at is None else timeline.progress_at
     return timeline.begin(
-        "unexplained", start, at, generation=generation, last_step=timeline.reached
+        "unexplained", start, at, generation=generation, last_step=timeline.committed_steps
     )
 
 
@@ -150,10 +150,12 @@ def _apply_committed_steps(timeline: Timeline, event: StepsCommitted, at: float)
     incident = timeline.incidents[index]
     if not incident.has_recovered or incident.step_seconds is None:
         timeline = timeline.with_incident(
-            _advance_recovery(incident, event, at, timeline.reached, step_seconds), index
+            _advance_recovery(incident, event, at, timeline.committed_steps, step_seconds), index
         )
-    reached = max(timeline.reached, event.last + 1)
-    return dataclasses.replace(timeline, reached=reached, progress_at=at, step_seconds=step_seconds)
+    reached = max(timeline.committed_steps, event.last + 1)
+    return dataclasses.replace(
+        timeline, committed_steps=reached, progress_at=at, step_seconds=step_seconds
+    )
 
 
 def _index_of_incident_before(timeline: Timeline, generation: int) -> int:

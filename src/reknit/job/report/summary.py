@@ -44,7 +44,7 @@ def summarize(timeline: Timeline, status: Status, now: float | None = None) -> d
         The document that docs/reference/report.md describes. An unknown value is None.
     """
     is_running = timeline.ended is None and now is not None and not status.interrupted
-    until = timeline.ended or timeline.latest
+    until = timeline.ended or timeline.last_event_at
     if is_running and now is not None:
         until = max(until, now)
     started = timeline.incidents[0].start if timeline.incidents else None

@@ -48,7 +48,7 @@ class Timeline:
     # The first one is the start of the job.
     incidents: tuple[Incident, ...] = ()
     # The time of the latest event from the job's own processes.
-    latest: float = 0.0
+    last_event_at: float = 0.0
     # The time at which the latest run ended, or None while it is open.
     ended: float | None = None
     # False until a script in restart mode uses `State`.
@@ -58,7 +58,7 @@ class Timeline:
     # Restart mode: the latest attempt of the current run, if any.
     attempt: TimelineAttempt | None = None
     # Ring mode: the highest number of committed steps.
-    reached: int = 0
+    committed_steps: int = 0
     # The end of the latest step that an event has reported.
     progress_at: float | None = None
     # The mean duration of the latest steps.

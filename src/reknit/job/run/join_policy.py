@@ -59,7 +59,7 @@ class StartDecision:
     spec: JobSubmitted
     expect_last: int
     # The platform repeats a command whose `--resume never` has already been applied.
-    has_started_fresh: bool = False
+    is_fresh_already_applied: bool = False
     # ID of the open run that the new run cancels.
     canceled_run: str | None = None
 
@@ -118,9 +118,12 @@ def decide_join(
     else:
         must_replace = not has_launcher
     if must_replace:
-        has_started_fresh = submitted.fresh and _is_repeated(run_state, joining)
+        is_fresh_already_applied = submitted.fresh and _is_repeated(run_state, joining)
         return StartDecision(
-            submitted, run_state.seq, has_started_fresh=has_started_fresh, canceled_run=spec.run
+            submitted,
+            run_state.seq,
+            is_fresh_already_applied=is_fresh_already_applied,
+            canceled_run=spec.run,
         )
     if has_other_secret:
         raise Unauthorized(
@@ -166,8 +169,10 @@ def _decide_after_end(
 
     is_repeated = _is_repeated(run_state, joining)
     if end.outcome != "completed":
-        has_started_fresh = is_repeated and joining.spec.fresh
-        return StartDecision(joining.spec, run_state.seq, has_started_fresh=has_started_fresh)
+        is_fresh_already_applied = is_repeated and joining.spec.fresh
+        return StartDecision(
+            joining.spec, run_state.seq, is_fresh_already_applied=is_fresh_already_applied
+        )
     if is_repeated or _was_cut_off(run_state, joining):
         return ExitDecision(end)
     return StartDecision(joining.spec, run_state.seq)

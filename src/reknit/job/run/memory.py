@@ -29,46 +29,51 @@ from .numerical_faults import checks_after
 from .sizes import limits_after
 
 
-def remember(memory: RunRemembered, event: Event) -> RunRemembered:
-    """Return the memory after the run's `job.submitted`, or after an event that follows it.
+def remember(  # noqa: PLR0911 - One case per event type.
+    summary: RunRemembered, event: Event
+) -> RunRemembered:
+    """Return the summary after the run's `job.submitted`, or after an event that follows it.
 
-    The memory holds the submission and only the latest membership, checkpoint and request of each
+    The summary holds the submission and only the latest membership, checkpoint and request of each
     type. Other events are folded into these, so that a new event log need not replay them:
     numerical checks and size limits into the membership, and rollbacks and skips into the
     submission.
     """
     match event:
-        case JobSubmitted(run=memory.spec.run):
+        case JobSubmitted(run=summary.spec.run):
             inherited = None if event.continuation is None else event.continuation.checkpoint
-            return replace(memory, spec=event, checkpoint=inherited)
-        case WorldChanged(run=memory.spec.run) if event.mode == "ring" or event.status == "running":
-            if event.generation > generation_of(memory):
-                return replace(memory, world=event)
-        case NumericalFaultReported(run=memory.spec.run) if memory.world is not None:
-            if event.generation == memory.world.generation:
-                checks = checks_after(memory.world.numerical_checks, event)
-                memory = replace(memory, world=replace(memory.world, numerical_checks=checks))
-        case UsableSizesReported() | MilestoneReached() if memory.world is not None:
-            limits = replace(memory.world.size_limits, generation=memory.world.generation)
-            limits = limits_after(limits, event, memory.spec.run)
-            memory = replace(memory, world=replace(memory.world, size_limits=limits))
+            return replace(summary, spec=event, checkpoint=inherited)
+        case WorldChanged(run=summary.spec.run) if (
+            event.mode == "ring" or event.status == "running"
+        ):
+            if event.generation > generation_of(summary):
+                return replace(summary, world=event)
+        case NumericalFaultReported(run=summary.spec.run) if summary.world is not None:
+            if event.generation == summary.world.generation:
+                checks = checks_after(summary.world.numerical_checks, event)
+                return replace(summary, world=replace(summary.world, numerical_checks=checks))
+        case UsableSizesReported() | MilestoneReached() if summary.world is not None:
+            limits = replace(summary.world.size_limits, generation=summary.world.generation)
+            limits = limits_after(limits, event, summary.spec.run)
+            return replace(summary, world=replace(summary.world, size_limits=limits))
         case CheckpointCommitted():
-            return replace(memory, checkpoint=event)
+            return replace(summary, checkpoint=event)
         case JobRestartRequested() | HistoryChanged() | HistoryChangeRefused():
             spec = replace(
-                memory.spec, history=history.with_event(memory.spec.history, memory.spec.run, event)
+                summary.spec,
+                history=history.with_event(summary.spec.history, summary.spec.run, event),
             )
             # A rollback abandons the later checkpoints, so its target becomes the latest one.
             target = event.target if isinstance(event, HistoryChanged) else None
-            return replace(memory, spec=spec, checkpoint=target or memory.checkpoint)
+            return replace(summary, spec=spec, checkpoint=target or summary.checkpoint)
         case JobScaled() | HostsListed() | JobStopRequested():
             other_types = (
-                request for request in memory.requests if type(request) is not type(event)
+                request for request in summary.requests if type(request) is not type(event)
             )
-            return replace(memory, requests=(*other_types, event))
-    return memory
+            return replace(summary, requests=(*other_types, event))
+    return summary
 
 
-def generation_of(memory: RunRemembered) -> int:
+def generation_of(summary: RunRemembered) -> int:
     """Return the generation of the remembered membership, or 0 if the run has had none."""
-    return 0 if memory.world is None else memory.world.generation
+    return 0 if summary.world is None else summary.world.generation

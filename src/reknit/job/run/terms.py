@@ -32,7 +32,7 @@ def holds_term(latest: RunRecord | None, run: str, event_log: str) -> bool:
     return latest is not None and latest.run == run and latest.event_log == event_log
 
 
-def standing(latest: RunRecord | None, spec: JobSubmitted, event_log: str) -> Standing:
+def term_status(latest: RunRecord | None, spec: JobSubmitted, event_log: str) -> Standing:
     """Return whether a run holds, may claim or has lost its term, given the latest record.
 
     A *continuation* is a run that its surviving nodes have registered with a new event log. For
@@ -61,7 +61,7 @@ def standing(latest: RunRecord | None, spec: JobSubmitted, event_log: str) -> St
     return "claimable" if may_claim else "superseded"
 
 
-def registration(
+def decide_registration(
     record: RunRecord | None, spec: JobSubmitted
 ) -> Literal["now", "defer", "completed"]:
     """Decide when a survivor registers its run with a new event log, given the run's record.
@@ -103,10 +103,10 @@ class LauncherLease(msgspec.Struct, frozen=True, kw_only=True):
 class LeaseWatch:
     """What a new submission has observed of the leases.
 
-    The launcher reads the leases repeatedly, passes each reading to `after`, and continues for as
-    long as `verdict` returns `wait`. A renewal proves that the term is alive, and `EXPIRY_SECONDS`
-    without a change make it free. All times are on the observer's own clock, so the clocks of the
-    nodes need not agree.
+    The launcher reads the leases repeatedly, passes each reading to `with_reading`, and continues
+    for as long as `verdict` returns `wait`. A renewal proves that the term is alive, and
+    `EXPIRY_SECONDS` without a change make it free. All times are on the observer's own clock, so
+    the clocks of the nodes need not agree.
     """
 
     # The latest reading, by file name. A lease is None if its file is incomplete.
@@ -120,7 +120,7 @@ class LeaseWatch:
     # Whether any reading of these same leases was delayed.
     was_slow: bool = False
 
-    def after(self, leases: Mapping[str, LauncherLease | None], now: float) -> LeaseWatch:
+    def with_reading(self, leases: Mapping[str, LauncherLease | None], now: float) -> LeaseWatch:
         """Apply one successful reading of all leases of the latest term."""
         changed = {
             name: lease
@@ -129,17 +129,20 @@ class LeaseWatch:
         }
         gap = 0.0 if self.read_at is None else now - self.read_at
         is_slow = gap > RENEW_SECONDS
-        # A storage outage that delayed this reading may have prevented the renewals too, so the
-        # expiry restarts. It does so only once, or leases on slow storage would never expire.
-        may_follow_outage = is_slow and not self.was_slow
-        if changed or may_follow_outage:
+        if changed:
             renewed = (
                 lease
                 for name, lease in changed.items()
                 if lease is not None and name in self.leases
             )
             alive = next((lease for lease in renewed if lease.state != "stopping"), None)
-            return LeaseWatch(leases, read_at=now, alive=alive, was_slow=is_slow)
+            return LeaseWatch(
+                leases, unchanged_seconds=0.0, read_at=now, alive=alive, was_slow=is_slow
+            )
+        if is_slow and not self.was_slow:
+            # A storage outage that delayed this reading may have prevented the renewals too, so the
+            # expiry restarts. It does so only once, or leases on slow storage would never expire.
+            return LeaseWatch(leases, unchanged_seconds=0.0, read_at=now, alive=None, was_slow=True)
         return LeaseWatch(
             leases,
             unchanged_seconds=self.unchanged_seconds + min(gap, RENEW_SECONDS),
@@ -148,7 +151,10 @@ class LeaseWatch:
         )
 
     def verdict(self, broker: str, *, awaits_survivors: bool) -> Literal["free", "wait", "refuse"]:
-        """Decide whether a submission that uses `broker` may request the next term."""
+        """Decide whether a submission that uses `broker` may request the next term.
+
+        With `awaits_survivors`, it waits for live lease holders that may connect to `broker`.
+        """
         if self.read_at is None:
             return "wait"
         if not self.leases or self.unchanged_seconds >= EXPIRY_SECONDS:

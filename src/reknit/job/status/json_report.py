@@ -126,7 +126,7 @@ def _checkpoint(status: Status) -> dict[str, Any]:
         "step": step,
         "path": saving.path,
         "requested": saving.requested,
-        "failed": saving.failed,
+        "failed": saving.failure_reason,
         "warning": saving.non_finite_warning,
         "memory": snapshot_section(status).to_dict(),
     }

@@ -57,7 +57,7 @@ class WorldSection(Section):
     planned: bool = False
     awaiting: str = ""
     # Why the job does not use all of its nodes.
-    size_limit: str | None = ""
+    size_limit: str | None = None
     retry_at: float | None = None
     restarts: int = 0
 

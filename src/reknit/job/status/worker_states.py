@@ -88,7 +88,7 @@ def _state_after_sync(status: Status, worker: WorkerStatus) -> WorkerState:
     return member.role
 
 
-def _next_worker_status(  # noqa: C901, PLR0911 - One case per event type.
+def _next_worker_status(  # noqa: C901, PLR0911, PLR0912 - One case per event type.
     worker: WorkerStatus, event: WorkerEvent, status: Status
 ) -> WorkerStatus:
     """Return a worker's status after an event."""
@@ -128,6 +128,8 @@ def _next_worker_status(  # noqa: C901, PLR0911 - One case per event type.
         case WorkerFailed():
             return frozen.replace(worker, note=failure_line(event))
         case WorkerLeaving():
+            if worker.exit is not None:
+                return worker  # The agent reported the exit before this request was stored.
             return frozen.replace(worker, state="leaving", note=event.reason)
         case WorkerFinished():
             return frozen.replace(

@@ -161,7 +161,7 @@ class Node:
                 for (term, node), lease in storage.leases.items()
                 if term >= latest
             }
-            watch = watch.after(leases, history.now)
+            watch = watch.with_reading(leases, history.now)
             verdict = watch.verdict(
                 self.site, awaits_survivors=history.now - started < JOIN_TIMEOUT
             )
@@ -215,7 +215,7 @@ class Node:
         while self.memory is not None and self.memory.spec.run == run:
             spec = self.memory.spec
             log = self.registered_with
-            holds = terms.standing(storage.latest(), spec, log.name) != "superseded"
+            holds = terms.term_status(storage.latest(), spec, log.name) != "superseded"
             if holds:
                 state = (
                     "stopping"
@@ -271,7 +271,7 @@ class Node:
                 history.seen.add("outdated survivor without storage")
             record = None
         self._registers_at = None
-        match terms.registration(record, spec):
+        match terms.decide_registration(record, spec):
             case "now":
                 self._registers_at = history.now
             case "defer":

@@ -69,13 +69,13 @@ class Storage:
         )
 
     def claim(self, spec: JobSubmitted, event_log: str) -> Generator[None, None, bool]:
-        if terms.standing(self.latest(), spec, event_log) == "claimable":
+        if terms.term_status(self.latest(), spec, event_log) == "claimable":
             yield
             self.records.setdefault(
                 spec.term, msgspec.structs.replace(RunRecord.of(spec), event_log=event_log)
             )
             yield
-        if terms.standing(self.latest(), spec, event_log) != "held":
+        if terms.term_status(self.latest(), spec, event_log) != "held":
             return False
         for term in sorted(self.records.keys() - self.ends.keys() - {spec.term}):
             unfinished = frozenset(self.uncommitted)

@@ -208,7 +208,7 @@ def test_resume_never_applies_once_per_run_id() -> None:
         decision(*run, finished("completed"), mine=FRESH, identity="uid-1"), ExitDecision
     )
     assert decision(*run, finished("failed"), mine=FRESH, identity="uid-1") == StartDecision(
-        FRESH, 1, has_started_fresh=True
+        FRESH, 1, is_fresh_already_applied=True
     )
 
 

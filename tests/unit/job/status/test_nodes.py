@@ -61,6 +61,15 @@ def with_heartbeats(status: Status, *names: str, now: float = 10.0) -> Status:
     return status
 
 
+def test_report_lists_only_the_nodes_with_the_latest_snapshot() -> None:
+    submitted = JobSubmitted(run="r1", script="t.py")
+    status = status_after(submitted, agent_joined("a"), agent_joined("b"))
+    status = apply_heartbeat(status, NodeHeartbeat(node="a", copied=4), 10.0)
+    status = apply_heartbeat(status, NodeHeartbeat(node="b", copied=5), 10.0)
+    snapshot = report(status)["checkpoint"]["memory"]
+    assert (snapshot["step"], snapshot["nodes"]) == (5, ["b"])
+
+
 def test_node_counts_rejoins_and_worker_restarts() -> None:
     status = status_after(
         JobSubmitted(run="r1", script="t.py"),

@@ -30,6 +30,7 @@ from reknit.events import (
     WorkerExited,
     WorkerFailed,
     WorkerHeartbeat,
+    WorkerLeaving,
     WorkerRefused,
     WorkerStarted,
 )
@@ -400,6 +401,12 @@ def test_describe_worker_exit(fields: dict[str, object], words: str) -> None:
 def test_worker_state_after_exit(code: int, expected: bool, state: str) -> None:
     end = WorkerExited(worker="b", incarnation=1, node="n", pid=1, code=code, expected=expected)
     assert states(status_after(*start_events(), end))["b"] == state
+
+
+def test_late_request_to_leave_does_not_revive_a_worker() -> None:
+    end = WorkerExited(worker="b", incarnation=1, node="n", pid=1, code=-9)
+    late = WorkerLeaving(worker="b", incarnation=1)
+    assert states(status_after(*start_events(), end, late))["b"] == "dead"
 
 
 def test_job_is_degraded_while_a_worker_waits_for_the_object_store() -> None:
