@@ -146,7 +146,7 @@ class Worker:
                 case op.Publish(event):
                     self.cluster.log.append(event)
                 case op.ReleaseResult(result):
-                    result.released = True
+                    result.release_deferred = True
                 case op.RewindLedger():
                     self.last_commit = None
                 case op.Commit(result):
@@ -208,7 +208,7 @@ class Worker:
             case tasks.Verify(step):
                 self.send(ev.DigestComputed(step, self.weights))
             case tasks.Apply(step, result):
-                assert not result.released or self.state.joining.syncing, (
+                assert not result.release_deferred or self.state.joining.syncing, (
                     "a result was released before it was applied"
                 )
                 assert self.weights == WEIGHTS[step], "a result was applied to the wrong weights"
@@ -273,7 +273,7 @@ class Worker:
             case op.FetchState(_, _, min_step):
                 self._start("fetch", self._fetch(min_step))
             case op.SendResult(result):
-                assert not result.released, "a released result was sent"
+                assert not result.release_deferred, "a released result was sent"
                 self.cluster.resent += 1
                 self._transmit(result)
                 return ev.ResultSent()

@@ -163,7 +163,7 @@ class ModuleBuffers:
         before = {entry.name: entry.committed for entry in self.entries}
         seen: set[int] = set()
         self.entries = []
-        for place in self._tracked.places():
+        for place in self._tracked.tensor_locations():
             tensor = place.tensor
             if place.kind == "parameter" or tensor is None:
                 continue
@@ -174,7 +174,7 @@ class ModuleBuffers:
             transient = place.kind == "transient"
             if transient and moment != "before_training" and place.name not in before:
                 # The forward pass created it and can create it again.
-                self._tracked.caches.add(place.name)
+                self._tracked.mark_as_cache(place.name)
                 continue
 
             form, committed = _form_and_committed(
@@ -344,7 +344,7 @@ class ModuleBuffers:
             change = self._change_code.decode(count)
             if change is _Change.FORM:
                 entry.restore()
-                self._tracked.caches.add(entry.name)
+                self._tracked.mark_as_cache(entry.name)
             elif change is _Change.VALUE:
                 previous = entry.committed if entry.matches_layout(entry.committed) else None
                 reduced = Reduced(slices, previous, used_slots, weight)
@@ -364,7 +364,7 @@ def preserve_buffers_and_rng(tracked: Tracked) -> Iterator[None]:
     """Restore the module buffers and the global random generators at the end of the block."""
     places = [
         (place, place.tensor)
-        for place in tracked.places()
+        for place in tracked.tensor_locations()
         if place.kind != "parameter" and place.tensor is not None
     ]
     values = {id(tensor): tensor.detach().clone() for _, tensor in places}

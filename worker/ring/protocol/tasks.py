@@ -41,7 +41,7 @@ class Result:
             They are only copied into `buffer` when a peer needs the result.
         downloaded: `on_device` has been copied into `buffer`.
         holds: The number of catch-up streams that still have to send the buffer.
-        released: The protocol no longer needs the buffer.
+        release_deferred: The protocol has released the buffer while it was still being sent.
     """
 
     buffer: Buffer
@@ -52,7 +52,7 @@ class Result:
     on_device: torch.Tensor | None = None
     downloaded: bool = False
     holds: int = 0
-    released: bool = False
+    release_deferred: bool = False
 
     @property
     def sending(self) -> bool:

@@ -89,7 +89,7 @@ class WeightsDigest:
             _ParameterBytes(parameter, None, memoryview(b"")) for parameter in self.parameters
         ]
 
-    def start(self, downloads: Downloads) -> Checksums:
+    def start_checksum_download(self, downloads: Downloads) -> Checksums:
         """Return the checksums of the tensors on accelerators, which ``downloads`` fills in."""
         tensors = [tensor for tensor in (*self.parameters, *self._buffers()) if not tensor.is_cpu]
         sums = download_row_sums([_device_bytes(tensor) for tensor in tensors], downloads)
@@ -111,7 +111,8 @@ class WeightsDigest:
         No other thread may modify them during the call.
 
         Args:
-            checksums: The downloaded result of `start`. By default, this method downloads them.
+            checksums: The completed result of `start_checksum_download`. By default, this method
+                downloads them.
         """
         if checksums is None:
             checksums = self._download_checksums()
@@ -119,7 +120,7 @@ class WeightsDigest:
 
     def _download_checksums(self) -> Checksums:
         downloads = Downloads()
-        checksums = self.start(downloads)
+        checksums = self.start_checksum_download(downloads)
         downloads.wait()
         return checksums
 
@@ -216,7 +217,7 @@ class OptimizerDigest:
         Raises:
             StateError: If the state cannot be serialized.
         """
-        captured = capture(self._tracked.items, self._tracked.saved(), gradients=False)
+        captured = capture(self._tracked.items, self._tracked.items_to_save(), gradients=False)
         paths = (stored.path for stored in captured.description.tensors)
         return self.compute_for(dict(zip(paths, captured.tensors, strict=True)))
 

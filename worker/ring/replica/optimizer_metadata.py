@@ -20,7 +20,9 @@ def regroup(
         return
 
     parameters = {
-        place.name: place.tensor for place in tracked.places() if place.kind == "parameter"
+        place.name: place.tensor
+        for place in tracked.tensor_locations()
+        if place.kind == "parameter"
     }
     for parameter in _flatten(groups):
         if parameter not in parameters:

@@ -29,7 +29,7 @@ from reknit.worker.state.declared.restore import Restorer
 from reknit.worker.state.tensors.tensor_bytes import raw
 
 from .optimizer_metadata import check_order, has_same_groups, regroup
-from .tracked import ROUNDS, Tracked, name_in_signature, signature_line, signature_of
+from .tracked import ACCUMULATION_KEY, Tracked, name_in_signature, signature_line, signature_of
 
 Memory = memoryview | bytearray | bytes
 
@@ -69,7 +69,9 @@ def capture(tracked: Tracked) -> Capture:
         "initial_groups": tracked.initial_setup.groups,
         "caches": sorted(tracked.caches),
     }
-    captured = serializer.capture(tracked.items, tracked.saved() | {RING: ring}, gradients=False)
+    captured = serializer.capture(
+        tracked.items, tracked.items_to_save() | {RING: ring}, gradients=False
+    )
 
     # The digests find a module tensor by its location, which is not always its key in
     # `state_dict()`.
@@ -121,7 +123,7 @@ def load(tracked: Tracked, layout: Layout, data: Memory | ReadRange) -> None:
     restorer.restore(names)
     for parameter, requires_grad in chosen:
         parameter.requires_grad_(requires_grad)
-    tracked.caches = set(ring["caches"])
+    tracked.restore_caches(ring["caches"])
 
 
 def _encoded_value(item: Any) -> Any:
@@ -150,19 +152,19 @@ def _names_to_load(tracked: Tracked, skeleton: Skeleton) -> set[str]:
 
     Raise `StateError` if it declares other objects.
     """
-    declared = set(tracked.saved())  # The items that this script would save.
+    declared = set(tracked.items_to_save())  # The items that this script would save.
     saved = set(skeleton.declared)  # The items of the script that wrote the state.
     # The accumulation schedule may be added or removed when a run is resumed.
-    if ROUNDS not in declared:
-        saved.discard(ROUNDS)
+    if ACCUMULATION_KEY not in declared:
+        saved.discard(ACCUMULATION_KEY)
 
     declared_values = set(tracked.items.plain_values())
     saved_values = {
         name for name, (kind, *_) in skeleton.items.items() if kind in ("value", "declared value")
     }
     # Plain values may be added or removed, but both scripts must have the same other objects.
-    saved_objects = saved - saved_values - {ROUNDS}
-    declared_objects = declared - declared_values - {ROUNDS}
+    saved_objects = saved - saved_values - {ACCUMULATION_KEY}
+    declared_objects = declared - declared_values - {ACCUMULATION_KEY}
     if saved_objects != declared_objects:
         raise StateError(
             f"the saved state contains {sorted(saved)}, but the script declares {sorted(declared)}"
@@ -189,7 +191,7 @@ def _check_parameters(tracked: Tracked, layout: Layout) -> None:
             expected = saved[name].removeprefix(f"{name} ")
             raise StateError(f"{name} is {actual} in the model, but {expected} in the saved state")
 
-    for place in tracked.places():
+    for place in tracked.tensor_locations():
         if place.kind == "parameter" and place.name in saved and place.name not in parameters:
             status = "None" if place.tensor is None else "tied to a different parameter"
             raise StateError(f"{place.name} is {status} in the model, but not in the saved state")

@@ -45,26 +45,10 @@ def _whole_state(size: int) -> range:
     return range(size)
 
 
-class Snapshotter:
-    """Takes snapshots of the tracked objects.
+class _SnapshotPool:
+    """Allocates and recycles the memory of snapshots. `Snapshotter` describes the arguments."""
 
-    Call `prepare`, `begin` and `wait` from the training thread.
-
-    Args:
-        spill: The directory to use if memory is short. Defaults to the system's temporary
-            directory.
-        max_cached_bytes: The size in bytes of the largest state for which a buffer is kept between
-            snapshots.
-    """
-
-    def __init__(
-        self,
-        tracked: Tracked,
-        *,
-        spill: Path | None = None,
-        max_cached_bytes: int = 0,
-    ) -> None:
-        self._tracked = tracked
+    def __init__(self, spill: Path | None, max_cached_bytes: int) -> None:
         self._spill = spill
         self._max_cached_bytes = max_cached_bytes
         # At most one buffer, which is kept for the next checkpoint.
@@ -77,22 +61,14 @@ class Snapshotter:
         # Reentrant, because a garbage collection inside `_take` can call `_keep`.
         self._lock = threading.RLock()
         self._preparing: threading.Thread | None = None
-        self._copy_threads: list[threading.Thread] = []
 
-    def measure(self) -> int:
-        """Return the size of the state in bytes.
+    def set_state_size(self, size: int) -> None:
+        """Record the size of the whole state in bytes."""
+        self._size = size
 
-        Call this after the first step, when optimizer state exists.
-        """
-        self._size = capture(self._tracked).layout.total
-        return self._size
-
-    def prepare(self, part: Callable[[int], range] = _whole_state) -> None:
-        """Allocate the buffer that is kept between snapshots, if any, in the background.
-
-        See `begin` for ``part``.
-        """
-        if self.measure() > self._max_cached_bytes:
+    def prepare(self, part: Callable[[int], range]) -> None:
+        """Fault in the idle buffer in the background, unless the state is too large to keep one."""
+        if self._size > self._max_cached_bytes:
             return
         if self._preparing is not None:
             self._preparing.join()
@@ -103,11 +79,7 @@ class Snapshotter:
         self._preparing.start()
 
     def reserve_for_joining_worker(self) -> SnapshotMemory | None:
-        """Reserve a snapshot's memory while the result is referenced. Return None on failure.
-
-        This uses the size that `measure`, `prepare` or `begin` has found last. Before any of them,
-        it reserves nothing, and the copy allocates its memory when it starts.
-        """
+        """Allocate a buffer for the whole state, which `acquire` can use while it is referenced."""
         memory = SnapshotMemory(self._spill)
         try:
             memory.reserve(self._size)
@@ -120,83 +92,7 @@ class Snapshotter:
             self._reserved_buffers.add(memory)
         return memory
 
-    def begin(
-        self,
-        step: int,
-        *,
-        chain: int,
-        generation: int,
-        part: Callable[[int], range] = _whole_state,
-        digest: Callable[[Tensors], tuple[int, int]] | None = None,
-        for_joining_workers: bool = False,
-        allocate: Callable[[int], memoryview] | None = None,
-    ) -> Future[Snapshot]:
-        """Start copying the training state to a snapshot buffer in the background.
-
-        Args:
-            chain: The rolling hash of all results before ``step``, which identifies the state.
-            part: Returns the byte range to copy, given the size of the state. By default the whole
-                state is copied.
-            digest: Computes `Snapshot.digests` from the copy and the rest of the live state, before
-                `wait` returns.
-            for_joining_workers: Whether the snapshot is for joining workers. It then uses a
-                separate buffer, which is freed when the snapshot is no longer referenced.
-            allocate: Returns the buffer for a snapshot of the given number of bytes, instead of
-                anonymous memory.
-
-        Returns:
-            A future for the snapshot. It raises `StateError` if there is not enough memory or the
-            copy is corrupted.
-        """
-        captured = _clone_volatile(capture(self._tracked))
-        self._size = captured.layout.total
-        span = part(self._size)
-        streams = side_streams(captured.tensors)
-        future: Future[Snapshot] = Future()
-
-        def copy() -> Snapshot:
-            for stream in streams:
-                torch.accelerator.set_stream(stream)
-                # CUDA spins while it waits, so the step's kernels would count as CPU time.
-                stream.synchronize()
-
-            started = time.thread_time()
-            if allocate is not None:
-                memory = allocate(len(span))
-            else:
-                memory = self._reserve(len(span), for_joining_workers=for_joining_workers)
-            write(captured, memory, span)
-            digests = (NO_DIGEST, NO_DIGEST)
-            if digest is not None:
-                digests = digest(verify_and_view_copy(captured, memory, span))
-            seconds = time.thread_time() - started
-            return Snapshot(
-                step,
-                chain,
-                generation,
-                captured.layout,
-                memory,
-                seconds=seconds,
-                offset=span.start,
-                digests=digests,
-            )
-
-        thread = threading.Thread(
-            target=resolve, args=(future, copy), name=f"snapshot-{step}", daemon=True
-        )
-        self._copy_threads.append(thread)
-        thread.start()
-        return future
-
-    def wait(self) -> None:
-        """Wait until all background copies have finished, so that parameters may be modified.
-
-        This joins their threads, so the callbacks of their futures have finished too.
-        """
-        while self._copy_threads:
-            self._copy_threads.pop().join()
-
-    def _reserve(self, size: int, *, for_joining_workers: bool) -> memoryview:
+    def acquire(self, size: int, *, for_joining_workers: bool) -> memoryview:
         """Return the memory for a snapshot, which is released with its last reference."""
         release: Callable[[SnapshotMemory], None]
         if for_joining_workers:
@@ -245,6 +141,131 @@ class Snapshotter:
                 self._idle_buffers.append(memory)
             else:
                 memory.drop()
+
+
+class Snapshotter:
+    """Takes snapshots of the tracked objects.
+
+    Call `prepare`, `begin` and `wait` from the training thread.
+
+    Args:
+        spill: The directory to use if memory is short. Defaults to the system's temporary
+            directory.
+        max_cached_bytes: The size in bytes of the largest state for which a buffer is kept between
+            snapshots.
+    """
+
+    def __init__(
+        self,
+        tracked: Tracked,
+        *,
+        spill: Path | None = None,
+        max_cached_bytes: int = 0,
+    ) -> None:
+        self._tracked = tracked
+        self._pool = _SnapshotPool(spill, max_cached_bytes)
+        self._copy_threads: list[threading.Thread] = []
+
+    def measure(self) -> int:
+        """Return the size of the state in bytes.
+
+        Call this after the first step, when optimizer state exists.
+        """
+        size = capture(self._tracked).layout.total
+        self._pool.set_state_size(size)
+        return size
+
+    def prepare(self, part: Callable[[int], range] = _whole_state) -> None:
+        """Allocate the buffer that is kept between snapshots, if any, in the background.
+
+        See `begin` for ``part``.
+        """
+        self.measure()
+        self._pool.prepare(part)
+
+    def reserve_for_joining_worker(self) -> SnapshotMemory | None:
+        """Reserve a snapshot's memory while the result is referenced. Return None on failure.
+
+        This uses the size that `measure`, `prepare` or `begin` has found last. Before any of them,
+        it reserves nothing, and the copy allocates its memory when it starts.
+        """
+        return self._pool.reserve_for_joining_worker()
+
+    def begin(
+        self,
+        step: int,
+        *,
+        chain: int,
+        generation: int,
+        part: Callable[[int], range] = _whole_state,
+        digest: Callable[[Tensors], tuple[int, int]] | None = None,
+        for_joining_workers: bool = False,
+        allocate: Callable[[int], memoryview] | None = None,
+    ) -> Future[Snapshot]:
+        """Start copying the training state to a snapshot buffer in the background.
+
+        Args:
+            chain: The rolling hash of all results before ``step``, which identifies the state.
+            part: Returns the byte range to copy, given the size of the state. By default the whole
+                state is copied.
+            digest: Computes `Snapshot.digests` from the copy and the rest of the live state, before
+                `wait` returns.
+            for_joining_workers: Whether the snapshot is for joining workers. It then uses a
+                separate buffer, which is freed when the snapshot is no longer referenced.
+            allocate: Returns the buffer for a snapshot of the given number of bytes, instead of
+                anonymous memory.
+
+        Returns:
+            A future for the snapshot. It raises `StateError` if there is not enough memory or the
+            copy is corrupted.
+        """
+        captured = _clone_volatile(capture(self._tracked))
+        self._pool.set_state_size(captured.layout.total)
+        span = part(captured.layout.total)
+        streams = side_streams(captured.tensors)
+        future: Future[Snapshot] = Future()
+
+        def copy() -> Snapshot:
+            for stream in streams:
+                torch.accelerator.set_stream(stream)
+                # CUDA spins while it waits, so the step's kernels would count as CPU time.
+                stream.synchronize()
+
+            started = time.thread_time()
+            if allocate is not None:
+                memory = allocate(len(span))
+            else:
+                memory = self._pool.acquire(len(span), for_joining_workers=for_joining_workers)
+            write(captured, memory, span)
+            digests = (NO_DIGEST, NO_DIGEST)
+            if digest is not None:
+                digests = digest(verify_and_view_copy(captured, memory, span))
+            seconds = time.thread_time() - started
+            return Snapshot(
+                step,
+                chain,
+                generation,
+                captured.layout,
+                memory,
+                seconds=seconds,
+                offset=span.start,
+                digests=digests,
+            )
+
+        thread = threading.Thread(
+            target=resolve, args=(future, copy), name=f"snapshot-{step}", daemon=True
+        )
+        self._copy_threads.append(thread)
+        thread.start()
+        return future
+
+    def wait(self) -> None:
+        """Wait until all background copies have finished, so that parameters may be modified.
+
+        This joins their threads, so the callbacks of their futures have finished too.
+        """
+        while self._copy_threads:
+            self._copy_threads.pop().join()
 
 
 def _clone_volatile(captured: Capture) -> Capture:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import dataclasses
 import itertools
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Any, Literal, Protocol
 
 import torch
@@ -59,7 +59,7 @@ class InitialSetup:
     groups: dict[str, list[list[str]]]  # The result of `Tracked.groups`.
 
 
-ROUNDS = "reknit_rounds"
+ACCUMULATION_KEY = "reknit_rounds"
 """The name under which reknit tracks the gradient accumulation schedule, if the run has one."""
 
 
@@ -110,7 +110,7 @@ class Tracked:
 
     def track_accumulation(self, accumulation: Stateful) -> None:
         """Save the gradient accumulation schedule with the script's items, until `end_training`."""
-        self.items.values[ROUNDS] = accumulation
+        self.items.values[ACCUMULATION_KEY] = accumulation
         self.refresh()
 
     def start_training(self) -> None:
@@ -120,8 +120,16 @@ class Tracked:
     def end_training(self) -> None:
         """Undo `start_training` and `track_accumulation`."""
         self.items.unfreeze()
-        self.items.values.pop(ROUNDS, None)
-        self.non_modules.pop(ROUNDS, None)
+        self.items.values.pop(ACCUMULATION_KEY, None)
+        self.non_modules.pop(ACCUMULATION_KEY, None)
+
+    def mark_as_cache(self, name: str) -> None:
+        """Exclude a buffer from the comparison between workers."""
+        self.caches.add(name)
+
+    def restore_caches(self, names: Iterable[str]) -> None:
+        """Replace the names of the caches with those of a loaded state."""
+        self.caches = set(names)
 
     def set_reseeded(self, generators: list[object]) -> None:
         """Record all random generators that are reseeded for each micro-batch."""
@@ -139,7 +147,7 @@ class Tracked:
             if isinstance(item, torch.optim.Optimizer)
         }
 
-    def saved(self) -> dict[str, Any]:
+    def items_to_save(self) -> dict[str, Any]:
         """Return the items that are sent to joining workers and saved in checkpoints."""
         return {
             name: item for name, item in self.items.values.items() if name not in self.generators
@@ -150,7 +158,7 @@ class Tracked:
 
         ``name`` may be a glob pattern.
         """
-        names = [place.name for place in self.places() if place.kind != "parameter"]
+        names = [place.name for place in self.tensor_locations() if place.kind != "parameter"]
         self._merge_rules.add(name, how, names)
 
     def has_merge_rule(self, name: str) -> bool:
@@ -192,7 +200,7 @@ class Tracked:
                 full_name = f"{name}.{path}" if path else name
                 yield full_name, module
 
-    def places(self) -> Iterator[TensorLocation]:
+    def tensor_locations(self) -> Iterator[TensorLocation]:
         """Yield the location of every parameter and then of every buffer.
 
         A shared tensor appears once per location.
@@ -300,20 +308,9 @@ class Tracked:
                 return name
         return ""
 
-    def initialize_scalers(self) -> None:
-        """Initialize the scale of each ``GradScaler``, which normally happens on first use.
-
-        A worker that is a spare or still receiving the training state computes no micro-batches.
-        It never calls ``scaler.scale``, so ``scaler.step`` would otherwise fail.
-        """
-        device = next((p.device for _, p in self.parameters()), torch.device("cpu"))
-        for item in self.non_modules.values():
-            if isinstance(item, torch.amp.GradScaler) and item.is_enabled():
-                item.scale(torch.zeros((), dtype=torch.float32, device=device))
-
     def _distinct_places(self) -> Iterator[TensorLocation]:
         seen: set[int] = set()
-        for place in self.places():
+        for place in self.tensor_locations():
             if place.tensor is not None and id(place.tensor) not in seen:
                 seen.add(id(place.tensor))
                 yield place

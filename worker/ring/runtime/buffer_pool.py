@@ -69,7 +69,7 @@ class BufferPool:
             if result.downloaded or not result.holds:
                 result.on_device = None
             if result.sending:
-                result.released = True
+                result.release_deferred = True
             else:
                 self.give(result.buffer)
 
@@ -82,8 +82,8 @@ class BufferPool:
         """Undo `hold`, and recycle a released buffer if the pool has few free ones."""
         with self._lock:
             result.holds -= 1
-            if result.released and not result.sending:
-                result.released = False  # The deferred release must happen only once.
+            if result.release_deferred and not result.sending:
+                result.release_deferred = False  # The deferred release must happen only once.
                 if len(self._free) < _RESERVE:
                     self.give(result.buffer)
 

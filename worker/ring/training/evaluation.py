@@ -231,8 +231,8 @@ class _Evaluation:
         _exit_after_hang(self._loop.job.bus, self._loop.driver, self._loop.index, reason)
 
     def _is_scored(self, batch_index: int) -> bool:
-        with self._exchange.condition:
-            return batch_index in self._exchange.table(self._key)
+        with self._exchange.locked_table(self._key) as table:
+            return batch_index in table
 
     def _score_all(self, count: int, score: Callable[[int], Sums]) -> dict[str, float]:
         """Score this worker's share, and then steal or wait until the table is complete."""
@@ -242,9 +242,9 @@ class _Evaluation:
         while True:
             generation = self._loop.job.generation
             members = _members(self._loop)
-            with exchange.condition:
-                table = exchange.table(self._key)
-                if len(table) >= count:
+            with exchange.locked_table(self._key) as table:
+                num_known = len(table)
+                if num_known >= count:
                     return table.means(count)
 
                 # The work is split again after a membership change or a rollback.
@@ -260,7 +260,7 @@ class _Evaluation:
             if batch_index is None:
                 self._publish()
                 self._loop.raise_if_ended()
-                self._wait(len(table))
+                self._wait(num_known)
                 self._requeue_unacknowledged()
             else:
                 self._score_batch(batch_index, score)
@@ -303,11 +303,8 @@ class _Evaluation:
 
     def _wait(self, num_known: int) -> None:
         """Wait for more scores, and forget the local ones that have reached the event log."""
-        exchange = self._exchange
-        with exchange.condition:
-            latest = exchange.table(self._key)
-            if len(latest) == num_known:
-                exchange.condition.wait(_POLL_SECONDS)
+        self._exchange.wait_for_scores(self._key, num_known, _POLL_SECONDS)
+        with self._exchange.locked_table(self._key) as latest:
             self._local_scores = {
                 batch_index: sums
                 for batch_index, sums in self._local_scores.items()

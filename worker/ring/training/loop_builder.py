@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import signal
 
+import torch
+
 from reknit._compat import stdlib_internals
 from reknit.bus.bus_thread import BusThread
 from reknit.config.child_process_env import WorkerContext
@@ -155,7 +157,7 @@ class LoopBuilder:
         if self._accumulation.is_enabled:
             tracked.track_accumulation(self._accumulation)
 
-        tracked.initialize_scalers()
+        _initialize_scalers(tracked)
         tracked.record_initial_setup()
         self._batches.seeder.declare(
             random_generators.find_declared(
@@ -312,6 +314,18 @@ class LoopBuilder:
         if self._context.chaos:
             hooks.append(self._faults)
         return hooks
+
+
+def _initialize_scalers(tracked: Tracked) -> None:
+    """Initialize the scale of each ``GradScaler``, which normally happens on first use.
+
+    A worker that is a spare or still receiving the training state computes no micro-batches.
+    It never calls ``scaler.scale``, so ``scaler.step`` would otherwise fail.
+    """
+    device = next((p.device for _, p in tracked.parameters()), torch.device("cpu"))
+    for item in tracked.non_modules.values():
+        if isinstance(item, torch.amp.GradScaler) and item.is_enabled():
+            item.scale(torch.zeros((), dtype=torch.float32, device=device))
 
 
 def _script_handles_signals() -> bool:

@@ -10,9 +10,9 @@ Each step overwrites ``.grad``, so this script would lose half of the generator'
 
 from __future__ import annotations
 
-import collections
 import dataclasses
 from collections.abc import Iterable, Iterator
+from functools import partial
 
 import torch
 
@@ -37,6 +37,32 @@ class _History:
     # The script clears its gradients after its step.
     clears_gradients: bool = False
 
+    def record_idle(self, step: int, gradient: torch.Tensor | None) -> None:
+        """Record that the optimizer has skipped a step, and any nonzero gradient that remains."""
+        if gradient is None:
+            self.unused_since = None
+        elif self.unused_since is None and torch.isfinite(gradient).all():
+            self.unused_since = step
+
+    def record_cleared(self) -> None:
+        """Record that the script has cleared the gradients after the optimizer's step."""
+        self.unused_since = None
+        self.clears_gradients = True
+
+    def record_update(self, step: int) -> None:
+        """Record that the optimizer is about to step, without any earlier unused gradient."""
+        if self.unused_since is not None:
+            self.missed_steps = self.unused_since, step
+            self.unused_since = None
+
+    def take_lost_steps(self) -> tuple[int, int] | None:
+        """Return and forget `missed_steps`, once the script is known to clear its gradients."""
+        if not self.clears_gradients:
+            return None
+        steps = self.missed_steps
+        self.missed_steps = None
+        return steps
+
 
 class LostGradientCheck(StepHook):
     """Rejects a script once an optimizer has both missed a gradient and had its gradients cleared.
@@ -46,12 +72,14 @@ class LostGradientCheck(StepHook):
 
     def __init__(self, tracked: Tracked) -> None:
         self._optimizers = tracked.optimizers()
-        # By ID. The hooks of a wrapper may receive the optimizer inside it.
-        self._histories: dict[int, _History] = collections.defaultdict(_History)
+        self._histories = {name: _History() for name in self._optimizers}
         self._hooks = []
-        for optimizer in self._optimizers.values():
-            self._hooks.append(optimizer.register_step_post_hook(self._after_optimizer_step))
-            self._hooks.append(optimizer.register_step_pre_hook(self._before_optimizer_step))
+        for name, optimizer in self._optimizers.items():
+            # The name is bound, because the hooks of a wrapper may receive the optimizer inside it.
+            self._hooks += [
+                optimizer.register_step_post_hook(partial(self._after_optimizer_step, name)),
+                optimizer.register_step_pre_hook(partial(self._before_optimizer_step, name)),
+            ]
         # The latest step whose gradient was written to `.grad`.
         self._applied_step: int | None = None
         # The latest step that was inspected. A script can iterate over a step again.
@@ -74,63 +102,48 @@ class LostGradientCheck(StepHook):
             return
         self._entered_step = step
 
-        stepped = []
-        idle = []
-        for optimizer in self._optimizers.values():
-            if self._histories[id(optimizer)].has_stepped:
-                stepped.append(optimizer)
-            else:
-                idle.append(optimizer)
+        stepped = [name for name, history in self._histories.items() if history.has_stepped]
         if not stepped:
             return  # `GradientUseCheck` covers this case.
 
-        used = {id(p) for optimizer in stepped for p in parameters_of(optimizer)}
-        for optimizer in idle:
-            history = self._histories[id(optimizer)]
-            gradient = first_nonzero_gradient(
-                p for p in parameters_of(optimizer) if id(p) not in used
-            )
-            if gradient is None:
-                history.unused_since = None
-            elif history.unused_since is None and torch.isfinite(gradient).all():
-                history.unused_since = self._applied_step
+        used = {id(p) for name in stepped for p in parameters_of(self._optimizers[name])}
+        for name, optimizer in self._optimizers.items():
+            if name not in stepped:
+                unused = (p for p in parameters_of(optimizer) if id(p) not in used)
+                gradient = first_nonzero_gradient(unused)
+                self._histories[name].record_idle(self._applied_step, gradient)
 
-        for optimizer in stepped:
-            self._check_if_cleared(optimizer, step)
+        for name in stepped:
+            self._record_if_cleared(name, step)
 
-    def _check_if_cleared(self, optimizer: torch.optim.Optimizer, step: int) -> None:
-        history = self._histories[id(optimizer)]
-        is_relevant = step < script_misuse.EARLY or history.missed_steps is not None
-        if is_relevant and first_nonzero_gradient(parameters_of(optimizer)) is None:
-            history.unused_since = None
-            history.clears_gradients = True
-            self._check_lost_gradients(optimizer)
+    def _record_if_cleared(self, name: str, step: int) -> None:
+        history = self._histories[name]
+        # Reading gradients waits for the device, so later steps do it only after a missed gradient.
+        should_inspect = step < script_misuse.EARLY or history.missed_steps is not None
+        if should_inspect and first_nonzero_gradient(parameters_of(self._optimizers[name])) is None:
+            history.record_cleared()
+            self._check_lost_gradients(name)
 
-    def _after_optimizer_step(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
-        self._histories[id(optimizer)].has_stepped = True
+    def _after_optimizer_step(self, name: str, *_: object) -> None:
+        self._histories[name].has_stepped = True
 
-    def _before_optimizer_step(self, optimizer: torch.optim.Optimizer, *_: object) -> None:
+    def _before_optimizer_step(self, name: str, *_: object) -> None:
         """Detect a step that lacks an earlier, unused gradient, which may reject the script."""
-        history = self._histories[id(optimizer)]
-        if history.unused_since is not None:
-            assert self._applied_step is not None
-            history.missed_steps = history.unused_since, self._applied_step
-            history.unused_since = None
-            self._check_lost_gradients(optimizer)
+        if self._applied_step is not None:
+            self._histories[name].record_update(self._applied_step)
+            self._check_lost_gradients(name)
 
-    def _check_lost_gradients(self, optimizer: torch.optim.Optimizer) -> None:
+    def _check_lost_gradients(self, name: str) -> None:
         """Reject a script that skips optimizer steps and expects the gradients to accumulate.
 
         A script that clears the gradients after the optimizer's step assumes that they are kept
         until then.
         """
-        history = self._histories[id(optimizer)]
-        if not history.clears_gradients or history.missed_steps is None:
+        lost_steps = self._histories[name].take_lost_steps()
+        if lost_steps is None:
             return
 
-        since, step = history.missed_steps
-        history.missed_steps = None
-        name = next(name for name, candidate in self._optimizers.items() if candidate is optimizer)
+        since, step = lost_steps
         script_misuse.refuse(
             step,
             f"lost gradient of {name}",

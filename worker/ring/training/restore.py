@@ -152,11 +152,11 @@ class ReplicaRestorer:
         run = self._driver.context.run
         return restore_order(headers, position_in(run, saved), restored=position_in(run, last))
 
-    def restore(self, position: int, ledger: LedgerQueue) -> RestoredState:
+    def restore(self, committed_steps: int, ledger: LedgerQueue) -> RestoredState:
         """Restore the latest valid state, and return its position.
 
         Args:
-            position: The number of committed steps in this worker's current weights.
+            committed_steps: The number of committed steps in this worker's current weights.
             ledger: Receives the step records that were saved with a memory snapshot.
 
         Raises:
@@ -175,7 +175,7 @@ class ReplicaRestorer:
 
         # A state that the script has loaded counts only while it is unchanged. Saved states from
         # before its step are then ignored.
-        has_initial_weights = position == 0 and not driver.state.weights_corrupted
+        has_initial_weights = committed_steps == 0 and not driver.state.weights_corrupted
         preloaded_steps = self._preloaded_steps if has_initial_weights else 0
         saved = None
         store_error = None
@@ -196,10 +196,13 @@ class ReplicaRestorer:
         if driver.context.checkpoint_dir:
             checkpoint, skipped_checkpoints = self._wait_for_checkpoint(store_error)
             skipped += skipped_checkpoints
-            if checkpoint is not None and self._resume_step(checkpoint.manifest) >= preloaded_steps:
-                return self._restore_checkpoint(checkpoint, skipped)
+            if checkpoint is not None:
+                step = self._resume_step(checkpoint.manifest)
+                self._check_resumable(checkpoint.manifest, step)
+                if step >= preloaded_steps:
+                    return self._restore_checkpoint(checkpoint, step, skipped)
 
-        if position > 0 or driver.state.weights_corrupted:
+        if committed_steps > 0 or driver.state.weights_corrupted:
             raise StateError(
                 "no worker has the state of the run, and this worker no longer has its initial "
                 "weights",
@@ -211,10 +214,9 @@ class ReplicaRestorer:
         return self._use_initial_state(preloaded_steps, skipped)
 
     def _restore_checkpoint(
-        self, checkpoint: CheckpointReader, skipped: tuple[str, ...]
+        self, checkpoint: CheckpointReader, step: int, skipped: tuple[str, ...]
     ) -> RestoredState:
         manifest = checkpoint.manifest
-        step = self._resume_step(manifest)
         read = functools.partial(self._read, checkpoint)
         serialization.load(self._tracked, checkpoint.index.layout, read)
         self._warn_if_schedule_is_outdated(manifest, step)
@@ -354,7 +356,7 @@ class ReplicaRestorer:
                 earlier = dataclasses.replace(schedule, seed=manifest.seed)
             else:
                 earlier = schedule_of(terms)
-            step = schedule.resume_step(earlier, manifest.step)
+            return schedule.resume_step(earlier, manifest.step)
         except UsageError as error:
             raise CheckpointError(
                 f"cannot resume from checkpoint {manifest.checkpoint} (step {manifest.step}): "
@@ -362,15 +364,17 @@ class ReplicaRestorer:
                 hint=error.hint,
             ) from error
 
-        if terms is not None:
-            self._warn_if_rounding_differs(terms)
+    def _check_resumable(self, manifest: Manifest, step: int) -> None:
+        """Warn about changed rounding, and reject a ``step`` beyond the end of this run."""
+        schedule = self._schedule
+        if manifest.terms is not None:
+            self._warn_if_rounding_differs(manifest.terms)
         if step > schedule.steps:
             raise CheckpointError(
                 f"checkpoint {manifest.checkpoint} is at step {manifest.step}, but this run has "
                 f"only {schedule.steps} steps in {schedule.epochs} epochs",
                 hint="pass the total number of epochs to ring.steps, including the completed ones",
             )
-        return step
 
     def _warn_if_rounding_differs(self, terms: Terms) -> None:
         block_size = self._driver.state.config.block_size

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
+import dataclasses
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 
 import xxhash
 
@@ -72,6 +74,19 @@ def _first_needed(run_events: list[Received], step: int) -> int:
     return min(earlier[-2:], default=1)
 
 
+@dataclasses.dataclass(slots=True)
+class _EvaluationRecord:
+    """What the event log contains about one evaluation."""
+
+    step: int
+    table: ScoreTable = dataclasses.field(default_factory=ScoreTable)
+    # The arrival time of each worker's latest scores.
+    last_seen: dict[str, float] = dataclasses.field(default_factory=dict)
+    # Whether its result was published. A rollback keeps this flag: the key contains the rolling
+    # hash, so it recurs only after the same sequence of all-reduce results.
+    is_finished: bool = False
+
+
 class ScoreExchange:
     """Exchanges per-micro-batch evaluation results (scores) between workers through the event log.
 
@@ -79,7 +94,6 @@ class ScoreExchange:
     also arrive through the log, so all workers see the same first score for a micro-batch.
 
     Attributes:
-        condition: Guards the tables, and is notified when one of them changes.
         hang_timeout: The time in seconds that a micro-batch may take after the last step, or None
             for no limit.
     """
@@ -87,19 +101,13 @@ class ScoreExchange:
     def __init__(
         self, bus: BusThread, context: WorkerContext, step: int, raise_if_ended: Callable[[], None]
     ) -> None:
-        self.condition = threading.Condition()
+        # Guards the records, and is notified when one of them changes.
+        self._condition = threading.Condition()
         self._bus = bus
         self._job = context.job
         self._run = context.run
         self._worker = context.worker
-        # The scores and the training step of each evaluation, by its key.
-        self._tables: dict[str, ScoreTable] = {}
-        self._steps: dict[str, int] = {}
-        # The arrival time of the latest scores, by evaluation and worker.
-        self._last_seen: dict[tuple[str, str], float] = {}
-        # The evaluations whose result is already in the event log. A rollback keeps them: a key
-        # contains the rolling hash, so it recurs only after the same sequence of results.
-        self._finished: set[str] = set()
+        self._records: dict[str, _EvaluationRecord] = {}  # By the key of the evaluation.
         # The generation and the step of each restore. See `_is_voided`.
         self._restored: list[tuple[int, int]] = []
         # Events of evaluations before this step are ignored.
@@ -119,16 +127,24 @@ class ScoreExchange:
         """Whether the broker is reachable."""
         return self._bus.connected
 
-    def table(self, evaluation: str) -> ScoreTable:
-        """Return the table of per-micro-batch results of an evaluation.
+    @contextlib.contextmanager
+    def locked_table(self, evaluation: str) -> Iterator[ScoreTable]:
+        """Provide an evaluation's scores, which the bus thread cannot modify inside the block."""
+        with self._condition:
+            record = self._records.get(evaluation)
+            yield ScoreTable() if record is None else record.table
 
-        Hold ``condition`` while reading it.
-        """
-        return self._tables.setdefault(evaluation, ScoreTable())
+    def wait_for_scores(self, evaluation: str, num_known: int, timeout: float) -> None:
+        """Wait for an event, unless the number of scores already differs from ``num_known``."""
+        with self.locked_table(evaluation) as table:
+            if len(table) == num_known:
+                self._condition.wait(timeout)
 
     def last_seen(self, evaluation: str, worker: str) -> float:
         """Return the monotonic time at which a worker's latest scores arrived, or else 0."""
-        return self._last_seen.get((evaluation, worker), 0.0)
+        with self._condition:
+            record = self._records.get(evaluation)
+            return 0.0 if record is None else record.last_seen.get(worker, 0.0)
 
     def post(self, part: EvaluationPart) -> None:
         """Publish some scores, or queue them while the broker is unavailable."""
@@ -139,8 +155,9 @@ class ScoreExchange:
 
         The broker deduplicates the events of several workers.
         """
-        with self.condition:
-            if event.evaluation in self._finished:
+        with self._condition:
+            record = self._records.get(event.evaluation)
+            if record is not None and record.is_finished:
                 return
         # The ID is sent in a header, and the evaluation's name can contain any character.
         digest = xxhash.xxh3_128_hexdigest(event.evaluation.encode("utf-8", "surrogatepass"))
@@ -148,29 +165,23 @@ class ScoreExchange:
 
     def discard_before(self, step: int) -> None:
         """Discard the stored results of evaluations that ran before training step ``step``."""
-        with self.condition:
+        with self._condition:
             self._min_step = max(self._min_step, step)
-            expired = [key for key, at_step in self._steps.items() if at_step < self._min_step]
-            for evaluation in expired:
-                del self._steps[evaluation]
-                self._tables.pop(evaluation, None)
-            self._last_seen = {
-                (evaluation, worker): seen_at
-                for (evaluation, worker), seen_at in self._last_seen.items()
-                if evaluation in self._steps
+            self._records = {
+                key: record
+                for key, record in self._records.items()
+                if record.step >= self._min_step
             }
-            self._finished &= self._steps.keys()
 
     def _on_event(self, received: Received) -> None:
         event = received.event
         if isinstance(event, CheckpointRestored) and event.run == self._run:
             self._invalidate(event.generation, event.step)
         elif isinstance(event, EvaluationPart | EvaluationFinished) and event.run == self._run:
-            with self.condition:
+            with self._condition:
                 if event.step >= self._min_step:
-                    self._steps[event.evaluation] = event.step
                     self._add(event)
-                    self.condition.notify_all()
+                    self._condition.notify_all()
 
     def _is_voided(self, part: EvaluationPart) -> bool:
         """Return whether the scores belong to a step that a restore has rolled back."""
@@ -180,13 +191,14 @@ class ScoreExchange:
         )
 
     def _add(self, event: EvaluationPart | EvaluationFinished) -> None:
+        record = self._records.setdefault(event.evaluation, _EvaluationRecord(event.step))
         if isinstance(event, EvaluationFinished):
-            self._finished.add(event.evaluation)
+            record.is_finished = True
             return
         if self._is_voided(event):
             return
 
-        self._last_seen[event.evaluation, event.worker] = time.monotonic()
+        record.last_seen[event.worker] = time.monotonic()
         try:
             scores = unpack(event.scores)
         except ValueError as error:
@@ -197,7 +209,7 @@ class ScoreExchange:
                 reason=str(error),
             )
             return
-        differences = self.table(event.evaluation).add(event.worker, event.generation, scores)
+        differences = record.table.add(event.worker, event.generation, scores)
         if differences and event.worker == self._worker:
             self._report_differences(event, differences)
 
@@ -225,9 +237,9 @@ class ScoreExchange:
 
     def _invalidate(self, generation: int, step: int) -> None:
         """Drop the scores that a restore to ``step`` in ``generation`` has rolled back."""
-        with self.condition:
+        with self._condition:
             self._restored.append((generation, step))
-            for evaluation, at_step in self._steps.items():
-                if at_step >= step:
-                    self.table(evaluation).invalidate_before(generation)
-            self.condition.notify_all()
+            for record in self._records.values():
+                if record.step >= step:
+                    record.table.invalidate_before(generation)
+            self._condition.notify_all()

@@ -283,7 +283,8 @@ class GradientUseCheck(StepHook):
         """Return whether the step has a finite, nonzero gradient that no optimizer has used."""
         if not self._optimizers or self._has_stepped or self._is_step_nonfinite:
             return False
-        if not self._versions_before_update and not self._optimizer_ever_stepped:
+        can_detect_manual_update = bool(self._versions_before_update)  # Only in the early steps.
+        if not can_detect_manual_update and not self._optimizer_ever_stepped:
             return False  # The script may be updating the weights by hand.
 
         gradients = [p.grad for p in self._flat.parameters if p.grad is not None]

@@ -27,7 +27,7 @@ class StateDigests:
     def start(self, downloads: Downloads) -> None:
         """Start to hash the weights on their device."""
         self.weights.renew()
-        self._checksums = self.weights.start(downloads)
+        self._checksums = self.weights.start_checksum_download(downloads)
 
     def finish(self) -> tuple[int, int]:
         """Return the digest and the sketch of the weights. The downloads must be complete."""

@@ -224,6 +224,8 @@ class StateFetcher:
         self._sock: socket.socket | None = None
         self._thread: threading.Thread | None = None
         self._is_stopped = False
+        # The number of sources that had reached the step, but did not finish their copy in time.
+        self._slow_copies = 0
         self.failures: list[str] = []  # The latest errors, for diagnostics.
 
     def set_sources(self, members: Sequence[Member], generation: int) -> None:
@@ -345,14 +347,22 @@ class StateFetcher:
             peer_connection.send(sock, {"at_least": min_step})
             requested_at = time.monotonic()
             while "at" in (reply := peer_connection.receive(sock, _MAX_HEADER_BYTES)):
-                # In a paused run, other members may be further ahead.
-                if time.monotonic() > requested_at + _SOURCE_TIMEOUT:
-                    raise Broken(f"is at step {reply['at']}, but step {min_step} was requested")
+                self._check_progress(int(reply["at"]), min_step, time.monotonic() - requested_at)
             if "never" in reply:
                 raise StateNotSerializable(str(reply["never"]))
             if "cannot" in reply:
                 raise Broken(str(reply["cannot"]))
             return _receive_copy(sock, reply)
+
+    def _check_progress(self, source_step: int, min_step: int, waited: float) -> None:
+        """Raise `Broken` if a different source should be tried after `waited` seconds."""
+        if source_step < min_step:
+            if waited > _SOURCE_TIMEOUT:  # In a paused run, other members may be further ahead.
+                raise Broken(f"is at step {source_step}, but step {min_step} was requested")
+        elif waited > _SOURCE_TIMEOUT * 2**self._slow_copies:
+            # The source may be stuck, or the state may be large, so the next source gets more time.
+            self._slow_copies += 1
+            raise Broken(f"did not copy its state within {waited:.0f} s")
 
     def _cancelled(self) -> bool:
         return self._is_stopped or self._request is None

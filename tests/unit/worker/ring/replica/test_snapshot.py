@@ -137,14 +137,14 @@ def test_prepared_memory_is_used() -> None:
     snapshotter.prepare()
     snapshot = take(snapshotter, 1)
     assert restored(snapshot) == 1
-    assert len(snapshotter._idle_buffers) == 0
+    assert len(snapshotter._pool._idle_buffers) == 0
 
 
 def test_no_buffer_is_kept_when_state_is_too_large() -> None:
     snapshotter = Snapshotter(Tracked(model=Model(1)), max_cached_bytes=1000)
     snapshotter.prepare()
     assert restored(take(snapshotter, 1)) == 1
-    assert snapshotter._idle_buffers == []
+    assert snapshotter._pool._idle_buffers == []
 
 
 def test_partial_snapshot_holds_only_its_byte_range() -> None:
