@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import threading
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from typing import Any
 
 import msgspec
@@ -26,6 +26,7 @@ from reknit.events import (
 )
 from reknit.worker.process.current_session import BROKER_TIMEOUT, ActiveSession
 from reknit.worker.process.failure import Left, failure
+from reknit.worker.process.lease_loops import LeaseLoops
 
 from .shard_queue import REPORT_INTERVAL, ShardProgress, ShardQueue
 
@@ -42,7 +43,7 @@ class LeaseClient:
 
     The script's thread alternates between :meth:`take` and :meth:`finish`, and then calls
     :meth:`close`. :meth:`release_shards` follows after a short delay, or earlier through
-    ``session.return_shards``. The bus thread runs ``_on_event`` and ``_tick``, so ``_condition``
+    ``session.leases``. The bus thread runs ``_on_event`` and ``_tick``, so ``_condition``
     guards all mutable fields.
 
     Args:
@@ -66,14 +67,13 @@ class LeaseClient:
         self._closed_at: float | None = None
         self._has_released_shards = False
         # The previous lease loop may still hold shards, because it releases them with a delay.
-        if session.return_shards is not None:
-            session.return_shards()
+        session.leases.release_shards()
 
-        session.open_leases += 1
+        session.leases.open()
         try:
             self._subscription = self._subscribe()
         except BaseException:
-            session.open_leases -= 1
+            session.leases.close()
             raise
         self._bus.post(context.job, open_event)
         self._stop_timer = self._bus.every(REPORT_INTERVAL, self._tick)
@@ -132,8 +132,7 @@ class LeaseClient:
 
         Unfinished shards are released to other workers shortly afterwards.
         """
-        self._session.open_leases -= 1
-        self._session.return_shards = self.release_shards
+        self._session.leases.close(self.release_shards)
         with self._condition:
             self._closed_at = time.monotonic()
             # Later failures of the script must not be attributed to a shard.
@@ -261,8 +260,7 @@ class LeaseSession:
     def __init__(self, context: WorkerContext) -> None:
         self.context = context
         self.leave_reason: str | None = None
-        self.open_leases = 0
-        self.return_shards: Callable[[], None] | None = None
+        self.leases = LeaseLoops()
         self.bus = BusThread(context.endpoint, context.worker)
         self.bus.start(timeout=BROKER_TIMEOUT)
 
@@ -282,5 +280,5 @@ class LeaseSession:
             Left: If no lease is open, so that there is no shard to finish.
         """
         self.leave_reason = reason or "the worker was drained"
-        if not self.open_leases:
+        if not self.leases.is_running:
             raise Left(self.leave_reason)

@@ -8,12 +8,13 @@ from __future__ import annotations
 import os
 import shlex
 import sys
-from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Protocol
 
 from reknit._utils.errors import UsageError
 from reknit.config.child_process_env import WORKER, WorkerContext, from_env
+
+from .lease_loops import LeaseLoops
 
 if TYPE_CHECKING:
     from reknit.bus.bus_thread import BusThread
@@ -32,10 +33,8 @@ class ActiveSession(Protocol):
     has_ring: bool
     # Why this worker was asked to leave, or None if it was not.
     leave_reason: str | None
-    # The number of running lease loops. They check `leave_reason` between shards.
-    open_leases: int
-    # Returns the unfinished shards of the last lease loop.
-    return_shards: Callable[[], None] | None
+    # The script's loops over leases.
+    leases: LeaseLoops
 
     @property
     def bus(self) -> BusThread | None:

@@ -9,7 +9,7 @@ import os
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 
 from reknit import telemetry
 from reknit._utils.errors import UnsupportedInRingMode, UsageError
@@ -18,6 +18,7 @@ from reknit.config.child_process_env import Endpoint, WorkerContext
 from reknit.worker.process import current_session
 from reknit.worker.process.current_session import BROKER_TIMEOUT
 from reknit.worker.process.failure import Left, failure
+from reknit.worker.process.lease_loops import LeaseLoops
 from reknit.worker.ring.data.batches import Batches
 from reknit.worker.ring.gradients.accumulation import Accumulation
 from reknit.worker.ring.protocol.verification import Diverged
@@ -71,10 +72,7 @@ class Session:
         self.bus: BusThread | None = None
         # Why `drain` was called, or None. `run` repeats a request that preceded training.
         self.leave_reason: str | None = None
-        # The number of running lease loops, which check `leave_reason` between shards.
-        self.open_leases = 0
-        # Set by a lease client whose loop has ended. `close` calls it to give up its shards.
-        self.return_shards: Callable[[], None] | None = None
+        self.leases = LeaseLoops()
         self._reported_error: BaseException | None = None
         self._sink: EventSink = EventSink()
         if context is not None:
@@ -224,7 +222,7 @@ class Session:
             threading.Thread(
                 target=request, args=(self.leave_reason,), name="drain", daemon=True
             ).start()
-        elif not self.open_leases:
+        elif not self.leases.is_running:
             raise Left(self.leave_reason)
 
     def leave_loop(self) -> None:
@@ -251,8 +249,7 @@ class Session:
             if is_leaving and not failed:
                 current_session.mark_left()
 
-        if self.return_shards is not None:
-            self.return_shards()
+        self.leases.release_shards()
         self._sink.close()
         if failed and self.bus is not None:
             return
