@@ -34,6 +34,7 @@ from reknit.worker.reduction.flat_layout import Section, Shape
 from reknit.worker.reduction.pool import ServerPool
 from reknit.worker.ring.collective import all_reduce
 from reknit.worker.ring.collective.all_reduce import route
+from reknit.worker.ring.collective.local_gradients import LocalGradients
 from reknit.worker.ring.collective.server_transport import ServerTransport
 from reknit.worker.ring.collective.step_agreement import StepDecision, StepRequests
 
@@ -206,19 +207,24 @@ class RingPeer:
         work = all_reduce.Reduction(
             step=self._step,
             slots=self._slots,
-            shape=shape,
             route=self._where,
             previous=self._previous,
             following=self._following,
-            allocate=lambda _shape: result,
             chain=self._chain,
-            wait_for_sums=lambda: [
-                SlotSum(n, n + 1, buffer)
-                for n, buffer in enumerate(self._own, self._where.slots_before)
-            ],
-            requests=lambda: StepRequests(chain=self._chain),
-            decide=lambda requests: StepDecision(
-                self._owners, chain=requests.chain, servers_changed=requests.servers_changed
+            gradients=LocalGradients(
+                wait_for_sums=lambda: [
+                    SlotSum(n, n + 1, buffer)
+                    for n, buffer in enumerate(self._own, self._where.slots_before)
+                ]
+            ),
+            control=all_reduce.ControlCallbacks(
+                requests=lambda: StepRequests(chain=self._chain),
+                decide=lambda requests: StepDecision(
+                    self._owners, chain=requests.chain, servers_changed=requests.servers_changed
+                ),
+            ),
+            buffers=all_reduce.ReductionBuffers(
+                shape, self._where.size, allocate=lambda _shape: result
             ),
         )
         _, self._chain = work.run() if self._transport is None else self._transport.reduce(work)

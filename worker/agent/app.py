@@ -356,7 +356,7 @@ class Agent:
     def _on_heartbeat(self, _job: str, heartbeat: AnyHeartbeat) -> None:
         if isinstance(heartbeat, WorkerHeartbeat) and heartbeat.worker in self._workers.running:
             running = self._workers.running[heartbeat.worker]
-            running.step = max(running.step, heartbeat.step)
+            running.record_step(heartbeat.step)
             self._saver.on_heartbeat(heartbeat, time.monotonic())
 
     def _on_signal(self, number: int) -> None:

@@ -58,7 +58,7 @@ class DeathNotices:
             return
         worker, lock = self._living.pop(pid)
         if code != 0:
-            death = ConfirmedExit(worker, pid, generation=lock.note)
+            death = ConfirmedExit(worker, pid, generation=lock.generation)
             self._died_at[death] = time.monotonic()
 
     def poll(self, world: WorldChanged | None) -> str | None:

@@ -94,7 +94,7 @@ class GroupSaver(Saver):
         self._loop = asyncio.get_running_loop()
         self._running_save: _RunningSave | None = None  # None unless it is running.
         self._leading = asyncio.Lock()
-        snapshots.on_request = self._on_request
+        snapshots.set_request_handler(self._on_request)
 
     async def _try_to_save(self, *, after_failure: bool) -> str | None:
         """Return why the save has failed, or None if it has succeeded or was not necessary."""

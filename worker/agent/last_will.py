@@ -68,7 +68,7 @@ class LastWill:
         The number is stored in the lock's shared `note`, which the guard reads after the agent's
         death. While it is 0, the guard publishes nothing.
         """
-        self._lock.note = seq
+        self._lock.joined_seq = seq
 
     @property
     def text(self) -> str:
@@ -162,7 +162,7 @@ class WillPublisher:
         return None
 
     def _publish(self, bus: BusThread) -> None:
-        joined = self._lock.note
+        joined = self._lock.joined_seq
         if not joined:
             return  # The node never joined.
         node = self._will.node

@@ -99,7 +99,7 @@ class RankOutput:
             is_terminal = console is not None and os.isatty(console)
             if is_terminal and file is None:
                 direct.append(stream)
-        running.is_congested = lambda: self._writer.full
+        running.pause_output_while(lambda: self._writer.full)
         return direct
 
     def warn_once(self, warning: str) -> None:

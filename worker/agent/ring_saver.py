@@ -79,7 +79,7 @@ class RingSaver(Saver):
 
         request = RingSave(
             context=context,
-            memory=self._snapshots.shared_paths(),
+            memory=self._snapshots.ensure_shared_files(),
             terms=terms,
             generation=world.generation,
             restored=self._saved.restored,

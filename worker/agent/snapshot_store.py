@@ -59,8 +59,7 @@ class SnapshotStore:
         self._saved_after_failure = False
         # The nodes that may hold the other parts of this node's snapshots.
         self.peers = Peers(0, {})
-        # Returns the reply to a request of another agent. `GroupSaver` sets it, and reads `peers`.
-        self.on_request: Callable[[bytes], bytes] | None = None
+        self._request_handler: Callable[[bytes], bytes] | None = None
 
         serve = functools.partial(
             transfer.serve,
@@ -75,6 +74,10 @@ class SnapshotStore:
     def set_peers(self, peers: Peers) -> None:
         """Record the snapshot addresses of the nodes, as a rank has reported them."""
         self.peers = peers
+
+    def set_request_handler(self, handler: Callable[[bytes], bytes]) -> None:
+        """Register the function that replies to other agents. It runs on the server's threads."""
+        self._request_handler = handler
 
     def listen(self) -> str:
         """Start serving state snapshots to other nodes.
@@ -130,7 +133,7 @@ class SnapshotStore:
         # step must be repeated.
         return after_failure and not self._saved_after_failure
 
-    def shared_paths(self) -> tuple[str, ...]:
+    def ensure_shared_files(self) -> tuple[str, ...]:
         """Return the paths of the files that ring workers share. The first call creates them."""
         if self._context.mode != "ring":
             return ()
@@ -191,8 +194,8 @@ class SnapshotStore:
             return os.dup(self._files[name])
 
     def _reply(self, request: bytes) -> bytes:
-        assert self.on_request is not None
-        return self.on_request(request)
+        assert self._request_handler is not None
+        return self._request_handler(request)
 
     def _accept(self) -> None:
         if self._listener is not None:

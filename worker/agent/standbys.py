@@ -44,16 +44,92 @@ class AgentCallbacks:
     Attributes:
         fork: Forks a standby for a worker.
         start_forkserver: Starts a forkserver with these modules, unless one exists.
-        is_shared: Whether that forkserver is ready.
+        is_forkserver_ready: Whether that forkserver is ready.
         publish: Publishes an event.
         report: Prints a message on the console.
     """
 
     fork: Callable[[str, StandbyRole, StandbyPlan], Awaitable[ForkedProcess]]
     start_forkserver: Callable[[tuple[str, ...]], None]
-    is_shared: Callable[[tuple[str, ...]], bool]
+    is_forkserver_ready: Callable[[tuple[str, ...]], bool]
     publish: Callable[[Event], None]
     report: Callable[[str], None]
+
+
+class _ScriptImports:
+    """Learns the script's imports from the local workers, and publishes them for other nodes.
+
+    Attributes:
+        records: The imports that local workers and other nodes have reported.
+        failed_modules: The modules that a standby could not import.
+    """
+
+    def __init__(self, run: str, agent: AgentCallbacks) -> None:
+        self._run = run
+        self._agent = agent
+        self.records = ImportRecords()
+        self.failed_modules: set[str] = set()
+        self._should_publish = False  # Whether this node publishes its record for other nodes.
+        self._has_published = False
+
+    def reset(self) -> None:
+        """Forget all imports, and publish the next record again."""
+        self.records = ImportRecords()
+        self.failed_modules = set()
+        self._has_published = False
+
+    def start_recording(
+        self, worker: str, role: StandbyRole, connection: socket.socket, *, publish: bool
+    ) -> None:
+        """See :meth:`Standbys.start_recording`."""
+        recording = self.records.start_recording(worker, role)
+        self._should_publish |= publish
+        # Messages may still be waiting when the process has been reaped.
+        connection = connection.dup()
+        asyncio.get_running_loop().add_reader(
+            connection, self._receive_imports, recording, connection
+        )
+
+    def publish_once(self, roles: dict[str, StandbyRole]) -> None:
+        """Publish the record, if this node should, once the given workers have started up."""
+        if not self._should_publish or self._has_published:
+            return
+        # All nodes keep only what the published records have in common, so an incomplete one would
+        # last for the run.
+        if not roles or not self.records.have_started_up(roles):
+            return
+        common = self.records.common()
+        if common is not None:
+            self._has_published = True
+            self._agent.publish(
+                ImportsRecorded(run=self._run, imports=msgpack_codec.encode(common))
+            )
+
+    def note_failure(self, module: str, error: str) -> None:
+        """Exclude a module from later standbys, and report that once."""
+        if module not in self.failed_modules:
+            self.failed_modules.add(module)
+            self._agent.report(
+                f"restarts will be slower, because a standby process cannot import {module}: "
+                f"{error}"
+            )
+
+    def _receive_imports(self, recording: Recording, connection: socket.socket) -> None:
+        match channel.receive(connection):
+            case channel.ModulesInherited(modules=modules):
+                recording.record = record.extend(recording.record, shared=modules)
+            case channel.Imported(recorded=entry):
+                recording.record = record.extend(recording.record, [entry])
+            case channel.ImportingTorch():
+                self._agent.start_forkserver(record.TORCH)
+            # The standby was activated while it was importing.
+            case channel.ImportFailed(module=module, error=error):
+                self.note_failure(module, error)
+            case channel.StartedUp():
+                recording.has_started_up = True
+            case None:
+                asyncio.get_running_loop().remove_reader(connection)
+                connection.close()
 
 
 class Standbys:
@@ -74,11 +150,7 @@ class Standbys:
         self._context = context
         self._agent = agent
 
-        # What the script imports.
-        self._records = ImportRecords()
-        self._failed_modules: set[str] = set()  # The modules that a standby could not import.
-        self._should_publish = False  # Whether this node publishes its record for other nodes.
-        self._has_published = False
+        self._imports = _ScriptImports(context.run, agent)
 
         # The standbys and their roles, by worker.
         self._roles: dict[str, StandbyRole] = {}
@@ -108,7 +180,7 @@ class Standbys:
         # Libraries size their thread pools when they are loaded.
         if self._context.ranks.numa_binding != "off":
             return ()
-        common = self._records.common()
+        common = self._imports.records.common()
         if common is None:
             return ()
         return record.shared_modules(common)
@@ -116,7 +188,7 @@ class Standbys:
     @property
     def depends_on_rank(self) -> bool:
         """Whether a change of the ranks slows a restart down without :meth:`plan_roles`."""
-        common = self._records.common()
+        common = self._imports.records.common()
         if self._status == "off" or common is None:
             return False
         return record.may_read_rank(self._standby_imports(common))
@@ -131,8 +203,8 @@ class Standbys:
                     self._adopt(msgpack_codec.decode(event.imports, ImportRecord))
 
     def _adopt(self, published: ImportRecord) -> None:
-        self._records.adopt(published)
-        if not self._records.has_local_recordings:  # Local records may still be growing.
+        self._imports.records.adopt(published)
+        if not self._imports.records.has_local_recordings:  # Local records may still be growing.
             self._agent.start_forkserver(self.shared_modules)
 
     def start_recording(
@@ -148,17 +220,11 @@ class Standbys:
             connection: The worker's import channel.
             publish: Whether this node publishes the script's imports for the other nodes.
         """
-        recording = self._records.start_recording(worker, role)
+        self._imports.start_recording(worker, role, connection, publish=publish)
         self._roles[worker] = role
         self._planned_roles = None
-        self._should_publish |= publish
         if self._status == "ready":
             self._status = "preparing"
-        # Messages may still be waiting when the process has been reaped.
-        connection = connection.dup()
-        asyncio.get_running_loop().add_reader(
-            connection, self._receive_imports, recording, connection
-        )
 
     def keep_only(self, has_role: Callable[[str], bool]) -> None:
         """Forget the workers that no longer have a role. :meth:`maintain` stops their standbys."""
@@ -197,31 +263,37 @@ class Standbys:
         """
         if self._status == "off":
             return
-        roles = self._roles if self._planned_roles is None else self._planned_roles
+        roles = dict(self._wanted_roles)
         self._discard_outdated(roles)
         if not self._can_start_standbys():
             self._status = "preparing"
             return
 
-        self._publish()
+        self._imports.publish_once(self._roles)
         self._agent.start_forkserver(self.shared_modules)
         missing = self._missing_standbys(roles)
         free_bytes = measure_free_bytes()
         if self._lacks_memory(missing, free_bytes, total_bytes):
             self._turn_off(free_bytes)
             return
-        if not self._agent.is_shared(self.shared_modules):
+        if not self._agent.is_forkserver_ready(self.shared_modules):
             self._status = "preparing"
             return
 
         if time.monotonic() >= self._retry_at:
             for worker, imports in missing.items():
-                await self._start(worker, roles[worker], imports)
+                # The roles may have changed during the previous fork.
+                if self._wanted_roles.get(worker) == roles[worker]:
+                    await self._start(worker, roles[worker], imports)
         if missing or not all(standby.is_ready for standby in self._standbys.values()):
             self._status = "preparing"
         else:
             self._status = "ready"
             self._announce_once()
+
+    @property
+    def _wanted_roles(self) -> Mapping[str, StandbyRole]:
+        return self._roles if self._planned_roles is None else self._planned_roles
 
     def _discard_outdated(self, roles: Mapping[str, StandbyRole]) -> None:
         for worker, standby in list(self._standbys.items()):
@@ -238,16 +310,16 @@ class Standbys:
             return False
         if self._planned_roles is None and not self._have_workers_started_up():
             return False
-        return self._records.common() is not None
+        return self._imports.records.common() is not None
 
     def _have_workers_started_up(self) -> bool:
-        return self._records.have_started_up(self._roles)
+        return self._imports.records.have_started_up(self._roles)
 
     def _missing_standbys(self, roles: Mapping[str, StandbyRole]) -> dict[str, tuple[Import, ...]]:
         """Return the imports of each standby that should be started, by worker."""
         missing = {}
         for worker, role in roles.items():
-            imports = self._standby_imports(self._records.record_for(worker, role))
+            imports = self._standby_imports(self._imports.records.record_for(worker, role))
             if imports and worker not in self._standbys:
                 missing[worker] = imports
         return missing
@@ -283,32 +355,19 @@ class Standbys:
         """
         for worker in list(self._standbys):
             self._discard(worker)
-        self._records = ImportRecords()
+        self._imports.reset()
         self._roles = {}
         self._planned_roles = None
-        self._failed_modules = set()
-        self._has_published = False
 
     def _standby_imports(self, recorded: ImportRecord) -> tuple[Import, ...]:
         """Return the recorded imports that a standby has to perform itself."""
         packages = self._context.preload_packages.replace(",", " ").split()
         return record.standby_imports(
-            recorded, shared=self.shared_modules, packages=packages, failed=self._failed_modules
+            recorded,
+            shared=self.shared_modules,
+            packages=packages,
+            failed=self._imports.failed_modules,
         )
-
-    def _publish(self) -> None:
-        if not self._should_publish or self._has_published:
-            return
-        # All nodes keep only what the published records have in common, so an incomplete one would
-        # last for the run.
-        if not self._roles or not self._have_workers_started_up():
-            return
-        common = self._records.common()
-        if common is not None:
-            self._has_published = True
-            self._agent.publish(
-                ImportsRecorded(run=self._context.run, imports=msgpack_codec.encode(common))
-            )
 
     async def _start(self, worker: str, role: StandbyRole, imports: tuple[Import, ...]) -> None:
         try:
@@ -344,33 +403,8 @@ class Standbys:
             case channel.Ready():
                 standby.is_ready = True
             case channel.ImportFailed(module=module, error=error):
-                self._note_failure(module, error)
+                self._imports.note_failure(module, error)
                 self._discard(worker)
             case _:
                 self._retry_at = time.monotonic() + _RETRY_SECONDS
                 self._discard(worker)
-
-    def _note_failure(self, module: str, error: str) -> None:
-        if module not in self._failed_modules:
-            self._failed_modules.add(module)
-            self._agent.report(
-                f"restarts will be slower, because a standby process cannot import {module}: "
-                f"{error}"
-            )
-
-    def _receive_imports(self, recording: Recording, connection: socket.socket) -> None:
-        match channel.receive(connection):
-            case channel.ModulesInherited(modules=modules):
-                recording.record = record.extend(recording.record, shared=modules)
-            case channel.Imported(recorded=entry):
-                recording.record = record.extend(recording.record, [entry])
-            case channel.ImportingTorch():
-                self._agent.start_forkserver(record.TORCH)
-            # The standby was activated while it was importing.
-            case channel.ImportFailed(module=module, error=error):
-                self._note_failure(module, error)
-            case channel.StartedUp():
-                recording.has_started_up = True
-            case None:
-                asyncio.get_running_loop().remove_reader(connection)
-                connection.close()

@@ -8,6 +8,7 @@ worker. That membership change can arrive before or after the process is reaped.
 from __future__ import annotations
 
 import time
+from collections import defaultdict
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -31,6 +32,16 @@ class _ExitRecord:
     description: str
 
 
+@dataclass(slots=True)
+class _Departure:
+    """What is known about the end of a process. Its exit and its removal arrive in either order."""
+
+    dying_ns: int | None = None  # When it was reported as dying, since the epoch.
+    has_exited: bool = False
+    unexpected_exit: _ExitRecord | None = None
+    removal_trace: str | None = None  # The traceparent of the membership change that removed it.
+
+
 class TracingPublisher:
     """Publishes the agent's events, and records spans for the starts and exits of its workers."""
 
@@ -45,14 +56,9 @@ class TracingPublisher:
         self._startup_traces: dict[str, str] = {}
         # The local processes in the latest membership.
         self._members: set[_Process] = set()
-        # For each former member, the traceparent of the membership change that removed it.
-        self._removal_traces: dict[_Process, str] = {}
-        # When each process was reported as dying, in nanoseconds since the epoch.
-        self._dying: dict[_Process, int] = {}
-        # The unexpected exits that still wait for their entry in `_removal_traces`.
-        self._ends: dict[_Process, _ExitRecord] = {}
+        self._departures: defaultdict[_Process, _Departure] = defaultdict(_Departure)
 
-    def startup_trace(self, worker: str) -> str:
+    def start_startup_trace(self, worker: str) -> str:
         """Return the W3C `traceparent` for the startup of a new worker process."""
         if self._has_node_joined:
             trace = _start_trace("worker.started", {"worker": worker})
@@ -80,8 +86,10 @@ class TracingPublisher:
                 return
 
         for process in self._members - members:
-            self._removal_traces[process] = trace
-            self._record_exit_span(process)
+            departure = self._departures[process]
+            departure.removal_trace = trace
+            if departure.has_exited:
+                self._finish_departure(process, trace)
         self._members = members
 
     def post(self, bus: Bus, job: str, action: Post) -> None:
@@ -89,7 +97,7 @@ class TracingPublisher:
         trace = ""
         match action.event:
             case WorkerDying(worker=worker, pid=pid):
-                self._dying[_Process(worker, pid)] = time.time_ns()
+                self._departures[_Process(worker, pid)].dying_ns = time.time_ns()
             case WorkerExited(worker=worker, pid=pid) as event:
                 trace = self._record_exit(_Process(worker, pid), event)
         bus.post(job, action.event, id=action.id, trace=trace)
@@ -101,26 +109,25 @@ class TracingPublisher:
         """
         now = time.time_ns()
         startup_trace = self._startup_traces.pop(event.worker, "")
-        end = _ExitRecord(
-            self._dying.pop(process, now),
-            now,
-            describe_exit_code(event.code, out_of_memory=event.out_of_memory),
-        )
-        if event.expected:
-            self._removal_traces.pop(process, None)
-            return ""
-        self._ends[process] = end
-        has_joined = process in self._members or process in self._removal_traces
-        if not has_joined:
-            self._removal_traces[process] = startup_trace
-        self._record_exit_span(process)
-        return "" if has_joined else startup_trace
+        departure = self._departures[process]
+        departure.has_exited = True
+        if not event.expected:
+            start = now if departure.dying_ns is None else departure.dying_ns
+            description = describe_exit_code(event.code, out_of_memory=event.out_of_memory)
+            departure.unexpected_exit = _ExitRecord(start, now, description)
 
-    def _record_exit_span(self, process: _Process) -> None:
-        """Emit the span once both the exit and its trace are known, in either order."""
-        if process in self._ends and process in self._removal_traces:
-            end = self._ends.pop(process)
-            trace = self._removal_traces.pop(process)
+        if departure.removal_trace is not None:
+            self._finish_departure(process, departure.removal_trace)
+            return ""
+        if process in self._members:  # Its removal finishes the departure.
+            return ""
+        self._finish_departure(process, startup_trace)
+        return "" if event.expected else startup_trace
+
+    def _finish_departure(self, process: _Process, trace: str) -> None:
+        """Forget a process, and add a span to `trace` if its exit was unexpected."""
+        end = self._departures.pop(process).unexpected_exit
+        if end is not None:
             attributes: dict[str, telemetry.Value] = {"worker": process.worker, "pid": process.pid}
             telemetry.add(
                 trace,

@@ -86,7 +86,7 @@ class WorkerLauncher:
         callbacks = AgentCallbacks(
             fork=self._fork_standby,
             start_forkserver=self._start_shared_forkserver,
-            is_shared=forkserver.is_ready,
+            is_forkserver_ready=forkserver.is_ready,
             publish=self._publish_imports,
             report=self._agent.report,
         )
@@ -154,7 +154,7 @@ class WorkerLauncher:
         trace = ""
         if self._context.mode == "ring":
             device = action.device
-            trace = self._publisher.startup_trace(action.worker)
+            trace = self._publisher.start_startup_trace(action.worker)
         spec = self._worker_spec(action, incarnation, trace)
 
         standby = self.standbys.take(action.worker, device)
@@ -172,7 +172,7 @@ class WorkerLauncher:
             threads=self._threads_per_worker,
             sources=self._forkserver.sources,
             trace=trace,
-            memory=self._snapshots.shared_paths(),
+            memory=self._snapshots.ensure_shared_files(),
         )
 
     def _standby_spec(self, worker: str, role: StandbyRole, plan: StandbyPlan) -> WorkerSpec:

@@ -75,7 +75,7 @@ class ForkedProcess:
     handle: ProcessHandle
     lock: LivenessLock | None
     channel: socket.socket | None  # The channel of a rank.
-    imports: socket.socket
+    imports: socket.socket  # The channel that reports its imports, and activates a standby.
     shared: tuple[str, ...]  # The modules that it has inherited.
 
     def close(self) -> None:
@@ -89,12 +89,6 @@ class ForkedProcess:
         ):
             if connection is not None:
                 connection.close()
-
-
-# --- Early detection of a death ---
-# Create an `ExitWatcher` for each process, and start it once the worker is known to be running. Its
-# thread invokes the callback at most once, as soon as the kernel starts to tear down the process.
-# Always stop it after reaping the process.
 
 
 _WAIT_TIMEOUT = 10.0
@@ -131,6 +125,9 @@ class LivenessLocks:
 
 class ExitWatcher:
     """Waits on a worker's liveness lock in a thread, until the worker terminates.
+
+    Call `start` once the worker is running, and always `end` after reaping it. The callback runs at
+    most once, as soon as the kernel starts to tear down the process.
 
     The thread owns the lock once it has started. Otherwise `end` closes the lock.
     """
@@ -179,9 +176,6 @@ class ExitWatcher:
             lock.close()
 
 
-# --- The process ---
-
-
 _CONGESTION_PAUSE = 0.05
 
 
@@ -215,10 +209,17 @@ class WorkerProcess:
         self._oom_kills_at_fork = oom_kills
         # Whether the process has been reaped.
         self.ended = False
-        # While true, the output is left in the pipes. `RankOutput` sets it when a rank starts.
-        self.is_congested: Callable[[], bool] = lambda: False
+        self._is_congested: Callable[[], bool] = lambda: False
 
         self._loop: AbstractEventLoop | None = None
+
+    def record_step(self, step: int) -> None:
+        """Record the step of a heartbeat, unless a later one is known."""
+        self.step = max(self.step, step)
+
+    def pause_output_while(self, is_congested: Callable[[], bool]) -> None:
+        """Leave the output in the pipes whenever `is_congested` returns True."""
+        self._is_congested = is_congested
 
     def attach(self, loop: AbstractEventLoop, exited: Callable[[], object]) -> None:
         """Register the worker's output pipes and its exit callback with an event loop."""
@@ -229,7 +230,7 @@ class WorkerProcess:
                 loop.add_reader(stream.fd, read, stream)
 
         def read(stream: OutputPipe) -> None:
-            if self.is_congested():
+            if self._is_congested():
                 loop.remove_reader(stream.fd)
                 loop.call_later(_CONGESTION_PAUSE, resume, stream)
                 return

@@ -118,10 +118,15 @@ class LeaseClient:
                     self._bus.post(self._context.job, self._open_event)
         raise Left(self._session.leave_reason)
 
-    def finish(self, value: bytes | None, failure: str) -> None:
-        """Finish the current shard, with its serialized result or the reason for its failure."""
+    def finish(self, value: bytes | None, error: str) -> None:
+        """Finish the current shard.
+
+        Args:
+            value: Its serialized result, if it has one.
+            error: The reason for its failure, or an empty string if it has succeeded.
+        """
         with self._condition:
-            token, number = self._queue.finish(time.monotonic(), failure)
+            token, number = self._queue.finish(time.monotonic(), error)
             if value is not None:
                 self._results.append(ShardResult(number=number, token=token, value=value))
             batch_is_full = sum(len(result.value) for result in self._results) > _RESULT_BATCH_BYTES

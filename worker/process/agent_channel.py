@@ -17,8 +17,7 @@ from __future__ import annotations
 import array
 import os
 import socket
-import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Literal
 
 import msgspec
@@ -388,13 +387,6 @@ Message = FromAgent | ToAgent
 
 # By process ID, because forked children must not use the channel.
 _to_agent: dict[int, socket.socket] = {}
-
-# Called with the script's exit code. Unlike `atexit` handlers, they run while threads can still be
-# started.
-exit_handlers: list[Callable[[int], None]] = []
-
-# Set once this rank has saved its state for a graceful stop, and therefore expects the stop signal.
-planned_stop = threading.Event()
 
 
 def set_agent(channel: socket.socket | None) -> None:

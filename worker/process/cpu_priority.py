@@ -76,11 +76,13 @@ def lower(
 ) -> bool:
     """Lower the CPU priority of this process and its children.
 
-    The change lasts until :func:`restore` is called, or for at most ``seconds``.
+    The change replaces any earlier one. It lasts until :func:`restore` is called, or for at most
+    ``seconds``.
 
     Does nothing and returns False if the process lacks the permission to restore its priority.
     """
     global _change, _timer  # noqa: PLW0603 - The niceness is process-wide state.
+    restore()
     nice = os.getpriority(os.PRIO_PROCESS, 0)
     if not can_restore_priority(nice):
         return False
@@ -102,8 +104,8 @@ def restore() -> None:
         _change = None
         if _timer is not None:
             _timer.cancel()
-    if change is not None:
-        _renice(old=change.lowered, new=change.normal)
+        if change is not None:
+            _renice(old=change.lowered, new=change.normal)
 
 
 def _clamp(nice: int) -> int:

@@ -81,9 +81,10 @@ def failure(
 
 def one_line(error: BaseException) -> str:
     """Return the type and the message of an exception, excluding its notes."""
-    notes = getattr(error, "__notes__", ())  # Notes hold the hints that follow the message.
-    lines = [without_cuda_advice(line).strip() for line in traceback.format_exception_only(error)]
+    summary = traceback.TracebackException(type(error), error, None, compact=True)
+    summary.__notes__ = None  # Notes hold the hints that follow the message.
+    lines = [without_cuda_advice(line).strip() for line in summary.format_exception_only()]
     for line in reversed(lines):
-        if line and line not in notes:
+        if line:
             return line
     return type(error).__name__

@@ -27,9 +27,10 @@ from reknit._utils import memfd
 _PAGE_BYTES = mmap.PAGESIZE
 # Offset in the shared page at which the holder stores its PID. The mutex takes about 40 bytes.
 _HOLDER_OFFSET = 2048
-# The PID is followed by two 64-bit integers: the properties `note` and `step`.
-_NOTE_OFFSET = _HOLDER_OFFSET + 8
-_STEP_OFFSET = _NOTE_OFFSET + 8
+# The PID is followed by three 64-bit integers, which the holder shares with the waiting process.
+_GENERATION_OFFSET = _HOLDER_OFFSET + 8
+_STEP_OFFSET = _GENERATION_OFFSET + 8
+_JOINED_SEQ_OFFSET = _STEP_OFFSET + 8
 _PTHREAD_PROCESS_SHARED = 1
 _PTHREAD_MUTEX_ROBUST = 1
 _SELF_TEST_SECONDS = 1.0
@@ -66,9 +67,11 @@ class LivenessLock:
         self._page: int = page
         self._mutex = ctypes.c_void_p(page)
         self._holder = ctypes.c_int.from_address(page + _HOLDER_OFFSET)
-        self._note = ctypes.c_int64.from_address(page + _NOTE_OFFSET)
+        self._generation = ctypes.c_int64.from_address(page + _GENERATION_OFFSET)
         self._step = ctypes.c_int64.from_address(page + _STEP_OFFSET)
-        # One thread may close the page while another reads the note.
+        self._joined_seq = ctypes.c_int64.from_address(page + _JOINED_SEQ_OFFSET)
+        # One thread may close the page while another reads it. The setters need no lock, because
+        # only the holder writes, and it must not close the page.
         self._mapping_lock = threading.Lock()
 
     @classmethod
@@ -118,18 +121,24 @@ class LivenessLock:
             return int(self._holder.value)
 
     @property
-    def note(self) -> int:
-        """An integer that the lock's holder shares with the waiting process; 0 if unset.
-
-        A worker stores its generation, and an agent the sequence number of its `node.joined` event.
-        It is readable after `close`.
-        """
+    def generation(self) -> int:
+        """The generation of a worker that holds the lock, or 0. Readable after `close`."""
         with self._mapping_lock:
-            return int(self._note.value)
+            return int(self._generation.value)
 
-    @note.setter
-    def note(self, number: int) -> None:
-        self._note.value = number
+    @generation.setter
+    def generation(self, number: int) -> None:
+        self._generation.value = number
+
+    @property
+    def joined_seq(self) -> int:
+        """The sequence number of an agent's `node.joined` event, or 0. Readable after `close`."""
+        with self._mapping_lock:
+            return int(self._joined_seq.value)
+
+    @joined_seq.setter
+    def joined_seq(self, number: int) -> None:
+        self._joined_seq.value = number
 
     @property
     def step(self) -> int:
@@ -188,12 +197,14 @@ class LivenessLock:
 
         No thread of this process may hold or wait for the lock afterward.
         """
-        if self._page:
-            with self._mapping_lock:
-                # Private copies keep the values readable after the page is unmapped.
-                self._holder = ctypes.c_int(self._holder.value)
-                self._note = ctypes.c_int64(self._note.value)
-                self._step = ctypes.c_int64(self._step.value)
+        with self._mapping_lock:
+            if not self._page:
+                return
+            # Private copies keep the values readable after the page is unmapped.
+            self._holder = ctypes.c_int(self._holder.value)
+            self._generation = ctypes.c_int64(self._generation.value)
+            self._step = ctypes.c_int64(self._step.value)
+            self._joined_seq = ctypes.c_int64(self._joined_seq.value)
             self._libc.munmap(self._mutex, ctypes.c_size_t(_PAGE_BYTES))
             self._page = 0
 
@@ -208,7 +219,7 @@ def hold_as_worker(lock: LivenessLock) -> None:
 def note_generation(generation: int) -> None:
     """Store this worker's membership generation, which the agent reads if the worker dies."""
     if _worker_lock is not None:
-        _worker_lock.note = generation
+        _worker_lock.generation = generation
 
 
 def note_step(step: int) -> None:

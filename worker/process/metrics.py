@@ -129,17 +129,14 @@ class Recorder:
         step: The number of steps that ``State`` has counted on the host, or None without it.
         keep_best_metric: The name of the metric of ``--keep-best``, if any.
         evaluation: The value of that metric, until ``State`` has saved or discarded it.
-        on_replayed_loss: Receives each logged loss during a replay, for which ``reknit.log`` then
-            waits.
-        on_sampled_loss: Receives the step and the value of each loss that reaches the host.
     """
 
     def __init__(self) -> None:
         self.step: int | None = None
         self.keep_best_metric: str | None = None
         self.evaluation: float | None = None
-        self.on_replayed_loss: Callable[[float], None] | None = None
-        self.on_sampled_loss: Callable[[int, float], None] | None = None
+        self._on_replayed_loss: Callable[[float], None] | None = None
+        self._on_sampled_loss: Callable[[int, float], None] | None = None
         self._values: dict[str, LoggedValue] = {}
         # The contents of `_values` at the previous `take_new`.
         self._taken: dict[str, LoggedValue] = {}
@@ -147,10 +144,25 @@ class Recorder:
         self._next_copy_at: dict[str, float] = {}
         self._copies: dict[str, _PendingCopy] = {}
 
+    def watch_replayed_losses(self, callback: Callable[[float], None] | None) -> None:
+        """Pass every logged loss to ``callback``, or stop doing so with None.
+
+        In the meantime, logging a loss synchronizes with its device.
+        """
+        self._on_replayed_loss = callback
+
+    def watch_sampled_losses(self, callback: Callable[[int, float], None]) -> None:
+        """Pass the step and the value of each loss that reaches the host to ``callback``."""
+        self._on_sampled_loss = callback
+
+    def clear_evaluation(self) -> None:
+        """Forget :attr:`evaluation`, until the script logs its metric again."""
+        self.evaluation = None
+
     def record(self, name: str, value: float | torch.Tensor) -> None:
         """Record a number, or start to copy a tensor from an accelerator if a copy is due."""
-        if name == "loss" and self.on_replayed_loss is not None:
-            self.on_replayed_loss(_read_now(value))
+        if name == "loss" and self._on_replayed_loss is not None:
+            self._on_replayed_loss(_read_now(value))
         if name == self.keep_best_metric:
             value = _read_now(value)
             self.evaluation = value
@@ -184,10 +196,10 @@ class Recorder:
 
     def _store(self, name: str, value: float, step: int | None) -> None:
         self._values[name] = LoggedValue(value, step)
-        if self.on_sampled_loss is None:
+        if self._on_sampled_loss is None:
             return
         if name == "loss" and step is not None:
-            self.on_sampled_loss(step, value)
+            self._on_sampled_loss(step, value)
 
     def latest(self) -> dict[str, LoggedValue]:
         """Return the latest value of each metric."""

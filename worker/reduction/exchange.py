@@ -34,7 +34,6 @@ from . import bandwidth_probe, plan
 from .flat_layout import BufferChunk, Section, Shape
 from .link_monitor import LinkMonitor
 from .plan import (
-    LINKS,
     ConnectionInfo,
     ProbeResult,
     ReductionWorkload,
@@ -167,6 +166,86 @@ class ServerTransfer:
         return connection.received > preceding_sums
 
 
+@dataclasses.dataclass(frozen=True, slots=True)
+class _Agreement:
+    """The result of one exchange of offers within a group of workers."""
+
+    slots: range  # This worker's slots.
+    workload: ReductionWorkload
+    offers: Sequence[WorkerOffer]
+    # This worker's connections to the servers that all workers can use.
+    connections: Mapping[str, ServerConnection]
+    shares: Mapping[str, float]  # See `ServerExchange.shares`.
+
+
+class _Bandwidths:
+    """Measures the bandwidth of the workers' links and of each server, and caches the results.
+
+    A probe is collective. After `merge`, all workers have the same results, so they omit the same
+    probes.
+
+    Args:
+        start_probe: Starts a transfer of chunks through one server, into the given buffer.
+    """
+
+    def __init__(
+        self, start_probe: Callable[[str, Sequence[BufferChunk], Buffer], ServerTransfer]
+    ) -> None:
+        self._start_probe = start_probe
+        self.results = plan.Measurements(links=None, servers={})
+
+    def merge(self, offers: Sequence[WorkerOffer]) -> None:
+        """Adopt the results of all workers that are still valid."""
+        self.results = plan.Measurements.decode(plan.merge_measurements(offers))
+
+    def measure_links(self, peers: PeerCollectives, offers: Sequence[WorkerOffer]) -> float:
+        """Return the bytes per second of the slowest link between the workers."""
+
+        def probe(size: int) -> bool:
+            peers.rotate(size)
+            return True
+
+        if self.results.links is None:
+            rate = bandwidth_probe.measure(probe, peers.all_gather)
+            assert rate is not None  # A broken link raises an exception instead.
+            self.results.links = ProbeResult(rate, plan.count_nodes(offers), host="")
+        return self.results.links.rate
+
+    def measure_server(
+        self, name: str, peers: PeerCollectives, offers: Sequence[WorkerOffer]
+    ) -> float | None:
+        """Return the bytes per second of a server, or None if its probe fails."""
+        servers = self.results.servers
+        if name in servers:
+            return servers[name].rate
+
+        # An anonymous mapping returns its memory to the OS, which a ring worker's heap does not.
+        # All probe sizes reuse it, so that fewer page faults distort the measurement.
+        zeros = np.frombuffer(anonymous(max(bandwidth_probe.PROBE_BYTES)), np.uint8)
+        probe = functools.partial(self._probe_server, name, zeros)
+        rate = bandwidth_probe.measure(probe, peers.all_gather)
+        if rate is None:
+            return None
+        # The server receives the data of all nodes.
+        nodes = plan.count_nodes(offers)
+        servers[name] = ProbeResult(nodes * rate, nodes, offers[0].servers[name].host)
+        return servers[name].rate
+
+    def _probe_server(self, server: str, zeros: Buffer, size: int) -> bool:
+        """Add the first `size` bytes of `zeros` through a server.
+
+        They are both the terms and the sums.
+        """
+        shape = Shape((Section("f4", 0, size),))
+        chunks = shape.chunks(plan.chunk_size(size, [None]))
+        transfer = self._start_probe(server, chunks, zeros)
+        for chunk in chunks:
+            transfer.upload(chunk, [zeros[chunk.start : chunk.end] for _ in transfer.role.uploads])
+        if not transfer.role.downloads:
+            return True
+        return all(transfer.wait(chunk) for chunk in chunks)
+
+
 class ServerExchange:
     """One worker's side of the all-reduces through reduction servers.
 
@@ -179,31 +258,20 @@ class ServerExchange:
         context: The worker's configuration.
         pool: The connections to the servers.
         report: Publishes a new choice. Only the first worker calls it.
-
-    Attributes:
-        shares: The fraction of the chunks that each server adds. Empty if the workers add all
-            chunks themselves.
-        slots: This worker's slots at the latest agreement.
     """
 
     def __init__(
         self, context: WorkerContext, pool: ServerPool, report: Callable[[ReductionSelected], None]
     ) -> None:
-        self.shares: Mapping[str, float] = {}
-        self.slots = range(0)
         self._context = context
         self._pool = pool
         self._report = report
         self._automatic = context.reduction == "auto"
         self._current_group: _WorkerGroup | None = None  # Set by `use`.
-        self._offers: Sequence[WorkerOffer] = ()
-        self._workload = ReductionWorkload(gradient_bytes=0, block_size=1, in_ring=False)
-        # This worker's connections to the servers that all workers could use at the latest
-        # agreement.
-        self._agreed_connections: dict[str, ServerConnection] = {}
+        self._current_agreement: _Agreement | None = None  # Set by `agree`, and reset by `use`.
         # Whether an agreement is due regardless of the connections.
         self._needs_agreement = not self._automatic
-        self._probe_results: dict[str, ProbeResult] = {}
+        self._bandwidths = _Bandwidths(self._start_probe)
         # The selected and the available servers in the latest report.
         self._reported_servers: tuple[frozenset[str], frozenset[str]] | None = None
         # True from the start of a transfer until the next `agree`, `confirm` or `cancel`.
@@ -218,16 +286,39 @@ class ServerExchange:
             self._current_group.monitor.close()
         self._current_group = _WorkerGroup(peers, monitor)
         self._pool.set_wake_callback(monitor.wake)
-        self.shares = {}
         # The new group must agree again, unless there were no servers to agree on.
-        if self._agreed_connections:
-            self._agreed_connections = {}
+        if self.has_servers:
             self._needs_agreement = True
+        self._current_agreement = None
 
     @property
     def _group(self) -> _WorkerGroup:
         assert self._current_group is not None
         return self._current_group
+
+    @property
+    def _agreement(self) -> _Agreement:
+        assert self._current_agreement is not None
+        return self._current_agreement
+
+    @property
+    def _agreed_connections(self) -> Mapping[str, ServerConnection]:
+        return {} if self._current_agreement is None else self._current_agreement.connections
+
+    @property
+    def shares(self) -> Mapping[str, float]:
+        """The fraction of the chunks that each selected server adds."""
+        return {} if self._current_agreement is None else self._current_agreement.shares
+
+    @property
+    def has_selected_servers(self) -> bool:
+        """Whether servers add the chunks. Otherwise the workers add them."""
+        return self._current_agreement is not None and bool(self._current_agreement.shares)
+
+    @property
+    def slots(self) -> range:
+        """This worker's slots at the latest agreement."""
+        return self._agreement.slots
 
     @property
     def is_outdated(self) -> bool:
@@ -268,29 +359,28 @@ class ServerExchange:
             first=slots.start,
             end=slots.stop,
             servers=servers,
-            measured=self._probe_results,
+            measured=self._bandwidths.results.encode(),
             failed=frozenset(failed),
         )
-        self._offers = self._group.peers.all_gather(offer, WorkerOffer)
-        self._workload = workload
-        self.slots = slots
+        offers = self._group.peers.all_gather(offer, WorkerOffer)
 
         # Closing a connection earlier could abort a round whose sums another worker is still
         # receiving.
         self._in_flight = False
-        failed_anywhere = plan.failed_servers(self._offers)
+        failed_anywhere = plan.failed_servers(offers)
         self._pool.disconnect(failed_anywhere)
         for connection in draining:
             connection.close()
 
-        self._agreed_connections = {
-            name: connections[name] for name in plan.common_servers(self._offers)
-        }
+        common = {name: connections[name] for name in plan.common_servers(offers)}
+        # The probes that determine the shares already need the agreed connections.
+        self._current_agreement = _Agreement(slots, workload, offers, common, shares={})
         self._needs_agreement = False
-        self._probe_results = plan.merge_measurements(self._offers)
-        choice = self._choose(list(self._agreed_connections))
-        self.shares = choice.shares
-        self._publish(choice, frozenset(self._agreed_connections))
+        self._bandwidths.merge(offers)
+        choice = self._choose(list(common))
+        self._in_flight = False  # The probes have ended.
+        self._current_agreement = dataclasses.replace(self._agreement, shares=choice.shares)
+        self._publish(choice, frozenset(common))
         return failed_anywhere
 
     def confirm(self, failed: Collection[str], workload: ReductionWorkload) -> bool:
@@ -300,12 +390,14 @@ class ServerExchange:
         are much larger.
         """
         is_unchanged = self._group.peers.is_true_on_all(not failed and not self.is_outdated)
+        # Even after a failure, nothing is left to cancel: the caller has waited for each sum until
+        # it arrived or its connection closed.
         self._in_flight = False
-        return is_unchanged and workload == self._workload
+        return is_unchanged and workload == self._agreement.workload
 
     def split(self, shape: Shape) -> list[BufferChunk]:
         """Return the chunks of a buffer's gradient sections. `shares` must not be empty."""
-        rates = [self._probe_results[server].rate for server in self.shares]
+        rates = [self._bandwidths.results.servers[server].rate for server in self.shares]
         size = plan.chunk_size(shape.gradient_bytes, rates)
         return [chunk for chunk in shape.chunks(size) if chunk.end <= shape.gradient_bytes]
 
@@ -316,7 +408,7 @@ class ServerExchange:
 
         All workers must pass the same chunks.
         """
-        roles = plan.roles(self._offers, blocks, in_ring=self._workload.in_ring)
+        roles = plan.roles(self._agreement.offers, blocks, in_ring=self._agreement.workload.in_ring)
         return self._start(chunks, self.shares, roles, blocks.size, result)
 
     def cancel(self) -> None:
@@ -330,6 +422,12 @@ class ServerExchange:
         self._pool.close()
         if self._current_group is not None:
             self._current_group.monitor.close()
+
+    def _start_probe(
+        self, server: str, chunks: Sequence[BufferChunk], result: Buffer
+    ) -> ServerTransfer:
+        roles = plan.probe_roles(self._agreement.offers)
+        return self._start(chunks, {server: 1.0}, roles, block_size=1, result=result, probe=True)
 
     def _start(
         self,
@@ -367,7 +465,7 @@ class ServerExchange:
                 probe=probe,
             )
             window = plan.window(
-                max(chunk.nbytes for chunk in share), self._probe_results.get(server)
+                max(chunk.nbytes for chunk in share), self._bandwidths.results.servers.get(server)
             )
             transfer.begin(self._agreed_connections[server], round_spec, share, result, window)
         return transfer
@@ -378,7 +476,7 @@ class ServerExchange:
         """Return the terms that a server adds, and the connections that receive its sums."""
         terms = []
         receivers = []
-        for offer, role in zip(self._offers, roles, strict=True):
+        for offer, role in zip(self._agreement.offers, roles, strict=True):
             connection_id = offer.servers[server].id
             terms += [Term(connection_id, slots.start, slots.stop) for slots in role.uploads]
             if role.downloads:
@@ -389,62 +487,20 @@ class ServerExchange:
 
     def _choose(self, servers: Sequence[str]) -> ServerChoice:
         """Choose among the common servers. This is collective, because it may probe them."""
-        candidates = plan.candidates(self._offers, servers, automatic=self._automatic)
+        offers = self._agreement.offers
+        peers = self._group.peers
+        candidates = plan.candidates(offers, servers, automatic=self._automatic)
         if candidates.obstacle is not None:
             return ServerChoice({}, candidates.obstacle)
 
-        link_rate = self._measure_once(LINKS) if self._automatic else None
-        rates = {name: self._measure_once(name) for name in candidates.servers}
-        return plan.choose(self._offers, self._workload, rates, link_rate=link_rate)
-
-    def _measure_once(self, name: str) -> float | None:
-        """Return the bandwidth of a server or of `LINKS`, or None if its probe fails.
-
-        A probe is collective. All workers omit the same ones, because they have merged their
-        results.
-        """
-        if name not in self._probe_results:
-            result = self._measure_links() if name == LINKS else self._measure_server(name)
-            if result is None:
-                return None
-            self._probe_results[name] = result
-        return self._probe_results[name].rate
-
-    def _measure_links(self) -> ProbeResult:
-        rate = bandwidth_probe.measure(self._probe_links, self._group.peers.all_gather)
-        assert rate is not None  # A broken link raises an exception instead.
-        return ProbeResult(rate, plan.count_nodes(self._offers), host="")
-
-    def _measure_server(self, name: str) -> ProbeResult | None:
-        # A ring worker's heap never shrinks. All attempts share a mapping, so the last one
-        # has no page faults.
-        zeros = np.frombuffer(anonymous(max(bandwidth_probe.PROBE_BYTES)), np.uint8)
-        probe = functools.partial(self._probe_server, name, zeros)
-        rate = bandwidth_probe.measure(probe, self._group.peers.all_gather)
-        if rate is None:
-            return None
-        # The server receives the data of all nodes.
-        nodes = plan.count_nodes(self._offers)
-        return ProbeResult(nodes * rate, nodes, self._offers[0].servers[name].host)
-
-    def _probe_links(self, size: int) -> bool:
-        self._group.peers.rotate(size)
-        return True
-
-    def _probe_server(self, server: str, zeros: Buffer, size: int) -> bool:
-        """Add the first `size` bytes of `zeros` through a server.
-
-        They are both the terms and the sums.
-        """
-        shape = Shape((Section("f4", 0, size),))
-        chunks = shape.chunks(plan.chunk_size(size, [None]))
-        roles = plan.probe_roles(self._offers)
-        transfer = self._start(chunks, {server: 1.0}, roles, block_size=1, result=zeros, probe=True)
-        for chunk in chunks:
-            transfer.upload(chunk, [zeros[chunk.start : chunk.end] for _ in transfer.role.uploads])
-        if not transfer.role.downloads:
-            return True
-        return all(transfer.wait(chunk) for chunk in chunks)
+        link_rate = self._bandwidths.measure_links(peers, offers) if self._automatic else None
+        rates = {
+            name: self._bandwidths.measure_server(name, peers, offers)
+            for name in candidates.servers
+        }
+        if link_rate is None:
+            return plan.choose_all(offers, rates)
+        return plan.choose(offers, self._agreement.workload, rates, link_rate=link_rate)
 
     def _publish(self, choice: ServerChoice, available: frozenset[str]) -> None:
         """Report the choice from rank 0, if the selected or available servers have changed."""
@@ -454,9 +510,9 @@ class ServerExchange:
             return
 
         bandwidth = {
-            name: self._probe_results[name].rate
+            name: self._bandwidths.results.servers[name].rate
             for name in sorted(available)
-            if name in self._probe_results
+            if name in self._bandwidths.results.servers
         }
         self._report(
             ReductionSelected(

@@ -19,7 +19,7 @@ from reknit.network.reduction.block_sum import Blocks
 
 # The key in `WorkerOffer.measured` for the slowest link between the workers. It is part of the wire
 # format.
-LINKS = ""
+_LINKS = ""
 # The seconds per worker that the additional control messages cost in each all-reduce through
 # servers.
 _LATENCY = 0.001
@@ -58,6 +58,27 @@ class ProbeResult(msgspec.Struct, frozen=True, array_like=True):
     nodes: int
     # The machine of the server, or empty for the links between the workers.
     host: str
+
+
+@dataclasses.dataclass(slots=True)
+class Measurements:
+    """The probe results that a worker has, which it sends as `WorkerOffer.measured`."""
+
+    links: ProbeResult | None  # The slowest link between the workers, if it was measured.
+    servers: dict[str, ProbeResult]
+
+    @classmethod
+    def decode(cls, measured: Mapping[str, ProbeResult]) -> Measurements:
+        """Convert from the wire format."""
+        servers = dict(measured)
+        links = servers.pop(_LINKS, None)
+        return cls(links, servers)
+
+    def encode(self) -> dict[str, ProbeResult]:
+        """Convert to the wire format."""
+        if self.links is None:
+            return self.servers
+        return {_LINKS: self.links, **self.servers}
 
 
 class WorkerOffer(msgspec.Struct, frozen=True, array_like=True):
@@ -109,6 +130,9 @@ class ServerChoice:
     # Each server's fraction of the chunks. Empty if the workers add all chunks themselves.
     shares: Mapping[str, float]
     reason: str
+
+
+_NO_WORKING_SERVER = ServerChoice({}, "no reduction server has completed its bandwidth probe")
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -236,32 +260,44 @@ def candidates(
     )
 
 
-def choose(
-    offers: Sequence[WorkerOffer],
-    workload: ReductionWorkload,
-    rates: Mapping[str, float | None],
-    *,
-    link_rate: float | None,
-) -> ServerChoice:
-    """Divide the chunks among the servers.
+def choose_all(offers: Sequence[WorkerOffer], rates: Mapping[str, float | None]) -> ServerChoice:
+    """Divide the chunks among all working servers, because the user has required servers."""
+    shares, _ = _divide_by_bandwidth(offers, rates)
+    if not shares:
+        return _NO_WORKING_SERVER
+    return ServerChoice(shares, "--reduction servers was given")
 
-    Args:
-        rates: The bandwidth of each candidate in bytes per second, or None if its probe has failed.
-        link_rate: The bandwidth between the workers. If it is given, the servers are used only if
-            that is faster. Otherwise the user has required them.
-    """
+
+def _divide_by_bandwidth(
+    offers: Sequence[WorkerOffer], rates: Mapping[str, float | None]
+) -> tuple[dict[str, float], float]:
+    """Return the share of each working server, and their total bandwidth."""
     working = {name: rate for name, rate in rates.items() if rate is not None}
     hosts = {name: offers[0].servers[name].host for name in working}
-    if not hosts:
-        return ServerChoice({}, "no reduction server has completed its bandwidth probe")
-
     # The servers are measured one at a time, but those on one machine share its network interface.
     neighbors = collections.Counter(hosts.values())
     weights = {name: working[name] / neighbors[host] for name, host in hosts.items()}
     total = sum(weights.values())
     shares = {name: weight / total for name, weight in weights.items()}
-    if link_rate is None:
-        return ServerChoice(shares, "--reduction servers was given")
+    return shares, total
+
+
+def choose(
+    offers: Sequence[WorkerOffer],
+    workload: ReductionWorkload,
+    rates: Mapping[str, float | None],
+    *,
+    link_rate: float,
+) -> ServerChoice:
+    """Divide the chunks among the servers, if that is predicted to be faster than using none.
+
+    Args:
+        rates: The bandwidth of each candidate in bytes per second, or None if its probe has failed.
+        link_rate: The bandwidth between the workers.
+    """
+    shares, total = _divide_by_bandwidth(offers, rates)
+    if not shares:
+        return _NO_WORKING_SERVER
 
     with_servers = _seconds_with_servers(offers, workload, link_rate, total)
     without = workload.gradient_bytes * _load_without_servers(offers, workload) / link_rate
@@ -308,6 +344,9 @@ def _load_without_servers(offers: Sequence[WorkerOffer], workload: ReductionWork
 
 def chunk_size(gradient_bytes: int, rates: Collection[float | None]) -> int:
     """Return the size of a chunk in bytes. It is a power of two.
+
+    For example, 4 MiB for one server at 1 GB/s are divided into 32 chunks of 128 KiB. At 10 MB/s,
+    only 20 kB pass in `_CHUNK_SECONDS`, which is rounded down to 16 KiB.
 
     Args:
         rates: The bandwidth of each server in bytes per second, or None if it is unknown. On a

@@ -43,7 +43,7 @@ _log = log.get("reduction")
 class _Frame(NamedTuple):
     kind: Kind
     round_number: int
-    piece: int
+    chunk: int
     payload: bytes | memoryview
     after: int = 0  # The frame is sent once this many sums have been received.
 
@@ -68,12 +68,12 @@ class ServerConnection:
         self.id: int = msgpack_codec.typed(welcome.get("connection"), int)
         self.host = host
         self.received = 0
-        self._awaited = 0
+        self._wake_at_sum_count = 0  # The value of `received` from which each sum calls `wake`.
         self.draining = False
         self.closed = threading.Event()
         self._sock = sock
         self._wake = wake
-        self._sums_requested = 0
+        self._sums_requested = 0  # The value of `received` once all started rounds are complete.
         # The round, the chunk and the destination of each sum that has not arrived yet.
         self._pending_sums: collections.deque[tuple[int, int, memoryview]] = collections.deque()
         # The frames for the sender thread. `None` ends that thread.
@@ -90,15 +90,15 @@ class ServerConnection:
         before = self._sums_requested
         self._sums_requested += len(into)
         self._pending_sums.extend(
-            (round_spec.number, piece, view) for piece, view in enumerate(into)
+            (round_spec.number, chunk, view) for chunk, view in enumerate(into)
         )
         self._outgoing.put(
             _Frame(Kind.ROUND, round_spec.number, 0, msgpack_codec.encode(round_spec))
         )
         return before
 
-    def upload(self, round_number: int, piece: int, term: memoryview, *, after: int) -> None:
-        """Queue a term, which is one operand of the sum of the chunk with the index `piece`.
+    def upload(self, round_number: int, chunk: int, term: memoryview, *, after: int) -> None:
+        """Queue a term, which is one operand of the sum of the chunk with the index `chunk`.
 
         The term must not change until the round has ended. It is sent once `after` sums have
         arrived, which limits the chunks in flight to a *window*. With a window of 4, the caller
@@ -107,11 +107,11 @@ class ServerConnection:
         # A path with high latency needs more data in flight than the window allows.
         if not self._has_window:
             after = 0
-        self._outgoing.put(_Frame(Kind.REDUCE, round_number, piece, term, after))
+        self._outgoing.put(_Frame(Kind.REDUCE, round_number, chunk, term, after))
 
     def wake_after(self, sums: int) -> None:
         """Omit the wakeups until this many sums have arrived in total, or the connection ends."""
-        self._awaited = sums
+        self._wake_at_sum_count = sums
 
     def close(self) -> None:
         """End the connection, and wait until it no longer writes to any buffer."""
@@ -136,20 +136,20 @@ class ServerConnection:
     def _receive(self) -> None:
         header = frame_io.receive_header(self._sock)
         if header.kind in (Kind.ALIVE, Kind.BYE):
-            self.draining = header.kind is Kind.BYE
+            self.draining |= header.kind is Kind.BYE
             return
         if not self._pending_sums:
             raise WireError(f"received {header.kind.name} outside of a round")
 
-        round_number, piece, view = self._pending_sums.popleft()
-        frame_io.receive_payload(self._sock, header, (Kind.FINAL, round_number, piece), view)
+        round_number, chunk, view = self._pending_sums.popleft()
+        frame_io.receive_payload(self._sock, header, (Kind.FINAL, round_number, chunk), view)
         self.received += 1
         self._notify()
 
     def _notify(self) -> None:
         with self._progress:
             self._progress.notify()
-        if self.received >= self._awaited or self.closed.is_set():
+        if self.received >= self._wake_at_sum_count or self.closed.is_set():
             self._wake()
 
     def _send(self) -> None:
@@ -159,7 +159,7 @@ class ServerConnection:
                     while self.received < frame.after and not self.closed.is_set():
                         self._progress.wait()
                 frame_io.send(
-                    self._sock, frame.kind, frame.round_number, frame.piece, frame.payload
+                    self._sock, frame.kind, frame.round_number, frame.chunk, frame.payload
                 )
                 # Its payload would keep a whole buffer allocated while the connection is idle.
                 del frame

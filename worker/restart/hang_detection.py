@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import enum
 import math
 import os
 import socket
@@ -21,6 +22,12 @@ T = TypeVar("T")
 _GROUPS_INTERVAL = 1.0
 
 
+class _RecorderStatus(enum.Enum):
+    UNVERIFIED = enum.auto()  # It has not shown a collective yet.
+    VERIFIED = enum.auto()  # It has shown a collective in the expected format.
+    DISABLED = enum.auto()  # A read has failed. This is final.
+
+
 class FlightRecorder:
     """Reads torch's flight recorder once a process group exists, and reports if that fails.
 
@@ -38,8 +45,7 @@ class FlightRecorder:
     ) -> None:
         self._agent = agent
         self._on_unavailable = on_unavailable
-        self._available = True
-        self._checked = False  # The recorder has shown a collective in the expected format.
+        self._status = _RecorderStatus.UNVERIFIED
         self._groups: list[torch_internals.GroupSettings] = []
         self._group_ids: list[int] = []
         self._groups_read_at = -math.inf
@@ -75,7 +81,9 @@ class FlightRecorder:
     @property
     def sees_all_collectives(self) -> bool:
         """Whether the counters change with every collective of this rank."""
-        return self._available and not any(group.unobservable_backends for group in self._groups)
+        if self._status is _RecorderStatus.DISABLED:
+            return False
+        return not any(group.unobservable_backends for group in self._groups)
 
     def members(self, name: str) -> tuple[int, ...] | None:
         """Return a process group's ranks for ``Stall.members``, where None means any rank.
@@ -125,7 +133,7 @@ class FlightRecorder:
     def _checked_counters(self) -> list[dict[str, Any]]:
         """Return the counters, and verify the recorder's format until it has a collective."""
         counters = flight_recorder.collective_counters()
-        if not self._checked:
+        if self._status is _RecorderStatus.UNVERIFIED:
             try:
                 backends = sys.modules["torch.distributed"].get_backend_config()
             except (TypeError, ValueError):  # The script has just destroyed its process group.
@@ -134,20 +142,22 @@ class FlightRecorder:
             # The result is not needed. This call raises an error if the entries have another
             # format.
             flight_recorder.pending_collectives()
-            self._checked = bool(counters)
+            if counters:
+                self._status = _RecorderStatus.VERIFIED
         return counters
 
     def _read_or_disable(self, function: Callable[[], T]) -> T | None:
         """Return the result of ``function``, or disable hang detection if it raises an error."""
-        if not self._available:
+        if self._status is _RecorderStatus.DISABLED:
             return None
         try:
             return function()
         except Exception as error:  # noqa: BLE001 - A changed private API can raise anything.
-            self._available = False
+            has_worked = self._status is _RecorderStatus.VERIFIED
+            self._status = _RecorderStatus.DISABLED
             reason = f"{type(error).__name__}: {error}"
             # A later error must not end a job that has been training.
-            if self._on_unavailable is not None and not self._checked:
+            if self._on_unavailable is not None and not has_worked:
                 self._on_unavailable(reason)
             warning = (
                 f"{HANG_DETECTION.name} is disabled, so only torch's own timeout ends a hang "

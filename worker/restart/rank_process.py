@@ -29,7 +29,7 @@ from reknit._utils.non_utf8_text import for_os
 from reknit._utils.prctl import die_with_parent
 from reknit.config.child_process_env import WORKER, WorkerContext, from_env
 from reknit.events import RankError
-from reknit.worker.process import agent_channel, script_runner
+from reknit.worker.process import agent_channel, rank_exit, script_runner
 from reknit.worker.process.failure import is_communication_error
 from reknit.worker.process.initial_seed import seed_generators
 from reknit.worker.process.preloading import recorder
@@ -49,7 +49,7 @@ def main(
     stdout: Connection,
     stderr: Connection,
     agent: socket.socket,
-    imports: socket.socket | None,
+    imports_channel: socket.socket | None,
     *,
     no_python: bool,
 ) -> NoReturn:
@@ -60,12 +60,12 @@ def main(
         stdout: Pipe to the agent for standard output.
         stderr: Pipe to the agent for standard error.
         agent: The channel to the agent.
-        imports: The channel on which the agent learns the script's imports and activates a standby,
-            if it uses them.
+        imports_channel: The channel on which the agent learns the script's imports and activates a
+            standby, if it uses them.
         no_python: Whether the script is a program to execute directly.
     """
     context = _set_up_process(spec)
-    for connection in (agent, stdout, stderr, imports):
+    for connection in (agent, stdout, stderr, imports_channel):
         if connection is not None:
             os.set_inheritable(connection.fileno(), False)
     os.dup2(stdout.fileno(), 1)
@@ -77,10 +77,10 @@ def main(
     # is assigned another rank, it must start again from this state.
     fresh = _Interpreter(dict(os.environ), list(sys.path))
     inherited = recorder.loaded_shared_modules()
-    standby = _StandbyResult(environment={}, may_have_read_role=False)
-    if imports is not None and spec.standby is not None:
-        standby = _run_standby(spec, context, agent, imports)
-        fresh.environment[WORKER] = os.environ[WORKER]
+    standby = None
+    if imports_channel is not None and spec.standby is not None:
+        standby = _run_standby(spec, context, agent, imports_channel)
+        os.environ[WORKER] = standby.context
 
     start = _wait_for_start(agent)
     bound_cpus = () if spec.standby is None else spec.standby.cpus
@@ -88,47 +88,61 @@ def main(
         os.sched_setaffinity(0, start.cpus)
     _create_log_directory(start.environment)
 
-    environment = {name: for_os(value) for name, value in start.environment.items()}
-    changes = {
-        name: value for name, value in environment.items() if standby.environment.get(name) != value
-    }
-    has_expected_role = all(
-        environment.get(name) == value for name, value in standby.environment.items()
-    )
-    if standby.may_have_read_role and not has_expected_role:
-        assert imports is not None
-        fresh.environment.update(environment)
-        _reexec_interpreter(fresh, spec, start, agent, imports)
-    # An import may have changed one of the variables that a standby already had.
-    os.environ.update(changes)
+    assigned = {name: for_os(value) for name, value in start.environment.items()}
+    if standby is None:
+        os.environ.update(assigned)
+    elif standby.can_become(assigned):
+        os.environ.update(standby.missing_variables(assigned))
+    else:
+        assert imports_channel is not None
+        environment = {**fresh.environment, WORKER: standby.context, **assigned}
+        _reexec_interpreter(
+            _Interpreter(environment, fresh.path), spec, start, agent, imports_channel
+        )
 
-    recording = None if imports is None else _Recording(imports, inherited)
-    _start(spec, start, agent, recording, no_python=no_python)
+    recording = None if imports_channel is None else _Recording(imports_channel, inherited)
+    # A standby was seeded before its imports, which may draw random numbers.
+    _start(spec, start, agent, recording, no_python=no_python, needs_seeding=spec.standby is None)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class _StandbyResult:
-    """The rank's variables during a standby's imports, and whether a package may have read them."""
+class _ActivatedStandby:
+    """A process that has imported packages with the variables of the rank that it expected.
 
-    environment: Mapping[str, str]
-    may_have_read_role: bool
+    For example, it expected ``RANK=1``. If it is assigned ``RANK=1 MASTER_PORT=29500``, only the
+    port is missing. If it is assigned ``RANK=0``, it needs a new interpreter, unless no package can
+    have read the rank.
+    """
+
+    context: str  # The worker's context from the activation, as JSON.
+    expected: Mapping[str, str]
+    may_have_read_variables: bool
+
+    def can_become(self, assigned: Mapping[str, str]) -> bool:
+        """Return whether the imported packages are valid for the rank with these variables."""
+        if not self.may_have_read_variables:
+            return True
+        return all(assigned.get(name) == value for name, value in self.expected.items())
+
+    def missing_variables(self, assigned: Mapping[str, str]) -> dict[str, str]:
+        """Return the variables to set. An import's changes to the expected ones must persist."""
+        return {name: value for name, value in assigned.items() if self.expected.get(name) != value}
 
 
 def _run_standby(
-    spec: WorkerSpec, context: WorkerContext, agent: socket.socket, imports: socket.socket
-) -> _StandbyResult:
+    spec: WorkerSpec, context: WorkerContext, agent: socket.socket, imports_channel: socket.socket
+) -> _ActivatedStandby:
     """Import the script's packages, and become a worker when the agent activates this process."""
     assert spec.standby is not None
     seed_generators(context)
     local_rank = int(spec.standby.environment["LOCAL_RANK"])
     argv = [spec.script, *_arguments(spec, local_rank)]
     directory = script_runner.script_directory(spec.script, module=spec.module)
-    activation, may_have_read_role = stand_by(
-        spec.standby, imports, argv=argv, script_directory=directory, until=agent
+    activation, may_have_read_variables = stand_by(
+        spec.standby, imports_channel, argv=argv, script_directory=directory, until=agent
     )
-    os.environ[WORKER] = activation.context
     _set_title(spec, context, "worker")
-    return _StandbyResult(spec.standby.environment, may_have_read_role)
+    return _ActivatedStandby(activation.context, spec.standby.environment, may_have_read_variables)
 
 
 def _set_up_process(spec: WorkerSpec) -> WorkerContext:
@@ -194,66 +208,77 @@ class _Interpreter:
     path: list[str]
 
 
+@dataclasses.dataclass(frozen=True, slots=True)
+class _Handover:
+    """The arguments that a standby passes to its new interpreter."""
+
+    spec: WorkerSpec
+    start: agent_channel.Start
+    has_hash_seed: bool  # Whether the script's environment includes PYTHONHASHSEED.
+
+    def encode(self) -> bytes:
+        """Serialize as JSON, which unlike msgpack can hold arguments that are not valid UTF-8."""
+        fields = dataclasses.asdict(self.spec), msgspec.to_builtins(self.start), self.has_hash_seed
+        return json.dumps(fields).encode()
+
+    @classmethod
+    def decode(cls, data: bytes) -> _Handover:
+        """Reverse :meth:`encode`."""
+        spec, start, has_hash_seed = json.loads(data)
+        spec["args"] = tuple(spec["args"])
+        return cls(WorkerSpec(**spec), msgspec.convert(start, agent_channel.Start), has_hash_seed)
+
+
 def _reexec_interpreter(
     fresh: _Interpreter,
     spec: WorkerSpec,
     start: agent_channel.Start,
     agent: socket.socket,
-    imports: socket.socket,
+    imports_channel: socket.socket,
 ) -> NoReturn:
     """Replace the interpreter of a standby whose packages may have read another rank or size.
 
     The process keeps its ID, which the job has already published.
     """
     with tempfile.TemporaryFile() as file:
-        handover = {
-            "spec": {
-                "worker": spec.worker,
-                "context": spec.context,
-                "script": spec.script,
-                "module": spec.module,
-                "threads": spec.threads,
-            },
-            "args": spec.args,
-            "start": msgspec.to_builtins(start),
-            "has_hash_seed": "PYTHONHASHSEED" in fresh.environment,
-        }
-        # Unlike msgpack, JSON can hold arguments that are not valid UTF-8.
-        file.write(json.dumps(handover).encode())
+        # The exec releases the liveness lock, and discards the standby's imports.
+        plain_spec = dataclasses.replace(spec, liveness_lock=None, standby=None)
+        has_hash_seed = "PYTHONHASHSEED" in fresh.environment
+        file.write(_Handover(plain_spec, start, has_hash_seed).encode())
         file.seek(0)
 
-        descriptors = file.fileno(), agent.fileno(), imports.fileno()
+        descriptors = file.fileno(), agent.fileno(), imports_channel.fileno()
         for descriptor in descriptors:
             os.set_inheritable(descriptor, True)
         _restore_default_signal_handlers()
         code = (
             f"import sys; sys.path[:] = {fresh.path!a}; import {__name__} as entry; "
-            f"entry.continue_after_exec({file.fileno()}, {agent.fileno()}, {imports.fileno()})"
+            f"entry.continue_after_exec(*{descriptors})"
         )
         # The forkserver also defaults to this hash seed.
         variables = {"PYTHONHASHSEED": "0"} | fresh.environment
         os.execve(sys.executable, [sys.executable, "-c", code], variables)  # noqa: S606
 
 
-def continue_after_exec(arguments: int, agent: int, imports: int) -> NoReturn:
+def continue_after_exec(arguments: int, agent: int, imports_channel: int) -> NoReturn:
     """Run the script in the interpreter that :func:`_reexec_interpreter` has started.
 
     The arguments are descriptors.
     """
     with os.fdopen(arguments, "rb") as file:
-        handover = json.load(file)
-    spec = WorkerSpec(**handover["spec"], args=tuple(handover["args"]))
-    start = msgspec.convert(handover["start"], agent_channel.Start)
-    if not handover["has_hash_seed"]:
+        handover = _Handover.decode(file.read())
+    spec = handover.spec
+    if not handover.has_hash_seed:
         del os.environ["PYTHONHASHSEED"]
 
-    for descriptor in (agent, imports):
+    for descriptor in (agent, imports_channel):
         os.set_inheritable(descriptor, False)
     _set_title(spec, from_env(WORKER, WorkerContext), "worker")
     _open_output_streams()
     flight_recorder.enable_flight_recorder()
-    recording = _Recording(socket.socket(fileno=imports))
-    _start(spec, start, socket.socket(fileno=agent), recording, no_python=False)
+    recording = _Recording(socket.socket(fileno=imports_channel))
+    channel = socket.socket(fileno=agent)
+    _start(spec, handover.start, channel, recording, no_python=False, needs_seeding=True)
 
 
 def _start(
@@ -263,6 +288,7 @@ def _start(
     recording: _Recording | None,
     *,
     no_python: bool,
+    needs_seeding: bool,
 ) -> NoReturn:
     """Run the script here, or execute the program of ``--no-python`` or ``PYTHON_EXEC``."""
     args = _arguments(spec, start.local_rank)
@@ -279,7 +305,11 @@ def _start(
     if python:
         _execute([python, *python_args])
     sys.orig_argv = [sys.executable, *python_args]
-    _run_script(spec, args, start, agent, recording)
+    pid = os.getpid()
+    code = _run_script(spec, args, start, agent, recording, needs_seeding=needs_seeding)
+    if os.getpid() == pid:  # The handlers do not apply to a child that the script has forked.
+        rank_exit.run_handlers(code)
+    _exit_interpreter(code)
 
 
 def _arguments(spec: WorkerSpec, local_rank: int) -> list[str]:
@@ -296,8 +326,10 @@ def _run_script(
     start: agent_channel.Start,
     agent: socket.socket,
     recording: _Recording | None,
-) -> NoReturn:
-    """Run the training script, report its progress and its exception to the agent, and exit."""
+    *,
+    needs_seeding: bool,
+) -> int:
+    """Run the script, report its progress and exception to the agent, and return its exit code."""
     pid = os.getpid()
     on_unavailable = None
     if start.require_hang_detection:
@@ -305,8 +337,7 @@ def _run_script(
     collectives = hang_detection.FlightRecorder(agent, on_unavailable)
     reporter = ProgressReporter(agent, collectives, start.stall_after, recorder.finish)
     agent_channel.set_agent(agent)
-    # A standby was seeded before its imports, which may draw random numbers.
-    if spec.standby is None:
+    if needs_seeding:
         seed_generators(from_env(WORKER, WorkerContext))
     if recording is not None:
         directory = script_runner.script_directory(spec.script, module=spec.module)
@@ -319,15 +350,15 @@ def _run_script(
         if error is not None and not isinstance(error, SystemExit):
             with suppress(OSError):
                 agent_channel.send(agent, agent_channel.Raised(describe(error)))
-    if isinstance(error, KeyboardInterrupt) and agent_channel.planned_stop.is_set():
+    if isinstance(error, KeyboardInterrupt) and rank_exit.is_stop_signal_expected():
         # The traceback would only show where `State` waited. The script's excepthook still runs.
         error.__traceback__ = None
     code = script_runner.report(error)
     del error  # Its traceback keeps the script's objects alive, and they must be finalized.
+    return code
 
-    if os.getpid() == pid:
-        while agent_channel.exit_handlers:
-            agent_channel.exit_handlers.pop()(code)
+
+def _exit_interpreter(code: int) -> NoReturn:
     if code == 0 and "torch.distributed" in sys.modules:
         _wait_for_running_threads()
     # Finalize the interpreter: join threads, run exit handlers, and flush files that the script

@@ -96,7 +96,11 @@ class StallTracker:
         return Stall(seconds=seconds, starting=not self._has_started_to_connect)
 
     def short_stall(self, now: float, counters: list[dict[str, Any]]) -> Stall | None:
-        """Describe a stall without the slow lookup, in case another rank has a shorter timeout."""
+        """Describe a stall without the slow lookup, in case another rank has a shorter timeout.
+
+        Each wait is marked as ``open_ended``, because it is too short to indicate a hang, and an
+        unidentified operation could be a ``recv``.
+        """
         seconds = now - self._active_at
         if seconds < _SHORT_STALL_SECONDS or not self._recorder.sees_all_collectives:
             return None
@@ -109,9 +113,12 @@ class StallTracker:
     def _recorded_wait(
         self, seconds: float, pending: list[flight_recorder.PendingCollective]
     ) -> Stall:
+        def has_timed_out(operation: flight_recorder.PendingCollective) -> bool:
+            # The entry of a point-to-point operation can be much older than the wait.
+            waited = seconds if operation.is_p2p else self._wall_time() - operation.created_at
+            return waited + _TIMEOUT_MARGIN >= operation.timeout
+
         oldest = pending[0]
-        # The entry of a point-to-point operation can be much older than the wait.
-        waited = seconds if oldest.is_p2p else self._wall_time() - oldest.created_at
         return Stall(
             seconds=seconds,
             collective=oldest.description,
@@ -119,7 +126,7 @@ class StallTracker:
             group=oldest.group,
             members=self._recorder.members(oldest.group),
             sequence=oldest.sequence,
-            timed_out=waited + _TIMEOUT_MARGIN >= min(collective.timeout for collective in pending),
+            timed_out=any(map(has_timed_out, pending)),
             open_ended=oldest.is_p2p,
         )
 

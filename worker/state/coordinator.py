@@ -13,7 +13,7 @@ from contextlib import nullcontext, suppress
 
 from reknit._utils.errors import CheckpointError
 from reknit.events import StepRanges, Workload
-from reknit.worker.process import agent_channel
+from reknit.worker.process import agent_channel, rank_exit
 
 from . import prepared_schedulers, schedule
 from .batch_watcher import BatchWatcher
@@ -62,7 +62,7 @@ class Coordinator:
         self._points = CoordinationPoints(components)
         self._hooks = hooks
         self._has_started = False
-        agent_channel.exit_handlers.append(self._before_exit)
+        rank_exit.add_handler(self._before_exit)
 
         # The components that the loops use directly.
         self.group = components.group

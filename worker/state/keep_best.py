@@ -48,7 +48,7 @@ class KeepBest:
         This is collective.
         """
         value = self._group.first(recorder.evaluation, float)
-        recorder.evaluation = None
+        recorder.clear_evaluation()
         self._was_logged = True
         if not math.isfinite(value):
             return {}
@@ -63,7 +63,7 @@ class KeepBest:
                 "continued before the state could be saved; log it at the end of a step or an "
                 "epoch"
             )
-        recorder.evaluation = None
+        recorder.clear_evaluation()
 
     def warn_if_unused(self) -> None:
         """Warn once if the script has not logged the metric."""

@@ -60,7 +60,7 @@ class LossWatcher:
 
     def subscribe(self) -> None:
         """Become the receiver of the losses that this process logs."""
-        recorder.on_sampled_loss = self.observe
+        recorder.watch_sampled_losses(self.observe)
 
     @property
     def priority(self) -> int:

@@ -6,7 +6,7 @@ import socket
 from contextlib import suppress
 
 from reknit.job.run.grace import accumulation_timeout
-from reknit.worker.process import agent_channel
+from reknit.worker.process import agent_channel, rank_exit
 
 from .agent_inbox import AgentInbox
 from .deferred_sigterm import DeferredSigterm
@@ -65,7 +65,7 @@ class StopHandshake:
         """
         self.sigterm.stop()
         self.has_stopped = True
-        agent_channel.planned_stop.set()
+        rank_exit.expect_stop_signal()
         agent_channel.send(self._agent, agent_channel.ReadyToStop())
         while True:
             message, _ = agent_channel.receive(self._agent)

@@ -345,7 +345,7 @@ class Workers(FakeCluster):
             SLOTS,
             generation=world.generation,
             ring=[p.name for p in ring],
-            current=current,
+            up_to_date_workers=current,
             too_few=short,
         )
         self.furthest = step + 1

@@ -66,7 +66,7 @@ def train(ring: Any, gate: Gate, *, hold_step: int, **options: Any) -> dict[str,
     def before_assemble(work: Reduction) -> None:
         nonlocal reducing
         reducing = work.step
-        work.wait_for_first_chunk()
+        work.gradients.wait_for_first_chunk()
         reach("assemble", reducing)
 
     def before_transfers(tick: int, _place: int, route: RingRoute, buckets: int) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import collections
 import dataclasses
 import operator
 import sys
@@ -15,13 +16,14 @@ def pack(batch: Any) -> tuple[Any, ...]:
     """Convert each container to ``(module, class name, contents)``, and each leaf to ``(leaf,)``.
 
     The containers are mappings, dataclasses, lists and tuples, including named tuples.
+    A ``defaultdict`` loses its factory, because code is not saved.
     """
     kind = type(batch)
     contents: dict[Any, Any] | list[Any]
     if isinstance(batch, Mapping):
         contents = {key: pack(value) for key, value in batch.items()}
     elif dataclasses.is_dataclass(kind):
-        names = [field.name for field in dataclasses.fields(kind) if field.init]
+        names = [field.name for field in dataclasses.fields(kind) if hasattr(batch, field.name)]
         contents = {name: pack(getattr(batch, name)) for name in names}
     elif isinstance(batch, list | tuple):
         contents = [pack(value) for value in batch]
@@ -45,13 +47,23 @@ def unpack(packed: tuple[Any, ...]) -> Any:
     if isinstance(contents, dict):
         values = {key: unpack(value) for key, value in contents.items()}
         if dataclasses.is_dataclass(container):
-            return container(**values)
+            return _build_dataclass(container, values)
+        if container is collections.defaultdict:
+            return collections.defaultdict(None, values)
         return container(values)
 
     elements = [unpack(value) for value in contents]
     if hasattr(container, "_fields"):  # A named tuple.
         return container(*elements)
     return container(elements)
+
+
+def _build_dataclass(kind: type[Any], values: dict[str, Any]) -> Any:
+    assigned_later = {field.name for field in dataclasses.fields(kind) if not field.init}
+    batch = kind(**{name: value for name, value in values.items() if name not in assigned_later})
+    for name in assigned_later & values.keys():
+        object.__setattr__(batch, name, values[name])  # The class may be frozen.
+    return batch
 
 
 def _find_container_class(module: str, name: str) -> type[Any]:

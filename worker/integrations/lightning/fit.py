@@ -8,49 +8,41 @@ the effects of those hooks.
 from __future__ import annotations
 
 import enum
-import itertools
+import math
 import signal
-import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any
 
-from torch.utils.data import DataLoader, DistributedSampler
-
 from reknit._utils.errors import UsageError
 from reknit.worker.state.api import TrainerHandle
-from reknit.worker.state.declared import random_state
 from reknit.worker.state.declared.held_modules import HeldModules
-from reknit.worker.state.group import report
 from reknit.worker.state.loops import skipping
 from reknit.worker.state.loops.trainer_loops import TrainerLoops
 
 from . import _compat, batches
 from .checkpoint_argument import CheckpointArgument
 from .checkpoint_files import CheckpointFiles
+from .cli_config import allow_existing_config_file
 from .csv_logs import CsvLogs
 from .interception import InterceptedLoader, intercepting
 from .metrics import MetricReporter
 from .resizing import BatchSettings, samples_per_batch
+from .resume import FitResume, placeholder_iterator, prefetched_sampler
 from .trainer_state import FitPosition, TrainerState
 from .wrapping import wrapped
-
-_FIXED_LOG_DIRECTORY = (
-    "if the log directory is the same at every start, a restart before the first completed step "
-    "fails, because the configuration file exists; to prevent that, pass "
-    'save_config_kwargs={"overwrite": True} to LightningCLI'
-)
 
 
 class _Phase(enum.Enum):
     """The progress of a ``fit``.
 
-    A new run goes from ``STARTING`` to ``BEFORE_FIRST_EPOCH`` in ``_open_loader``, and then to
-    ``TRAINING`` in ``_start_epoch``. A resumed run goes from ``STARTING`` to ``RESUMING`` in
-    ``_start_loops_once``, and then to ``TRAINING`` in ``_finish_resume``.
+    A new run:      SETTING_UP -> STARTING -> BEFORE_FIRST_EPOCH -> TRAINING -> ENDED
+    A resumed run:  SETTING_UP -> RESUMING -> TRAINING -> ENDED
     """
 
-    # No resume has started, and the loader has not been opened.
+    # The loops of `State` do not exist yet.
+    SETTING_UP = enum.auto()
+    # A new run has not opened its loader yet.
     STARTING = enum.auto()
     # A new run has opened its loader, which Lightning does before the hooks of the first epoch.
     BEFORE_FIRST_EPOCH = enum.auto()
@@ -81,7 +73,7 @@ class Fit:
             _run_batch, repeatedly   Counts the previous step, which may take a snapshot.
         _end_training                Saves the final state.
 
-    The restores happen only in the phase ``RESUMING``. ``_setup_data`` also runs in each epoch, to
+    ``FitResume`` does the restores of ``RESUMING``. ``_setup_data`` also runs in each epoch, to
     reload the loader if necessary, and during the setup if the loader is needed that early. With
     ``ModelParallelStrategy``, ``_load_checkpoint`` follows ``_setup``.
 
@@ -96,6 +88,10 @@ class Fit:
 
     # Set by `_setup_environment`, because it needs the saved plan of the training.
     _settings: BatchSettings
+    # Set when the phase `SETTING_UP` ends.
+    _loops: TrainerLoops
+    # Set when the phase `RESUMING` starts.
+    _resume: FitResume
 
     def __init__(
         self,
@@ -113,15 +109,15 @@ class Fit:
         self._declared_world_size = declared_world_size
         self._files = CheckpointFiles(trainer)
         self._logs = CsvLogs(trainer, lambda: self._phase is _Phase.RESUMING)
+        # A property of the run, which Lightning's setup needs before the resume can start.
         self._has_saved_state = False
-        # The sampler's epoch when the loader was opened. See `_prefetched_sampler`.
+        # The sampler's epoch when the loader was opened. See `prefetched_sampler`.
         self._sampler_epoch: int | None = None
         self._checkpoint_argument = CheckpointArgument(trainer, self._files)
         self._state = TrainerState(trainer, self._files, self._logs, self._position, self._warn)
         self._metrics = MetricReporter(trainer)
         self._stack = ExitStack()
-        self._started_loops: TrainerLoops | None = None
-        self._phase = _Phase.STARTING
+        self._phase = _Phase.SETTING_UP
         self._optimizers: list[Any] = []
         # Lightning's data fetcher, or `None` before the first epoch.
         self._fetcher: Any = None
@@ -157,14 +153,26 @@ class Fit:
                 stack.enter_context(wrapped(owner, method, loop_wrappers[name]))
 
             yield
-            if self._started_loops is not None:
+            if self._phase is not _Phase.SETTING_UP:
                 # Lightning skips its loop if the limits leave nothing to train.
-                self._started_loops.stop_early()
+                self._loops.stop_early()
 
     @property
-    def _loops(self) -> TrainerLoops:
-        assert self._started_loops is not None
-        return self._started_loops
+    def _has_started_batches(self) -> bool:
+        """Whether this ``fit`` has reached the batches of any epoch."""
+        return self._fetcher is not None
+
+    @property
+    def _is_in_epochs(self) -> bool:
+        """Whether a state that is saved now must resume in the middle of an epoch."""
+        return self._has_started_batches and self._phase is not _Phase.ENDED
+
+    @property
+    def _reuses_setup_iterator(self) -> bool:
+        """Whether the epoch that is starting keeps the iterator that ``_setup_data`` created."""
+        if self._has_started_batches:
+            return False
+        return self._trainer.current_epoch == 0 or self._trainer.ckpt_path is not None
 
     def _start_loops_once(self) -> None:
         """Search for a saved state, and enter the phase ``RESUMING`` if there is one.
@@ -172,18 +180,17 @@ class Fit:
         This is collective. It runs in ``_setup``, or earlier if the script makes Lightning open the
         loader before that.
         """
-        if self._started_loops is not None:
+        if self._phase is not _Phase.SETTING_UP:
             return
         # Lightning's hooks need not load everything that they save.
         self._handle.skip_restore_check("trainer")
-        self._started_loops = self._handle.start(
-            model=self._trainer.strategy.model, trainer=self._state
-        )
-        self._stack.callback(self._started_loops.close)
-        # No item is restored yet. The result only shows whether a state was found.
-        resumes = self._started_loops.restore_counters(names=())
-        if resumes:
+        self._loops = self._handle.start(model=self._trainer.strategy.model, trainer=self._state)
+        self._stack.callback(self._loops.close)
+        if self._loops.has_saved_state():
+            self._resume = FitResume(self._trainer, self._state, self._loops)
             self._phase = _Phase.RESUMING
+        else:
+            self._phase = _Phase.STARTING
 
     def _setup_environment(self, original: Callable[[], None]) -> None:
         original()
@@ -191,23 +198,7 @@ class Fit:
         self._settings = BatchSettings(self._trainer, self._handle, self._declared_world_size)
         self._stack.callback(self._settings.restore)
         self._settings.estimate_accumulation()
-        self._allow_existing_config_file()
-
-    def _allow_existing_config_file(self) -> None:
-        """Keep ``LightningCLI`` from rejecting the file that an earlier attempt has written."""
-        cli = sys.modules.get(f"{_compat.package_of(self._trainer).__name__}.cli")
-        if cli is None:
-            return
-        for callback in self._trainer.callbacks:
-            if not isinstance(callback, cli.SaveConfigCallback):
-                continue
-            if callback.overwrite or not callback.save_to_log_dir:
-                continue
-            if self._has_saved_state:
-                callback.overwrite = True
-            elif self._trainer.is_global_zero and not callback.already_saved:
-                # An existing file may protect the results of another run.
-                report(_FIXED_LOG_DIRECTORY)
+        allow_existing_config_file(self._trainer, has_saved_state=self._has_saved_state)
 
     def _setup_optimizers(self, original: Callable[[Any], None], trainer: Any) -> None:
         if self._settings.is_resized and self._has_saved_state:
@@ -224,14 +215,6 @@ class Fit:
             path,
             has_saved_state=self._has_saved_state,
         )
-
-    def _check_requested_checkpoint(self) -> None:
-        """Raise ``UsageError`` if ``ckpt_path`` conflicts with the saved state."""
-        if self._phase is _Phase.RESUMING:
-            initial_path = self._state.saved["position"]["initial_path"]
-            self._checkpoint_argument.check_resume(initial_path, self._loops.report)
-        else:
-            self._checkpoint_argument.check_new_run()
 
     def _declare_held_modules(self) -> None:
         owners = self._state.owners_of_modules()
@@ -311,29 +294,26 @@ class Fit:
             _compat.set_training_loader(self._trainer, loaders[0])
 
     def _start_training(self, original: Callable[[], None]) -> None:
-        """On a resume, set Lightning's counters to the start of the saved epoch."""
-        self._check_requested_checkpoint()
-        self._settings.start_training()
-        if self._phase is not _Phase.RESUMING:
-            original()
-            self._declare_held_modules()
+        """Check ``ckpt_path``, and run the hooks for the start of training."""
+        if self._phase is _Phase.RESUMING:
+            self._start_resumed_training(original)
             return
-
-        counters = self._state.saved["counters"]
-        has_ended = self._state.saved["position"]["has_ended"]
-        if not has_ended:
-            counters = _compat.before_epoch(counters)
-        _compat.load_counters(self._trainer, counters)
+        self._checkpoint_argument.check_new_run()
+        self._settings.start_training()
         original()
         self._declare_held_modules()
-        loops = self._loops
-        loops.start(counters=())
-        if has_ended:
-            self._finish_resume(counters)
-            if self._trainer.should_stop and not loops.is_skipped:
-                loops.report(
-                    "no further step runs, because the saved run had ended with trainer.should_stop"
-                )
+
+    def _start_resumed_training(self, original: Callable[[], None]) -> None:
+        position = self._resume.position
+        self._checkpoint_argument.check_resume(position["initial_path"], self._loops.report)
+        self._settings.start_training()
+        self._resume.rewind_counters()
+        original()
+        self._declare_held_modules()
+        self._loops.start()
+        if position["has_ended"]:
+            self._resume.restore_ended_fit()
+            self._phase = _Phase.TRAINING
 
     def _start_epoch(self, original: Callable[[], None]) -> None:
         """Report the start of an epoch to ``State``, and then run the hooks of that epoch."""
@@ -346,8 +326,7 @@ class Fit:
             loops.end_epoch()
             loops.start_epoch()
         if self._phase is _Phase.RESUMING:
-            with random_state.preserved(device=None):
-                self._state.load_objects()
+            self._resume.restore_objects()
         original()
 
     def _start_batches(self, original: Callable[[Any], None], fetcher: Any) -> None:
@@ -360,15 +339,15 @@ class Fit:
             )
         self._settings.check_accumulation()
 
-        is_opened_early = self._trainer.current_epoch == 0 or self._trainer.ckpt_path is not None
-        is_first = self._fetcher is None and is_opened_early
+        reuses_iterator = self._reuses_setup_iterator
         self._fetcher = fetcher
         [loader] = _compat.training_loaders(self._trainer)
         with intercepting(self._trainer, loader, self._open_loader):
             original(fetcher)
         if self._phase is _Phase.RESUMING:
-            self._resume(loader)
-        elif is_first and not _compat.prefetched_batches(fetcher):
+            self._resume.continue_epoch(loader, fetcher, self._open_batches)
+            self._phase = _Phase.TRAINING
+        elif reuses_iterator and not _compat.prefetched_batches(fetcher):
             # Hooks have run since `_setup_data` created the iterator. They may have drawn from the
             # generators that the sampler is about to use.
             self._loops.mark_first_batch()
@@ -413,8 +392,10 @@ class Fit:
         limits_epochs = trainer.max_epochs is not None and trainer.max_epochs >= 0
         if limits_epochs and isinstance(trainer.num_training_batches, int):
             epochs = trainer.max_epochs - trainer.current_epoch
-            remaining_batches = epochs * trainer.num_training_batches - started_batches
-            limits.append(int(remaining_batches // trainer.accumulate_grad_batches))
+            accumulation = trainer.accumulate_grad_batches
+            # Lightning also steps on the incomplete accumulation at the end of each epoch.
+            steps_per_epoch = math.ceil(trainer.num_training_batches / accumulation)
+            limits.append(int(epochs * steps_per_epoch - started_batches // accumulation))
         return min(limits, default=None)
 
     def _end_training(self, original: Callable[[], None]) -> None:
@@ -434,15 +415,10 @@ class Fit:
         self._start_loops_once()
         loops = self._loops
         if self._phase is _Phase.RESUMING:
-            # An empty loader draws the same seed, so that the following hooks get the same random
-            # numbers as before.
-            empty: Any = []
-            if isinstance(loader, DataLoader) and loader.generator is None:
-                return iter(DataLoader(empty))
-            return iter(empty)
+            return placeholder_iterator(loader)
 
         if self._phase is _Phase.STARTING:
-            loops.start(counters=())
+            loops.start()
             loops.start_epoch()
             self._phase = _Phase.BEFORE_FIRST_EPOCH
         else:
@@ -453,17 +429,16 @@ class Fit:
 
     def _open_batches(self, loader: Any) -> Iterator[Any]:
         self._samples_per_batch = samples_per_batch(self._trainer, loader)
-        sampler = _prefetched_sampler(loader)
+        sampler = prefetched_sampler(loader)
         self._sampler_epoch = None if sampler is None else sampler.epoch
         return self._loops.open_batches(
             loader, replay=self._replay, fetches_ahead=skipping.length(loader) is None
         )
 
     def _position(self) -> FitPosition:
-        is_in_epochs = self._fetcher is not None and self._phase is not _Phase.ENDED
-        prefetched = _compat.prefetched_batches(self._fetcher) if is_in_epochs else None
+        prefetched = _compat.prefetched_batches(self._fetcher) if self._is_in_epochs else None
         return {
-            "has_ended": not is_in_epochs,
+            "has_ended": not self._is_in_epochs,
             "sampler_epoch": self._sampler_epoch,
             "initial_path": self._checkpoint_argument.initial_path,
             "prefetched_batches": [batches.pack(batch) for batch in prefetched or ()],
@@ -472,72 +447,5 @@ class Fit:
             "has_validated": _compat.has_validated(self._trainer),
         }
 
-    def _resume(self, loader: Any) -> None:
-        """Give Lightning an iterator over the rest of the saved epoch, and restore the state."""
-        position: FitPosition = self._state.saved["position"]
-        counters = self._converted_counters(loader)
-        sampler = _prefetched_sampler(loader)
-        if sampler is not None and position["sampler_epoch"] is not None:
-            # After loading its own checkpoint, Lightning starts the workers before it sets the
-            # sampler's epoch.
-            sampler.set_epoch(position["sampler_epoch"])
-        if position["has_validated"]:
-            self._start_validation_workers()
-
-        is_resized = self._loops.is_resized
-        # A prefetched batch belongs to this rank's share at the saved world size.
-        prefetched = () if is_resized else position["prefetched_batches"]
-        rest = itertools.chain(map(batches.unpack, prefetched), self._open_batches(loader))
-        with intercepting(self._trainer, loader, lambda _: rest):
-            iter(self._fetcher)
-        self._finish_resume(counters)
-        _compat.skip_fetched(self._fetcher, _compat.started_batches(self._trainer))
-
-    def _start_validation_workers(self) -> None:
-        for loader in _compat.setup_validation_loaders(self._trainer):
-            if getattr(loader, "persistent_workers", False):
-                # Only the first iterator of such a loader draws a seed from the global generator.
-                iter(loader)
-
-    def _converted_counters(self, loader: Any) -> dict[str, Any]:
-        """Return the saved counters, in batches of the current size.
-
-        The global batch size must be unchanged.
-        """
-        counters: dict[str, Any] = self._state.saved["counters"]
-        position: FitPosition = self._state.saved["position"]
-        before = position["samples_per_batch"]
-        now = samples_per_batch(self._trainer, loader)
-        if not before or before == now:
-            return counters
-
-        global_batch = before * position["accumulation"]
-        accumulation = self._trainer.accumulate_grad_batches
-        if now * accumulation != global_batch:
-            raise UsageError(
-                f"the global batch size would change from {global_batch} to {now * accumulation} "
-                "samples",
-                hint=(
-                    "restore the previous batch size and accumulation, or start a new run with "
-                    "--init-from; no state was lost"
-                ),
-            )
-        return _compat.scale_batches(counters, numerator=before, denominator=now)
-
-    def _finish_resume(self, counters: dict[str, Any]) -> None:
-        """Restore the Trainer, without letting its hooks advance the restored generators."""
-        device = self._trainer.strategy.root_device
-        accelerator = None if device.type == "cpu" else device
-        with random_state.preserved(accelerator):
-            self._state.load_all(counters)
-        self._phase = _Phase.TRAINING
-
     def _warn(self, reason: str) -> None:
         self._loops.warn(reason)
-
-
-def _prefetched_sampler(loader: Any) -> DistributedSampler[Any] | None:
-    """Return the sampler of a loader with workers, which shuffles when its iterator is created."""
-    if skipping.has_workers(loader) and isinstance(loader.sampler, DistributedSampler):
-        return loader.sampler
-    return None

@@ -27,30 +27,29 @@ _VAL_CHECK_INTERVAL = "val_check_interval"
 _CHANGING_ACCUMULATION = "a callback or hook changes accumulate_grad_batches during training"
 
 
-class _Overrides:
-    """The settings of a ``Trainer`` that reknit has temporarily replaced."""
+class _Override:
+    """A temporary replacement of one setting of a ``Trainer``."""
 
-    def __init__(self, trainer: Any) -> None:
+    def __init__(self, trainer: Any, name: str) -> None:
         self._trainer = trainer
-        # The script's value of a setting, and its replacement.
-        self._replaced_settings: dict[str, tuple[Any, Any]] = {}
+        self._name = name
+        self._original: Any = None
+        self._replacement: int | None = None
 
-    def replace(self, name: str, value: int) -> None:
-        """Replace a setting that currently has the script's value."""
-        self._replaced_settings[name] = getattr(self._trainer, name), value
-        setattr(self._trainer, name, value)
+    def apply(self, value: int) -> None:
+        """Replace the script's value."""
+        assert self._replacement is None, f"{self._name} is already overridden"
+        self._original = getattr(self._trainer, self._name)
+        self._replacement = value
+        setattr(self._trainer, self._name, value)
 
-    def restore(self, name: str) -> None:
-        """Undo the replacement of a setting, unless the script has since assigned a new value."""
-        if name in self._replaced_settings:
-            original, replacement = self._replaced_settings.pop(name)
-            if getattr(self._trainer, name) == replacement:
-                setattr(self._trainer, name, original)
-
-    def restore_all(self) -> None:
-        """Return all settings to the script's values."""
-        for name in list(self._replaced_settings):
-            self.restore(name)
+    def restore(self) -> None:
+        """Undo any replacement, unless the script has since assigned a new value."""
+        if self._replacement is None:
+            return
+        if getattr(self._trainer, self._name) == self._replacement:
+            setattr(self._trainer, self._name, self._original)
+        self._replacement = None
 
 
 class BatchSettings:
@@ -73,7 +72,14 @@ class BatchSettings:
         self._trainer = trainer
         self._handle = handle
         self._declared_world_size = declared_world_size
-        self._overrides = _Overrides(trainer)
+        # It holds an estimate until the first loader exists, and then the final value.
+        self._accumulation = _Override(trainer, _ACCUMULATION)
+        # It lasts until the next loader.
+        self._batch_limit = _Override(trainer, _LIMIT_TRAIN_BATCHES)
+        # It lasts until the end of `creating_loader`.
+        self._validation_interval = _Override(trainer, _VAL_CHECK_INTERVAL)
+        self._validation: ValidationSchedule | None = None  # None if Lightning's own is correct.
+        self._expected_accumulation: int | None = None  # The value for the first loader.
         self._adaptation: _Adaptation | None = None  # None until the first loader exists.
 
         # The script's batch size is unknown until then.
@@ -89,11 +95,12 @@ class BatchSettings:
         steps, remainder = divmod(plan.global_batch_size, script.samples_per_batch)
         is_unadapted = script.accumulation_steps == plan.accumulation_steps
         if is_unadapted and not remainder and self._trainer.lightning_module.automatic_optimization:
-            self._overrides.replace(_ACCUMULATION, steps)
+            self._accumulation.apply(steps)
 
     def restore(self) -> None:
         """Return all settings to the script's values."""
-        self._overrides.restore_all()
+        self._accumulation.restore()
+        self._batch_limit.restore()
 
     @contextmanager
     def creating_loader(self) -> Iterator[None]:
@@ -101,37 +108,53 @@ class BatchSettings:
         try:
             yield
         finally:
-            self._overrides.restore(_VAL_CHECK_INTERVAL)
+            self._validation_interval.restore()
 
     def adapt_to(self, loader: Any) -> None:
         """Convert the settings for a new training loader.
 
         At an unusable world size, this ends the attempt.
         """
-        self._overrides.restore(_LIMIT_TRAIN_BATCHES)
+        self._batch_limit.restore()
         if self._adaptation is None:
-            self._overrides.restore(_ACCUMULATION)
+            self._accumulation.restore()
             units = self._choose_units(_batch_size(loader))
-            self._adaptation = _Adaptation(
-                self._trainer, self._handle, self._overrides, units, loader
-            )
-        else:
-            self._adaptation.adapt_to(loader)
+            self._adaptation = _Adaptation(self._trainer, self._handle, units, loader)
+
+        adaptation = self._adaptation
+        epoch = adaptation.plan_epoch(loader)
+        adaptation.constrain_to_loader(loader, epoch)
+        accumulation = adaptation.enforce_constraints()
+        if adaptation.changes_batch_counts:
+            self._convert_batch_counts(adaptation, epoch)
+        if self._expected_accumulation is None:
+            self._expected_accumulation = accumulation
+            self._accumulation.apply(accumulation)
+
+    def _convert_batch_counts(self, adaptation: _Adaptation, epoch: _PlannedEpoch) -> None:
+        limit = adaptation.batch_limit(epoch)
+        if limit is not None:
+            self._batch_limit.apply(limit)
+        self._validation = adaptation.validation_schedule(epoch)
+        if self._validation is not None:
+            # Lightning would reject an interval that exceeds the shorter epoch.
+            self._validation_interval.apply(1)
 
     def start_training(self) -> None:
         """Report the usable sizes again, now that the schedulers exist."""
         if self._adaptation is not None:
-            self._adaptation.apply_constraints()
+            self._adaptation.enforce_constraints()
 
     def check_accumulation(self) -> None:
         """Restrict the job to the planned world size if the script has changed the accumulation."""
         assert self._adaptation is not None
-        self._adaptation.check_accumulation()
+        if self._trainer.accumulate_grad_batches != self._expected_accumulation:
+            self._adaptation.require_planned_size(_CHANGING_ACCUMULATION)
 
     def schedule_validation(self) -> None:
         """Make Lightning validate after the next batch if it completes an interval's samples."""
-        if self._adaptation is not None and self._adaptation.validation is not None:
-            self._adaptation.validation.apply(self._trainer)
+        if self._validation is not None:
+            self._validation.apply(self._trainer)
 
     def _choose_units(self, micro_batch_size: int) -> BatchUnits:
         script = self._read_script(micro_batch_size)
@@ -151,81 +174,94 @@ class BatchSettings:
         return BatchPlan(trainer.world_size, micro_batch_size, accumulation, model_parallel, counts)
 
 
+@dataclasses.dataclass(frozen=True, slots=True)
+class _PlannedEpoch:
+    """The length of an epoch at the planned world size."""
+
+    batches: int | None  # None if the length is unknown.
+    samples_per_batch: int
+    may_omit_samples: bool  # Because of `drop_last` or `limit_train_batches`.
+
+    @property
+    def sample_limit(self) -> int | None:
+        """The samples after which the epoch must end, or None to exhaust the loader.
+
+        For example, 100 samples in batches of 8 with ``drop_last`` have a limit of 96. Without that
+        limit, batches of 4 would train on four more samples.
+        """
+        if self.batches is None or not self.may_omit_samples:
+            return None
+        return self.batches * self.samples_per_batch
+
+
 class _Adaptation:
-    """The conversion of the settings, once the first loader has determined the batch size.
+    """Computes the converted settings, and tracks the constraints on the world size.
 
-    The constructor adapts the Trainer to that loader, and overrides the accumulation.
-
-    Attributes:
-        validation: The schedule of the validation, or None if Lightning's own is correct.
+    It needs the batch size of the first loader. It reads the Trainer, but never modifies it.
     """
 
-    def __init__(
-        self,
-        trainer: Any,
-        handle: TrainerHandle,
-        overrides: _Overrides,
-        units: BatchUnits,
-        loader: Any,
-    ) -> None:
+    def __init__(self, trainer: Any, handle: TrainerHandle, units: BatchUnits, loader: Any) -> None:
         self._trainer = trainer
         self._planner = handle.batch_planner
         self._is_resizable = bool(handle.resizable)
-        self._overrides = overrides
         self._units = units
         self._constraints = Constraints()
         self._has_batch_size = isinstance(loader, DataLoader) and loader.batch_size is not None
-        self.validation: ValidationSchedule | None = None
-        self._accumulation = self.adapt_to(loader)
-        overrides.replace(_ACCUMULATION, self._accumulation)
 
-    def adapt_to(self, loader: Any) -> int:
-        """Convert the settings that depend on a loader's length, and return the accumulation."""
+    @property
+    def changes_batch_counts(self) -> bool:
+        """Whether a batch of all ranks has another size than planned."""
+        return self._units.run_plan.samples_per_batch != self._units.script_plan.samples_per_batch
+
+    def plan_epoch(self, loader: Any) -> _PlannedEpoch:
+        """Return the epoch that a loader would have at the planned world size."""
         length = self._units.planned_length(loader)
-        planned_batches = self._apply_batch_limit(length)
+        batches = self._apply_batch_limit(length)
         drops_last = skipping.can_redistribute(loader) and loader.drop_last
-        omits_samples = drops_last or planned_batches != length
-        samples = None
-        if planned_batches is not None and omits_samples:
-            samples = planned_batches * self._units.run_plan.samples_per_batch
-
-        fixed_size_reason = self._constraints.fixed_size_reason
-        if fixed_size_reason is None:
-            fixed_size_reason = self._fixed_size_reason(loader)
-        steps = self.apply_constraints(fixed_size_reason=fixed_size_reason, epoch_samples=samples)
-        if self._units.run_plan.samples_per_batch != self._units.script_plan.samples_per_batch:
-            self._convert_batch_counts(samples, planned_batches)
-        return steps
-
-    def _convert_batch_counts(self, samples: int | None, planned_batches: int | None) -> None:
-        """Limit each epoch to ``samples``, if given, and convert the validation interval."""
-        if samples is not None and not self._units.is_converted_by_script(_LIMIT_TRAIN_BATCHES):
-            self._overrides.replace(
-                _LIMIT_TRAIN_BATCHES, math.ceil(samples / self._units.script_plan.samples_per_batch)
-            )
-        interval = self._validation_interval(planned_batches)
-        self.validation = None
-        if interval is not None:
-            self.validation = ValidationSchedule(self._units, interval, planned_batches)
-            # Lightning would reject an interval that exceeds the shorter epoch.
-            self._overrides.replace(_VAL_CHECK_INTERVAL, 1)
-
-    def check_accumulation(self) -> None:
-        """See :meth:`BatchSettings.check_accumulation`."""
-        has_changed = self._trainer.accumulate_grad_batches != self._accumulation
-        if has_changed and self._constraints.fixed_size_reason is None:
-            self.apply_constraints(fixed_size_reason=_CHANGING_ACCUMULATION)
-
-    def apply_constraints(self, **changes: Any) -> int:
-        """Update the constraints, report the usable sizes, and return the accumulation.
-
-        This ends the attempt if the current world size is not usable.
-        """
-        reason = self._fixed_accumulation_reason()
-        self._constraints = dataclasses.replace(
-            self._constraints, fixed_accumulation_reason=reason, **changes
+        return _PlannedEpoch(
+            batches,
+            self._units.run_plan.samples_per_batch,
+            may_omit_samples=drops_last or batches != length,
         )
-        return self._planner.apply(self._units.run_plan, self._units.script_plan, self._constraints)
+
+    def batch_limit(self, epoch: _PlannedEpoch) -> int | None:
+        """Return the converted ``limit_train_batches``, or None to keep the script's."""
+        if epoch.sample_limit is None or self._units.is_converted_by_script(_LIMIT_TRAIN_BATCHES):
+            return None
+        return math.ceil(epoch.sample_limit / self._units.script_plan.samples_per_batch)
+
+    def validation_schedule(self, epoch: _PlannedEpoch) -> ValidationSchedule | None:
+        """Return the converted schedule of the validation, or None to keep Lightning's."""
+        interval = self._validation_interval(epoch.batches)
+        if interval is None:
+            return None
+        return ValidationSchedule(self._units, interval, epoch.batches)
+
+    def constrain_to_loader(self, loader: Any, epoch: _PlannedEpoch) -> None:
+        """Record the constraints of a new loader. An earlier reason for a fixed size remains."""
+        reason = self._constraints.fixed_size_reason
+        if reason is None:
+            reason = self._fixed_size_reason(loader)
+        self._constraints = dataclasses.replace(
+            self._constraints, fixed_size_reason=reason, epoch_samples=epoch.sample_limit
+        )
+
+    def require_planned_size(self, reason: str) -> None:
+        """Forbid any other world size from now on, and enforce that."""
+        if self._constraints.fixed_size_reason is None:
+            self._constraints = dataclasses.replace(self._constraints, fixed_size_reason=reason)
+            self.enforce_constraints()
+
+    def enforce_constraints(self) -> int:
+        """Report the usable world sizes, and end the attempt unless the current one is among them.
+
+        Returns:
+            The accumulation that keeps the global batch at the current size.
+        """
+        constraints = dataclasses.replace(
+            self._constraints, fixed_accumulation_reason=self._fixed_accumulation_reason()
+        )
+        return self._planner.apply(self._units.run_plan, self._units.script_plan, constraints)
 
     def _fixed_size_reason(self, loader: Any) -> str | None:
         trainer = self._trainer

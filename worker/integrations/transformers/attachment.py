@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import inspect
 from collections.abc import Callable
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
@@ -103,10 +104,9 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
         self._latest_training: Training | None = None
         # Only the Trainer's first computation of its steps in `train()` adapts the accumulation.
         self._must_adapt = False
-        # Whether a resume has turned off the script's `eval_on_start`.
-        self._suppresses_evaluation = False
-        # The value that a derived accumulation has replaced.
-        self._script_accumulation: int | None = None
+        # These undo changes to the script's arguments, which a later training may use again.
+        self._until_first_epoch = ExitStack()
+        self._until_train_ends = ExitStack()
 
         self._original_get_batch_samples = trainer.get_batch_samples
         self._skip_batches = getattr(trainer, "get_resumed_dataloader", skip_first_batches)
@@ -151,14 +151,10 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
 
         self._must_adapt = True
         try:
-            return original(*args, **kwargs)
+            with self._until_train_ends, self._until_first_epoch:
+                return original(*args, **kwargs)
         finally:
             self._must_adapt = False
-            # A later training may use the same arguments.
-            self._restore_eval_on_start()
-            if self._script_accumulation is not None:
-                self._trainer.args.gradient_accumulation_steps = self._script_accumulation
-                self._script_accumulation = None
 
     def _adapt_accumulation(
         self, original: Callable[..., Any], args: Any, dataloader: Any, *rest: Any, **kwargs: Any
@@ -169,7 +165,9 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
             accumulation = args.gradient_accumulation_steps
             dataloader = resizing.keep_global_batch(self._trainer, dataloader, self._handle)
             if args.gradient_accumulation_steps != accumulation:
-                self._script_accumulation = accumulation
+                self._until_train_ends.callback(
+                    setattr, args, "gradient_accumulation_steps", accumulation
+                )
         return original(args, dataloader, *rest, **kwargs)
 
     def on_train_begin(self, args: Any, *_: Any, **__: Any) -> None:
@@ -182,16 +180,11 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
             replay=self._replay,
         )
         if self._training.resumes and args.eval_on_start:
+            self._until_first_epoch.callback(setattr, args, "eval_on_start", args.eval_on_start)
             args.eval_on_start = False  # That evaluation has preceded the first snapshot.
-            self._suppresses_evaluation = True
-
-    def _restore_eval_on_start(self) -> None:
-        if self._suppresses_evaluation:
-            self._suppresses_evaluation = False
-            self._trainer.args.eval_on_start = True
 
     def on_epoch_begin(self, *_: Any, **__: Any) -> None:
-        self._restore_eval_on_start()
+        self._until_first_epoch.close()
         self._training.before_epoch()
 
     def on_log(self, *_: Any, logs: dict[str, Any], **__: Any) -> None:

@@ -106,7 +106,7 @@ class Training:
         if self._phase is _Phase.BEFORE_EPOCHS:
             # The other callbacks have now run their `on_train_begin`.
             self._declare_attributes()
-            self._loops.start(counters=())  # The constructor has restored the counters.
+            self._loops.start()
             self._generations.discard_if_incomplete(self._loops.is_true_on_all)
         self._loops.start_epoch()
 
@@ -163,7 +163,7 @@ class Training:
             return
 
         continues = is_first and self.resumes
-        epoch = self._continue_epoch(epoch) if continues else self._start_epoch(epoch)
+        epoch = self._continue_epoch(epoch) if continues else self._record_new_epoch(epoch)
         self._batches = None
         self._loader = self._epoch_loader(epoch)
 
@@ -208,7 +208,7 @@ class Training:
             "learning rate now follows the schedule of the longer run"
         )
 
-    def _start_epoch(self, epoch: _compat.Epoch) -> _compat.Epoch:
+    def _record_new_epoch(self, epoch: _compat.Epoch) -> _compat.Epoch:
         """Record the position of an epoch that no snapshot has reached."""
         trainer = self._trainer
         skipped = 0
@@ -258,16 +258,22 @@ class Training:
             # Opening the loader completes a resume, which may load the generations again.
             self._generations.discard_if_incomplete(self._loops.is_true_on_all)
 
-        if self._counted_step != self._trainer.state.global_step:
-            self._counted_step = self._trainer.state.global_step
-            self._record_time()
-            irregular = is_first or self._was_irregular
-            self._was_irregular = False
-            remaining_steps = int(self._trainer.state.max_steps - self._counted_step)
-            self._loops.step_completed(irregular=irregular, remaining_steps=remaining_steps)
-
+        if self._has_uncounted_step:
+            self._count_previous_step(starts_epoch=is_first)
         self._loops.start_step()
         return self._batches
+
+    @property
+    def _has_uncounted_step(self) -> bool:
+        return bool(self._counted_step != self._trainer.state.global_step)
+
+    def _count_previous_step(self, *, starts_epoch: bool) -> None:
+        self._counted_step = self._trainer.state.global_step
+        self._record_time()
+        irregular = starts_epoch or self._was_irregular
+        self._was_irregular = False
+        remaining_steps = int(self._trainer.state.max_steps - self._counted_step)
+        self._loops.step_completed(irregular=irregular, remaining_steps=remaining_steps)
 
     def finish(self, start_time: float) -> float:
         """End the loops, and return the start time from which the Trainer computes its speed.
@@ -276,6 +282,7 @@ class Training:
         """
         position = self._progress.position
         if self._phase is _Phase.BEFORE_EPOCHS:
+            # The Trainer has run no epoch, so there is no step to save.
             position.finished = True
             self._loops.stop_early()
             return start_time
@@ -283,6 +290,7 @@ class Training:
         expected = position.best_checkpoint if self._loops.is_skipped else None
         position.best_checkpoint = best_checkpoint.identify(self._trainer, expected=expected)
         if position.finished:
+            # The restored run had already finished, so this call has trained nothing.
             self._loops.stop_early()
             return self._start_time
 
@@ -294,7 +302,7 @@ class Training:
             # is therefore saved only if another training follows.
             self._loops.stop_early()
         else:
-            self._loops.finish(has_uncounted_step=self._counted_step != state.global_step)
+            self._loops.finish(has_uncounted_step=self._has_uncounted_step)
         return self._start_time
 
     def _record_time(self) -> None:

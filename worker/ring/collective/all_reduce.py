@@ -21,10 +21,10 @@ receive reduced chunks and partial sums.
 from __future__ import annotations
 
 import dataclasses
+import enum
 import select
-import sys
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Protocol, TypeVar
+from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
 import numpy as np
 import xxhash
@@ -40,6 +40,7 @@ from reknit.network.reduction.block_sum import Blocks, SlotSum, Target
 from reknit.worker.reduction.flat_layout import BufferChunk, SchemaMismatch, Shape
 
 from . import step_agreement
+from .local_gradients import ALL_BYTES, GradientChunkSource, LocalGradients
 from .recovery_collectives import all_gather
 from .step_agreement import StepDecision, StepRequests
 
@@ -56,8 +57,6 @@ _TAIL_BYTES = 16 << 10
 """Small chunks within this many bytes of the end are sent in one system call with the control
 message.
 """
-_ALL_BYTES = sys.maxsize
-"""A byte offset beyond the end of any buffer."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -110,38 +109,69 @@ def route(ring: Sequence[str], owners: Sequence[Range], this_worker: str) -> Rin
     )
 
 
-class GradientChunkSource(Protocol):
-    """Provides this worker's gradients chunk by chunk, as the backward pass finishes them.
+class ControlCallbacks(NamedTuple):
+    """This worker's part in the control message."""
 
-    `end` is the number of leading bytes that the all-reduce needs. A value beyond the buffer
-    requests all of them.
+    # Blocks until this worker can contribute to the control message.
+    requests: Callable[[], StepRequests]
+    # Called only on the owner of the last slot.
+    decide: Callable[[StepRequests], StepDecision]
+    # Blocks until a worker without slots has a digest of its weights, and returns it (0 if it has
+    # no weights). This is only called if a single worker owns all slots, because no other worker
+    # would check its weights.
+    weights_digest: Callable[[], int] = lambda: 0
+
+
+class ReductionBuffers:
+    """The memory that one all-reduce writes. The caller owns all buffers from `allocate`.
+
+    Attributes:
+        shape: The shape of the previous step, until position 0 announces another one.
+        chunks: The division of that shape into frames.
+        open_block: The sum of a block of slots that is divided among workers, if there is one.
+        on_device: The gradients of the result, if the transport leaves them on the device.
     """
 
+    def __init__(
+        self, shape: Shape, ring_size: int, allocate: Callable[[Shape], Buffer] = Shape.empty
+    ) -> None:
+        self._ring_size = ring_size
+        self._allocate = allocate
+        self._result: Buffer | None = None
+        self.shape = shape
+        self.chunks = shape.ring_chunks(ring_size)
+        self.open_block: Buffer | None = None
+        self.on_device: torch.Tensor | None = None
+
     @property
-    def partial(self) -> bool:
-        """Whether some chunks may become ready before the whole micro-batch is done."""
+    def result(self) -> Buffer:
+        """The buffer for the result.
 
-    def take_ready_sums(self, end: int, /) -> Sequence[SlotSum] | None:
-        """Return the sums of this worker's micro-batches, or None if these bytes are not ready yet.
-
-        Raises:
-            ReknitError: The membership has changed, or chunks that were returned earlier were
-                wrong.
+        It is allocated on first use, so that it can reuse the buffer of a block.
         """
+        if self._result is None:
+            self._result = self._allocate(self.shape)
+        return self._result
 
-    def wait(self, end: int, /) -> None:
-        """Block until these bytes are ready or `partial` changes.
+    def open_block_chunk(self, chunk: BufferChunk) -> Buffer:
+        """Return a chunk of `open_block`, which is allocated on first use."""
+        if self.open_block is None:
+            self.open_block = self._allocate(self.shape)
+        return self.open_block[chunk.start : chunk.end]
 
-        Raises the same errors as `take_ready_sums`.
-        """
-
-    def fileno(self) -> int:
-        """Return a file descriptor that becomes readable when more gradient chunks may be ready."""
+    def reshape(self, shape: Shape) -> bool:
+        """Switch to a buffer shape, and return whether it differs. If so, `result` is dropped."""
+        if shape.matches(self.shape):
+            return False
+        self.shape = shape
+        self.chunks = shape.ring_chunks(self._ring_size)
+        self._result = None
+        return True
 
 
 @dataclasses.dataclass(slots=True)
 class Reduction:
-    """The inputs, the buffer shape and the result of one step's all-reduce.
+    """One step's all-reduce, which reads `gradients` and writes `buffers`.
 
     An instance serves one attempt at a step, on one thread, and is passed to a transport. `run`
     performs the whole all-reduce over the ring's links. A transport that adds the gradients
@@ -151,64 +181,36 @@ class Reduction:
     step: int
     # The number of slots of the step.
     slots: int
-    # The shape of the previous step, until position 0 announces another one.
-    shape: Shape
     route: RingRoute
     # Both links are None if this is the only worker.
     previous: Link | None
     following: Link | None
     # The rolling hash of all earlier results.
     chain: int
-    # Blocks until this worker's nonempty slots are computed, and returns their sums in order.
-    wait_for_sums: Callable[[], Sequence[SlotSum]]
-    # Blocks until this worker can contribute to the control message.
-    requests: Callable[[], StepRequests]
-    # Called only on the owner of the last slot.
-    decide: Callable[[StepRequests], StepDecision]
+    gradients: LocalGradients
+    control: ControlCallbacks
+    buffers: ReductionBuffers
     blocks: Blocks = dataclasses.field(default_factory=Blocks)
-    # Blocks until a worker without slots has a digest of its weights, and returns it (0 if it has
-    # no weights). This is only called if a single worker owns all slots, because no other worker
-    # would check its weights.
-    weights_digest: Callable[[], int] = lambda: 0
-    # If None, only complete slots are used.
-    chunk_source: GradientChunkSource | None = None
-    # Returns the shape of this worker's slots. By default it is `shape`.
-    own_shape: Callable[[], Shape] | None = None
-    allocate: Callable[[Shape], Buffer] = Shape.empty
     # Position 0 sends the shape even if it has not changed.
     announce_shape: bool = False
-    # The gradients of the result, if the transport leaves them on the device.
-    on_device: torch.Tensor | None = None
-    # A buffer from `allocate` for a block that is divided among workers.
-    open_block: Buffer | None = None
-    # The division of the buffer into frames. It is derived from `shape`.
-    chunks: tuple[BufferChunk, ...] = ()
-
-    _result: Buffer | None = dataclasses.field(default=None, init=False)
     # Whether `check_shape` has passed.
     _has_checked_shape: bool = dataclasses.field(default=False, init=False)
-    # This worker's sums, once all of their bytes are ready.
-    _complete_sums: Sequence[SlotSum] | None = dataclasses.field(default=None, init=False)
 
-    def __post_init__(self) -> None:
-        """Split the gradient buffer into the chunks that are sent around the ring."""
-        self.chunks = self.shape.ring_chunks(self.route.size)
+    @property
+    def shape(self) -> Shape:
+        """The current shape of the buffers."""
+        return self.buffers.shape
 
     @property
     def result(self) -> Buffer:
-        """The buffer for the result.
-
-        It is allocated on first use, so that it can reuse the buffer of a block.
-        """
-        if self._result is None:
-            self._result = self.allocate(self.shape)
-        return self._result
+        """The buffer for the result."""
+        return self.buffers.result
 
     @np.errstate(invalid="ignore", over="ignore")  # Nonfinite values are reduced like others.
     def run(self) -> tuple[StepDecision, int]:
         """Run the all-reduce, and return the step's decision and the new rolling hash."""
         if self.route.is_first:
-            self.wait_for_first_chunk()
+            self.gradients.wait_for_first_chunk()
             announcement = self._adopt_local_shape()
             if announcement:
                 self.send(Kind.SHAPE, 0, 0, announcement)
@@ -217,23 +219,15 @@ class Reduction:
 
     def local_shape(self) -> Shape:
         """Return the shape of this worker's slots."""
-        return self.shape if self.own_shape is None else self.own_shape()
+        own_shape = self.gradients.own_shape
+        return self.shape if own_shape is None else own_shape()
 
     def _adopt_local_shape(self) -> bytes:
         """Switch to this worker's shape. Return it encoded if it must be announced, or else b""."""
         shape = self.local_shape()
-        if self._reshape(shape):
+        if self.buffers.reshape(shape):
             self.announce_shape = True
         return shape.encode() if self.announce_shape else b""
-
-    def _reshape(self, shape: Shape) -> bool:
-        """Switch to a buffer shape, and return whether it differs. If so, `result` is dropped."""
-        if shape.matches(self.shape):
-            return False
-        self.shape = shape
-        self.chunks = shape.ring_chunks(self.route.size)
-        self._result = None
-        return True
 
     def adopt_announced_shape(self, payload: bytes) -> None:
         """Switch to the encoded shape that the first worker has announced."""
@@ -241,7 +235,7 @@ class Reduction:
             shape = Shape.decode(payload)
         except WireError as error:
             raise LinkBroken("previous", str(error)) from error
-        self._reshape(shape)
+        self.buffers.reshape(shape)
 
     def check_shape(self) -> None:
         """Raise `SchemaMismatch` unless this worker's slots have the shape of the all-reduce."""
@@ -261,7 +255,7 @@ class Reduction:
             SchemaMismatch: If this worker's buffers contain different tensors than those of the
                 first worker.
         """
-        sums = self.wait_for_first_chunk()
+        sums = self.gradients.wait_for_first_chunk()
         announced = self._adopt_local_shape() if self.route.is_first else b""
         announced, *_ = all_gather(
             self.route.position, self.route.size, self.previous, self.following, announced
@@ -270,41 +264,6 @@ class Reduction:
             self.adopt_announced_shape(announced)
         if sums:
             self.check_shape()
-
-    def wait_for_first_chunk(self) -> Sequence[SlotSum]:
-        """Wait until the start of this worker's sums is ready, and return them."""
-        return self.local_sums(end=1)
-
-    def complete_sums(self) -> Sequence[SlotSum]:
-        """Wait until all of this worker's slots are computed, and return their sums."""
-        return self.local_sums(_ALL_BYTES)
-
-    def local_sums(self, end: int) -> Sequence[SlotSum]:
-        """Wait until the first `end` bytes of this worker's sums are ready, and return them."""
-        sums = self.ready_sums(end, blocking=True)
-        assert sums is not None
-        return sums
-
-    def ready_sums(self, end: int, *, blocking: bool) -> Sequence[SlotSum] | None:
-        """Return this worker's sums once `end` bytes are ready.
-
-        Without `blocking`, this may return None.
-        """
-        if self._complete_sums is not None:
-            return self._complete_sums
-        chunk_source = self.chunk_source
-        if chunk_source is None:
-            self._complete_sums = self.wait_for_sums()
-            return self._complete_sums
-
-        while (complete := chunk_source.take_ready_sums(_ALL_BYTES)) is None:
-            if chunk_source.partial:
-                sums = chunk_source.take_ready_sums(end)
-                if sums is not None or not blocking:
-                    return sums
-            chunk_source.wait(end)
-        self._complete_sums = complete
-        return complete
 
     @np.errstate(invalid="ignore", over="ignore")
     def conclude(
@@ -318,7 +277,9 @@ class Reduction:
         control = _ControlExchange(self)
         control.sent_digest.update(sent)
         control.received_digest.update(received)
-        gradient_chunks = [chunk for chunk in self.chunks if chunk.end <= self.shape.gradient_bytes]
+        gradient_chunks = [
+            chunk for chunk in self.buffers.chunks if chunk.end <= self.shape.gradient_bytes
+        ]
         return _ChunkExchange(self, control, digest, first_chunk=len(gradient_chunks)).run()
 
     @property
@@ -339,9 +300,7 @@ class Reduction:
         if not (self.receives_open_block or self.sends_open_block):
             # The block is added to the total before the next chunk.
             return np.empty(chunk.nbytes, np.uint8)
-        if self.open_block is None:
-            self.open_block = self.allocate(self.shape)
-        return self.open_block[chunk.start : chunk.end]
+        return self.buffers.open_block_chunk(chunk)
 
     def send(self, kind: Kind, chunk: int, coverage: int, payload: bytes) -> None:
         """Send a frame of this step to the next worker, if there is one."""
@@ -379,8 +338,8 @@ class _ControlExchange:
         """
         work = self._work
         route = work.route
-        number = len(work.chunks)
-        requests = work.requests()
+        number = len(work.buffers.chunks)
+        requests = work.control.requests()
         if not route.is_first:
             incoming = decode_control(self._incoming_requests, StepRequests)
             compare_digests(
@@ -403,14 +362,14 @@ class _ControlExchange:
                 step_agreement.encode(requests),
             )
         else:
-            self.decision = replace(work.decide(requests), chain_after=new_chain)
+            self.decision = replace(work.control.decide(requests), chain_after=new_chain)
             work.send(Kind.FINAL, number, work.slots, step_agreement.encode(self.decision))
 
     def receive_decision(self, payload: bytes, new_chain: int) -> None:
         """Verify the decision against this worker's digests, and forward it."""
         work = self._work
         decision = decode_control(payload, StepDecision)
-        weights = work.weights_digest() if work.route.has_single_owner else 0
+        weights = work.control.weights_digest() if work.route.has_single_owner else 0
         compare_digests(decision, work.step, chain=work.chain, weights=weights)
         if decision.chain_after != new_chain:
             raise LinkBroken(
@@ -420,8 +379,16 @@ class _ControlExchange:
                 diverged=True,
             )
         if work.route.forwards_result or work.route.has_single_owner:
-            work.send(Kind.FINAL, len(work.chunks), work.slots, payload)
+            work.send(Kind.FINAL, len(work.buffers.chunks), work.slots, payload)
         self.decision = decision
+
+
+class _Action(enum.Enum):
+    """What a `_ChunkExchange` does next."""
+
+    RECEIVE_FRAME = enum.auto()
+    ADD_CHUNK = enum.auto()
+    SEND_CONTROL_MESSAGE = enum.auto()
 
 
 class _ChunkExchange:
@@ -445,9 +412,8 @@ class _ChunkExchange:
         self._following = work.following
         self._control = control
         self._digest = digest
-        # The index of the next chunk to add. The control message counts as the chunk after the
-        # last.
-        self._chunks_reduced = first_chunk
+        self._chunks_reduced = first_chunk  # The index of the next chunk to add.
+        self._has_sent_control_message = False
         # The index of the next chunk to receive, for each kind of frame that this worker accepts.
         # Position 0 receives no partial sums, and position L no final chunks. Kinds that are
         # missing here are rejected.
@@ -462,10 +428,10 @@ class _ChunkExchange:
     def run(self) -> tuple[StepDecision, int]:
         """Return the step's decision and the new rolling hash."""
         while self._control.decision is None:
-            sums = self._sums_for_next_chunk()
-            if sums is None:
+            action, sums = self._wait_for_action()
+            if action is _Action.RECEIVE_FRAME:
                 self._receive_frame()
-            elif self._has_chunks_to_add:
+            elif action is _Action.ADD_CHUNK:
                 self._add(None, sums)
             else:
                 self._send_control_message()
@@ -473,43 +439,55 @@ class _ChunkExchange:
 
     @property
     def _control_index(self) -> int:
-        return len(self._work.chunks)
+        """The chunk index in the header of the control message."""
+        return len(self._work.buffers.chunks)
 
     @property
     def _has_chunks_to_add(self) -> bool:
-        return self._chunks_reduced < len(self._work.chunks)
+        return self._chunks_reduced < len(self._work.buffers.chunks)
 
-    def _sums_for_next_chunk(self) -> Sequence[SlotSum] | None:
-        """Return this worker's sums for the next chunk, or None to receive a frame first.
+    def _can_contribute(self) -> bool:
+        """Return whether the next chunk or the control message lacks only this worker's part."""
+        if self._has_sent_control_message:
+            return False
+        return self._route.is_first or self._chunks_reduced < self._next_chunk_by_kind[Kind.REDUCE]
+
+    def _wait_for_action(self) -> tuple[_Action, Sequence[SlotSum]]:
+        """Return the next action, with this worker's sums if it is `ADD_CHUNK`.
 
         The worker blocks on its backward pass only if no frame can arrive. Otherwise it waits for
         both, so that it does not stall its neighbors.
         """
+        if not self._can_contribute():
+            return _Action.RECEIVE_FRAME, ()
+
         route = self._route
         next_chunks = self._next_chunk_by_kind
-        if route.is_first:  # It needs no partial sums, so all of them count as received.
-            received = self._control_index + 1
-            expects_sums = False
-        else:
-            received = next_chunks[Kind.REDUCE]
-            expects_sums = received <= self._control_index
-        while self._chunks_reduced < received:
-            expects_results = not route.is_last and next_chunks[Kind.FINAL] < self._chunks_reduced
+        expects_sums = not route.is_first and next_chunks[Kind.REDUCE] <= self._control_index
+        expects_results = not route.is_last and next_chunks[Kind.FINAL] < self._chunks_reduced
+        expects_frames = expects_sums or expects_results
+        while True:
             if expects_results and route.is_first and self._is_congested():
-                return None
+                return _Action.RECEIVE_FRAME, ()
+            sums = self._work.gradients.ready_sums(
+                self._next_end, wait_for_chunk=not expects_frames
+            )
+            if sums is not None:
+                break
+            has_frame = self._wait_for_frame_or_chunk()
+            if has_frame:
+                return _Action.RECEIVE_FRAME, ()
 
-            expects_frames = expects_sums or expects_results
-            sums = self._work.ready_sums(self._next_end, blocking=not expects_frames)
-            if sums is not None or self._wait_for_frame_or_chunk():
-                return sums
-        return None
+        if self._has_chunks_to_add:
+            return _Action.ADD_CHUNK, sums
+        return _Action.SEND_CONTROL_MESSAGE, ()
 
     @property
     def _next_end(self) -> int:
         """The end of the next chunk to reduce. The control message needs the complete gradients."""
         if self._has_chunks_to_add:
-            return self._work.chunks[self._chunks_reduced].end
-        return _ALL_BYTES
+            return self._work.buffers.chunks[self._chunks_reduced].end
+        return ALL_BYTES
 
     def _is_congested(self) -> bool:
         """Return whether the send queue is full while an incoming frame is waiting."""
@@ -523,8 +501,10 @@ class _ChunkExchange:
     def _wait_for_frame_or_chunk(self) -> bool:
         """Wait for a frame or a local gradient chunk, and return whether a frame has arrived."""
         assert self._previous is not None
-        assert self._work.chunk_source is not None
-        return self._previous.fileno() in _readable(None, self._previous, self._work.chunk_source)
+        assert self._work.gradients.chunk_source is not None
+        return self._previous.fileno() in _readable(
+            None, self._previous, self._work.gradients.chunk_source
+        )
 
     def _receive_frame(self) -> None:
         """Receive and process the next all-reduce frame from the previous worker in the ring."""
@@ -539,7 +519,7 @@ class _ChunkExchange:
         is_control = header.piece == self._control_index
         if header.kind is Kind.OPEN_BLOCK:
             self._previous.receive_into(
-                self._work.open_block_memory(self._work.chunks[header.piece]).data
+                self._work.open_block_memory(self._work.buffers.chunks[header.piece]).data
             )
         elif header.kind is Kind.FINAL:
             if is_control:
@@ -569,9 +549,9 @@ class _ChunkExchange:
         """Add this worker's gradients to an incoming chunk, or store it until they are ready."""
         sums = None
         if number == self._chunks_reduced:
-            sums = self._work.ready_sums(self._next_end, blocking=False)
+            sums = self._work.gradients.ready_sums(self._next_end, wait_for_chunk=False)
         if sums is None:
-            self._receive(self._work.chunks[number])
+            self._receive(self._work.buffers.chunks[number])
         else:
             self._add(self._previous, sums)
 
@@ -579,38 +559,41 @@ class _ChunkExchange:
         """Add this worker's gradients to the next chunk's partial sum, and send it.
 
         The partial sum is read from `link` if that is given, and otherwise from the result buffer.
+        It may be in the link's memory, which is valid only until `link.release()`. The buffers of
+        `sums` are never written.
         """
         route = self._route
         # A worker whose slots are all empty has nothing to compare.
         if sums:
             self._work.check_shape()
 
-        chunk = self._work.chunks[self._chunks_reduced]
+        chunk = self._work.buffers.chunks[self._chunks_reduced]
         stored = self._work.result[chunk.start : chunk.end]
         adds_in_link = self._should_add_in_link(sums)
-        reserved = self._reserve(stored.nbytes) if adds_in_link else None
-        out = stored if reserved is None else reserved
+        out, is_reserved = self._destination(stored, prefer_link=adds_in_link)
 
-        total = None
+        incoming = None
         if not route.is_first:
-            total = stored if link is None else link.borrow_payload(stored)
+            incoming = stored if link is None else link.borrow_payload(stored)
         open_block = self._work.open_block_memory(chunk) if self._work.receives_open_block else None
-        _hash_transfers(self._control.received_digest, self._previous, open_block, total)
+        _hash_transfers(self._control.received_digest, self._previous, open_block, incoming)
 
         def add(left: Buffer, right: Buffer, target: Target) -> Buffer:
             destination = out if target == "total" else self._work.open_block_memory(chunk)
             return addition.add(chunk.dtype, left, right, destination)
 
         terms = [(item.slots, item.buffer[chunk.start : chunk.end]) for item in sums]
-        total, open_block = self._work.blocks.add(total, open_block, terms, add)
+        total, open_block = self._work.blocks.add(incoming, open_block, terms, add)
         assert total is not None
+        # Without an addition, `total` is one of the operands. It must be copied, unless it is this
+        # worker's own sum and only has to be sent.
         can_send_in_place = route.is_first and not route.is_last and not adds_in_link
         if total is not out and not can_send_in_place:
             out[:] = total
             total = out
         if link is not None:
             link.release()
-        self._send_sums(total, open_block, is_reserved=reserved is not None)
+        self._send_sums(total, open_block, is_reserved=is_reserved)
 
     def _should_add_in_link(self, sums: Sequence[SlotSum]) -> bool:
         """Return whether to add directly into the link's shared memory, which saves a copy."""
@@ -622,9 +605,17 @@ class _ChunkExchange:
         is_only_term = self._route.is_first and len(sums) == 1
         return not is_only_term  # A single term needs no addition.
 
-    def _reserve(self, size: int) -> Buffer | None:
-        """Reserve shared memory for the next outgoing frame, if the link has any."""
-        return None if self._following is None else self._following.reserve(size)
+    def _destination(self, stored: Buffer, *, prefer_link: bool) -> tuple[Buffer, bool]:
+        """Return the memory for a chunk's sum, and whether it is reserved in the outgoing link.
+
+        A reservation belongs to the link, and must be sent as its next frame. The alternative is
+        `stored`, the chunk's part of the result buffer.
+        """
+        if prefer_link and self._following is not None:
+            reserved = self._following.reserve(stored.nbytes)
+            if reserved is not None:
+                return reserved, True
+        return stored, False
 
     def _send_sums(self, total: Buffer, open_block: Buffer | None, *, is_reserved: bool) -> None:
         """Hash the sums of the chunk that was just added, and send them to the next worker."""
@@ -650,10 +641,10 @@ class _ChunkExchange:
             header = self._previous.receive_header()
             self._check(header)
             self._previous.receive_payload(header)
-        self._chunks_reduced += 1
+        self._has_sent_control_message = True
 
     def _receive_final(self, number: int) -> None:
-        view = self._receive(self._work.chunks[number])
+        view = self._receive(self._work.buffers.chunks[number])
         if self._route.forwards_result:
             self._forward(Kind.FINAL, number, self._work.slots, view)
         self._digest.update(view.data)
@@ -671,7 +662,7 @@ class _ChunkExchange:
 
         Args:
             coverage: The number of slots in its sum.
-            is_reserved: Whether `values` is the memory that `_reserve` has returned.
+            is_reserved: Whether `values` is the memory that `_destination` has reserved.
         """
         if self._following is None:
             return
@@ -684,8 +675,9 @@ class _ChunkExchange:
 
     def _is_in_tail(self, chunk: int) -> bool:
         """Return whether a chunk is one of the few small ones before the control message."""
-        remaining_chunks = len(self._work.chunks) - chunk
-        remaining_bytes = self._work.chunks[-1].end - self._work.chunks[chunk].start
+        # Only the last chunk of a section can be small, so there is at most one for each section.
+        remaining_chunks = len(self._work.buffers.chunks) - chunk
+        remaining_bytes = self._work.buffers.chunks[-1].end - self._work.buffers.chunks[chunk].start
         return remaining_chunks <= len(self._work.shape.sections) and remaining_bytes < _TAIL_BYTES
 
     def _check(self, header: Header) -> None:
@@ -693,8 +685,8 @@ class _ChunkExchange:
         number = self._next_chunk_by_kind.get(header.kind)
         covered = self._work.slots if header.kind is Kind.FINAL else self._route.slots_before
         size = None  # The control message has no fixed size.
-        if number is not None and header.piece < len(self._work.chunks):
-            size = self._work.chunks[header.piece].nbytes
+        if number is not None and header.piece < len(self._work.buffers.chunks):
+            size = self._work.buffers.chunks[header.piece].nbytes
 
         is_next = (header.step, header.piece, header.coverage) == (self._work.step, number, covered)
         if not (is_next and self._accepts_payload(header, size)):

@@ -20,7 +20,7 @@ import os
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
-from typing import NoReturn
+from typing import NoReturn, TypeVar
 
 import torch
 import xxhash
@@ -41,6 +41,8 @@ from .process_groups import GroupFactory, NeighborGroup, RendezvousStore, abort_
 from .recovery_collectives import all_gather
 from .step_agreement import StepDecision
 
+T = TypeVar("T")
+
 DIAGNOSIS_TIMEOUT = 1.0
 """Seconds to wait after a process group failure for its cause, a closed connection or a membership
 change.
@@ -57,15 +59,15 @@ class ProcessGroupUnusable(ReknitError):
     """Raised when the process group fails repeatedly although the ring's TCP links work."""
 
 
-def rolling_hash(chain: int, shape: Shape, buffer: Buffer) -> int:
+def rolling_hash(previous_hash: int, shape: Shape, buffer: Buffer) -> int:
     """Extend the rolling hash with a result on the host, as `GroupTransport` does on the device."""
-    digest = _start_hash(chain, row_sums(torch.from_numpy(buffer[: shape.gradient_bytes])))
+    digest = _start_hash(previous_hash, row_sums(torch.from_numpy(buffer[: shape.gradient_bytes])))
     digest.update(buffer[shape.gradient_bytes :].data)
     return digest.intdigest()
 
 
-def _start_hash(chain: int, checksum: torch.Tensor) -> xxhash.xxh3_64:
-    digest = xxhash.xxh3_64(chain.to_bytes(8, "little"))
+def _start_hash(previous_hash: int, checksum: torch.Tensor) -> xxhash.xxh3_64:
+    digest = xxhash.xxh3_64(previous_hash.to_bytes(8, "little"))
     digest.update(checksum.numpy().data)
     return digest
 
@@ -133,7 +135,7 @@ class GroupTransport:
         return work.conclude(_start_hash(work.chain, checksum), sent=sent, received=received)
 
     def _reduce_gradients(self, work: Reduction) -> tuple[torch.Tensor, bytes, bytes]:
-        """Reduce the gradients into `work.on_device`.
+        """Reduce the gradients into `work.buffers.on_device`.
 
         Returns the checksums of the result, of the partial sums sent, and of those received.
         """
@@ -141,7 +143,7 @@ class GroupTransport:
         # stream.
         with _current_stream(self._training_stream):
             reduction = OrderedReduce(work, self._device)
-        work.on_device = reduction.total
+        work.buffers.on_device = reduction.total
         group = None if self._ring is None else self._ring.group
         downloads = accelerator.Downloads()
 
@@ -149,39 +151,37 @@ class GroupTransport:
             assert group is not None
             self._wait_for(lambda: group.exchange(out, into))
 
-        checksums = []
-
-        def download() -> None:
+        def download() -> torch.Tensor:
             # The first checksum on a device waits for the stream, and thus for the peers.
-            checksums.append(downloads.start(row_sums(reduction.total)))
+            checksum = downloads.start(row_sums(reduction.total))
             downloads.wait()
+            return checksum
 
         with reduction.protecting_buffers(self._stream), _current_stream(self._stream):
             self._await_training_stream()
             reduction.run(exchange, self._await_training_stream)
-            sent = _download_checksums(downloads, reduction.sent)
-            received = _download_checksums(downloads, reduction.received)
-            self._wait_for(download)
+            sent = _download_checksums(downloads, reduction.sent_checksums)
+            received = _download_checksums(downloads, reduction.received_checksums)
+            result_checksum = self._wait_for(download)
         if group is not None:
             group.check()
-        return checksums[0], sent.numpy().tobytes(), received.numpy().tobytes()
+        return result_checksum, sent.numpy().tobytes(), received.numpy().tobytes()
 
     def _await_training_stream(self) -> None:
         if self._training_stream is not None:
             self._stream.wait_stream(self._training_stream)
 
-    def _wait_for(self, call: Callable[[], None]) -> None:
+    def _wait_for(self, call: Callable[[], T]) -> T:
         """Run a blocking call on the transport's stream, and abandon it if the ring breaks."""
         stream = self._stream
 
-        def run() -> None:
+        def run() -> T:
             with _current_stream(stream):
-                call()
+                return call()
 
         if self._ring is None:
-            run()
-        else:
-            self._ring.monitor.run_in_thread(run, process_groups.EXCHANGE_TIMEOUT)
+            return run()
+        return self._ring.monitor.run_in_thread(run, process_groups.EXCHANGE_TIMEOUT)
 
     # ------------------------------------------------------------------------------- Process groups
 
@@ -235,6 +235,7 @@ class GroupTransport:
         """
         try:
             if self._ring is not None:
+                # The wait raises the cause if a link closes or the membership changes.
                 self._ring.monitor.wait_until(lambda: False, DIAGNOSIS_TIMEOUT)
         finally:
             self._destroy_group()
@@ -252,6 +253,7 @@ class GroupTransport:
                     "ports, which --transport tcp does not need"
                 ),
             ) from error
+        # The failed peer is unknown, but the error must name a side to make the ring reconnect.
         raise LinkBroken("previous", f"process group: {reason}") from error
 
     def close(self) -> None:

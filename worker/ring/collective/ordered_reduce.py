@@ -55,7 +55,8 @@ class OrderedReduce:
 
     Attributes:
         total: The bytes of the gradient sections of the result.
-        sent, received: The checksums of the partial sums that have left and reached this worker.
+        sent_checksums: Those of the partial sums that have left this worker.
+        received_checksums: Those of the partial sums that have reached it.
     """
 
     def __init__(self, work: Reduction, device: torch.device) -> None:
@@ -66,8 +67,8 @@ class OrderedReduce:
         is_divided = work.receives_open_block or work.sends_open_block
         open_block_size = size if is_divided else 0
         self._open_block_buffer = torch.empty(open_block_size, dtype=torch.uint8, device=device)
-        self.sent: list[torch.Tensor] = []
-        self.received: list[torch.Tensor] = []
+        self.sent_checksums: list[torch.Tensor] = []
+        self.received_checksums: list[torch.Tensor] = []
 
     def run(self, exchange: Exchange, await_backward: Callable[[], None]) -> None:
         """Enqueue the all-reduce on the current stream.
@@ -84,7 +85,7 @@ class OrderedReduce:
         for tick in range(ticks):
             number = tick - route.position
             if route.position <= route.last_position and 0 <= number < count:
-                own = work.local_sums(self._buckets[number].end)
+                own = work.gradients.local_sums(self._buckets[number].end)
                 await_backward()
                 self._add(self._buckets[number], own)
             if route.size == 1:
@@ -124,7 +125,11 @@ class OrderedReduce:
         return tensors
 
     def _add(self, bucket: BufferChunk, own: Sequence[SlotSum]) -> None:
-        """Add this worker's gradients to the partial sums of one bucket."""
+        """Add this worker's gradients to the partial sums of one bucket.
+
+        Each outgoing sum must end up in its buffer. `Blocks.add` returns that buffer if it has
+        added anything, and otherwise an operand, which may need a copy.
+        """
         work = self._work
         total_buffer = _view(self.total, bucket)
         block_buffer = (
@@ -135,7 +140,7 @@ class OrderedReduce:
         incoming_block = block_buffer if work.receives_open_block else None
         for incoming in (incoming_block, incoming_total):
             if incoming is not None:
-                self.received.append(_sum_of_words(incoming))
+                self.received_checksums.append(_sum_of_words(incoming))
 
         def add(left: torch.Tensor, right: torch.Tensor, target: Target) -> torch.Tensor:
             destination = total_buffer if target == "total" else block_buffer
@@ -153,7 +158,7 @@ class OrderedReduce:
             if outgoing is not buffer:
                 buffer.copy_(outgoing)
             if work.route.position < work.route.last_position:
-                self.sent.append(_sum_of_words(buffer))
+                self.sent_checksums.append(_sum_of_words(buffer))
 
 
 def _view(data: torch.Tensor, bucket: BufferChunk) -> torch.Tensor:

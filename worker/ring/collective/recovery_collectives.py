@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
+from typing import Any, NamedTuple
 
 from reknit._utils import msgpack_codec
 from reknit._utils.errors import WireError
@@ -14,7 +14,7 @@ from reknit.worker.reduction.flat_layout import Shape
 
 from .step_agreement import Committed
 
-# The two passes of an all-gather around the ring.
+# The two rounds of an all-gather around the ring.
 _COLLECT = 1
 _DISTRIBUTE = 2
 
@@ -24,7 +24,7 @@ def all_gather(
 ) -> list[Any]:
     """All-gather one value from each worker, and return the values in ring order.
 
-    A message is passed around the ring twice. The first pass collects the values, and the second
+    A message travels around the ring twice. The first round collects the values, and the second
     distributes them.
     """
     if size == 1 or previous is None or following is None:
@@ -43,16 +43,23 @@ def all_gather(
     return items
 
 
-def _send(link: Link, lap: int, items: list[Any]) -> None:
-    link.send(Kind.TOKEN, 0, lap, len(items), msgpack_codec.pack(items))
+def _send(link: Link, round_number: int, items: list[Any]) -> None:
+    link.send(
+        Kind.TOKEN,
+        step=0,
+        piece=round_number,
+        coverage=len(items),
+        payload=msgpack_codec.pack(items),
+    )
 
 
-def _receive(link: Link, lap: int, count: int) -> list[Any]:
+def _receive(link: Link, round_number: int, count: int) -> list[Any]:
     header = link.receive_header()
-    if header.kind is not Kind.TOKEN or header.piece != lap:
+    if header.kind is not Kind.TOKEN or header.piece != round_number:
         raise LinkBroken(
             "previous",
-            f"protocol error: received {header}, expected the all-gather message of round {lap}",
+            f"protocol error: received {header}, expected the all-gather message of round "
+            f"{round_number}",
         )
 
     try:
@@ -63,32 +70,39 @@ def _receive(link: Link, lap: int, count: int) -> list[Any]:
     if not isinstance(items, list) or len(items) != count:
         raise LinkBroken(
             "previous",
-            f"protocol error: the all-gather message of round {lap} does not contain {count} "
-            "entries",
+            f"protocol error: the all-gather message of round {round_number} does not contain "
+            f"{count} entries",
         )
     return items
 
 
+class ResentResult(NamedTuple):
+    """An all-reduce result that the previous worker has sent again."""
+
+    committed: Committed
+    ticket: int  # From `Link.send`, for the last forwarded frame. It is 0 if there is none.
+    buffer: Buffer
+    shape: Shape
+
+
+def _resend(link: Link, step: int, number: int, payload: bytes | memoryview) -> int:
+    """Send a frame of a result, and return its ticket. Frame 0 has the metadata."""
+    return link.send(Kind.RESEND, step=step, piece=number, coverage=0, payload=payload)
+
+
 def send_result(following: Link, committed: Committed, buffer: Buffer, shape: Shape) -> int:
-    """Resend a result to the next worker, and return the sequence number of the last frame."""
+    """Resend a result to the next worker, and return the ticket of the last frame."""
     payload = msgpack_codec.pack([msgpack_codec.encode(committed), shape.encode()])
-    ticket = following.send(Kind.RESEND, committed.step, 0, 0, payload)
+    ticket = _resend(following, committed.step, 0, payload)
     for number, chunk in enumerate(shape.chunks(), 1):
-        ticket = following.send(
-            Kind.RESEND, committed.step, number, 0, buffer.data[chunk.start : chunk.end]
-        )
+        ticket = _resend(following, committed.step, number, buffer.data[chunk.start : chunk.end])
     return ticket
 
 
 def receive_result(
-    previous: Link, following: Link | None, step: int, take: Callable[[Shape], Buffer]
-) -> tuple[Committed, int, Buffer, Shape]:
-    """Receive the resent all-reduce result of `step`, and forward it to `following` if given.
-
-    Returns:
-        The step's metadata, the sequence number of the last forwarded frame (0 if there is none),
-        the buffer from `take` that contains the result, and its layout.
-    """
+    previous: Link, following: Link | None, step: int, allocate: Callable[[Shape], Buffer]
+) -> ResentResult:
+    """Receive the resent all-reduce result of `step`, and forward it to `following` if given."""
 
     def next_header(number: int) -> Header:
         header = previous.receive_header()
@@ -104,9 +118,9 @@ def receive_result(
     committed, shape = _decode_result_header(step, payload)
     ticket = 0
     if following is not None:
-        ticket = following.send(Kind.RESEND, step, 0, 0, payload)
+        ticket = _resend(following, step, 0, payload)
 
-    buffer = take(shape)
+    buffer = allocate(shape)
     for number, chunk in enumerate(shape.chunks(), 1):
         header = next_header(number)
         view = buffer.data[chunk.start : chunk.end]
@@ -116,8 +130,8 @@ def receive_result(
             )
         previous.receive_into(view)
         if following is not None:
-            ticket = following.send(Kind.RESEND, step, number, 0, view)
-    return committed, ticket, buffer, shape
+            ticket = _resend(following, step, number, view)
+    return ResentResult(committed, ticket, buffer, shape)
 
 
 def _decode_result_header(step: int, payload: bytes) -> tuple[Committed, Shape]:

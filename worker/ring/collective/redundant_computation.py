@@ -28,6 +28,8 @@ import dataclasses
 import enum
 from collections.abc import Callable, Collection, Iterable, Sequence
 
+import msgspec
+
 from reknit.events import Range
 
 INITIAL_STEPS = 2
@@ -47,9 +49,7 @@ Two random results can be equal by chance.
 """
 
 SAMPLE_ORDER_SLOT = -2
-"""A special slot index under which the workers compare the sample order that a custom sampler has
-drawn.
-"""
+"""How the wire format marks a `SampleOrder` among the attempts, and a verdict about one."""
 NO_SLOT = -1
 """The slot of a verdict that has found no difference."""
 NO_GRADIENT = -1
@@ -90,48 +90,79 @@ class Check:
     checker: str
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class AuditAttempt:
+class AuditAttempt(msgspec.Struct, frozen=True):
     """The digests from one computation of a micro-batch.
 
-    The field names are part of the wire format.
+    The encoded field names are part of the wire format.
     """
 
     slot: int
     worker: str
     # The digest of the micro-batch as it was fetched, or 0 if it has none.
-    batch: int
+    batch_digest: int = msgspec.field(name="batch")
     # The digest of the gradient, or `NO_GRADIENT`.
     gradient: int
     # The script has caught an error and produced no gradient.
     left_out: bool = False
     # The worker has received its state, and none of its slots was compared since.
-    new: bool = False
+    is_unverified: bool = msgspec.field(default=False, name="new")
     # The step before which the state was copied for a join: 100 in the module's example. A joining
     # worker adopts it from the references that it reproduces.
-    since: int = NO_STEP
+    state_copy_step: int = msgspec.field(default=NO_STEP, name="since")
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class AuditVerdict:
+class SampleOrder:
+    """The digest of the order that one worker's custom sampler has drawn for an epoch."""
+
+    worker: str
+    digest: int
+    is_unverified: bool  # See `AuditAttempt`.
+
+    def encode(self) -> AuditAttempt:
+        """Return the entry that represents this order in a control message."""
+        return AuditAttempt(
+            SAMPLE_ORDER_SLOT,
+            self.worker,
+            self.digest,
+            gradient=0,
+            is_unverified=self.is_unverified,
+        )
+
+
+class AuditVerdict(msgspec.Struct, frozen=True):
     """The outcome of comparing redundantly computed micro-batches.
 
-    The field names are part of the wire format.
+    The encoded field names are part of the wire format.
     """
 
     cause: Cause = Cause.NO_DIFFERENCE
-    # The slot that differs, or `SAMPLE_ORDER_SLOT`.
+    # The slot that differs, unless the verdict `is_about_sample_order`.
     slot: int = NO_SLOT
     # The workers whose slots must not be used.
     wrong: tuple[str, ...] = ()
-    # A correct worker, if one is known. It reports the verdict.
-    right: str = ""
+    # A correct worker, if one is known.
+    reporter: str = msgspec.field(default="", name="right")
     # The micro-batches already differ before the script receives them.
     in_batch: bool = False
     # The number of slots that several workers have computed, and that have passed the comparison.
-    checked: int = 0
-    # The latest `AuditAttempt.since` of the new workers, or `NO_STEP` if one of them has none.
-    since: int = NO_STEP
+    num_verified_slots: int = msgspec.field(default=0, name="checked")
+    # The latest `AuditAttempt.state_copy_step` of the joining workers, if `credits_references`.
+    state_copy_step: int = msgspec.field(default=NO_STEP, name="since")
+
+    @property
+    def is_about_sample_order(self) -> bool:
+        """Whether the workers differ in their `SampleOrder`, and not in a micro-batch."""
+        return self.slot == SAMPLE_ORDER_SLOT
+
+    @property
+    def credits_references(self) -> bool:
+        """Whether the intervals between checks count from `state_copy_step`.
+
+        This requires a passed comparison with joining workers that have all reproduced their
+        references.
+        """
+        return self.state_copy_step != NO_STEP
 
     @property
     def commits(self) -> bool:
@@ -207,8 +238,8 @@ def evaluate(
     differing = [slot for slot, count in digests_per_slot.items() if count > 1]
     if verdict.cause is not Cause.NO_DIFFERENCE or not differing:
         return verdict
-    return AuditVerdict(
-        Cause.INEXACT_KERNELS, min(differing), right=voters[0], checked=verdict.checked
+    return msgspec.structs.replace(
+        verdict, cause=Cause.INEXACT_KERNELS, slot=min(differing), reporter=voters[0]
     )
 
 
@@ -216,7 +247,7 @@ def _without_gradient_value(attempt: AuditAttempt) -> AuditAttempt:
     """Return an attempt whose gradient digest only shows whether a gradient exists."""
     if attempt.gradient == NO_GRADIENT:
         return attempt
-    return dataclasses.replace(attempt, gradient=1)
+    return msgspec.structs.replace(attempt, gradient=1)
 
 
 def _compare(attempts: Iterable[AuditAttempt], voters: Sequence[str]) -> AuditVerdict:
@@ -232,11 +263,9 @@ def _compare(attempts: Iterable[AuditAttempt], voters: Sequence[str]) -> AuditVe
     if not by_slot:
         return AGREED
 
-    drawn = by_slot.pop(SAMPLE_ORDER_SLOT, [])
-    orders = {attempt.worker: attempt.batch for attempt in drawn}
-    if len(set(orders.values())) > 1:
-        reported = [worker for worker in voters if worker in orders]
-        return _find_different_data(SAMPLE_ORDER_SLOT, orders, drawn, reported)
+    order_verdict = _compare_sample_orders(by_slot.pop(SAMPLE_ORDER_SLOT, []), voters)
+    if order_verdict is not None:
+        return order_verdict
 
     contested = [slot for slot, group in sorted(by_slot.items()) if _is_contested(group, voters)]
     if not contested:
@@ -250,18 +279,30 @@ def _compare(attempts: Iterable[AuditAttempt], voters: Sequence[str]) -> AuditVe
     return AuditVerdict(Cause.CONTESTED, contested[0])
 
 
+def _compare_sample_orders(
+    encoded: Sequence[AuditAttempt], voters: Sequence[str]
+) -> AuditVerdict | None:
+    """Return the verdict for results of `SampleOrder.encode`, or None if they agree."""
+    digests = {order.worker: order.batch_digest for order in encoded}
+    if len(set(digests.values())) <= 1:
+        return None
+    reported = [worker for worker in voters if worker in digests]
+    return _find_different_data(SAMPLE_ORDER_SLOT, digests, encoded, reported)
+
+
 def _agreement(attempts_by_slot: Iterable[Sequence[AuditAttempt]]) -> AuditVerdict:
     """Return the verdict for slots whose attempts all agree."""
     checked = 0
-    starts = []
+    copy_steps = []
     for attempts in attempts_by_slot:
         if len({attempt.worker for attempt in attempts}) > 1:
             checked += 1
-        starts += [attempt.since for attempt in attempts if attempt.new]
+        copy_steps += [attempt.state_copy_step for attempt in attempts if attempt.is_unverified]
 
-    if not starts or NO_STEP in starts:
-        return AuditVerdict(checked=checked)
-    return AuditVerdict(checked=checked, since=max(starts))
+    have_reproduced_references = bool(copy_steps) and NO_STEP not in copy_steps
+    if not have_reproduced_references:
+        return AuditVerdict(num_verified_slots=checked)
+    return AuditVerdict(num_verified_slots=checked, state_copy_step=max(copy_steps))
 
 
 def _is_contested(attempts: Sequence[AuditAttempt], voters: Sequence[str]) -> bool:
@@ -270,7 +311,7 @@ def _is_contested(attempts: Sequence[AuditAttempt], voters: Sequence[str]) -> bo
     workers = {attempt.worker for attempt in attempts}
     if was_skipped and not workers.issuperset(voters):
         return True
-    return len({(attempt.batch, attempt.gradient) for attempt in attempts}) > 1
+    return len({(attempt.batch_digest, attempt.gradient) for attempt in attempts}) > 1
 
 
 def _judge(slot: int, attempts: Sequence[AuditAttempt], voters: Sequence[str]) -> AuditVerdict:
@@ -279,9 +320,9 @@ def _judge(slot: int, attempts: Sequence[AuditAttempt], voters: Sequence[str]) -
     if failed and not failed.issuperset(voters):
         return _blame(Cause.SKIPPED, slot, failed, voters)
 
-    batches = _by_worker(attempts, lambda attempt: attempt.batch)
+    batches = _by_worker(attempts, lambda attempt: attempt.batch_digest)
     if any(len(group) > 1 for group in batches.values()):
-        return AuditVerdict(Cause.NONDETERMINISTIC, slot, right=voters[0], in_batch=True)
+        return AuditVerdict(Cause.NONDETERMINISTIC, slot, reporter=voters[0], in_batch=True)
     digests = {worker: next(iter(group)) for worker, group in batches.items()}
     if len(set(digests.values())) > 1:
         return _find_different_data(slot, digests, attempts, voters)
@@ -301,8 +342,8 @@ def _find_different_data(
 
 def _first_established_voter(attempts: Iterable[AuditAttempt], voters: Sequence[str]) -> str:
     """Return the first voter that has not joined recently, or else the first voter."""
-    new = {attempt.worker for attempt in attempts if attempt.new}
-    return next((worker for worker in voters if worker not in new), voters[0])
+    unverified = {attempt.worker for attempt in attempts if attempt.is_unverified}
+    return next((worker for worker in voters if worker not in unverified), voters[0])
 
 
 def _find_faulty_workers(
@@ -320,11 +361,11 @@ def _find_faulty_workers(
         wrong = [worker for worker in voters if stable.get(worker) != correct_digest]
         return _blame(Cause.FAULTY_WORKER, slot, wrong, voters)
     if len(stable) < len(gradients):
-        return AuditVerdict(Cause.NONDETERMINISTIC, slot, right=voters[0])
+        return AuditVerdict(Cause.NONDETERMINISTIC, slot, reporter=voters[0])
 
-    new = {attempt.worker for attempt in attempts if attempt.new}
-    if 0 < len(new) < len(gradients):
-        return _blame(Cause.FAULTY_WORKER, slot, new, voters)
+    unverified = {attempt.worker for attempt in attempts if attempt.is_unverified}
+    if 0 < len(unverified) < len(gradients):
+        return _blame(Cause.FAULTY_WORKER, slot, unverified, voters)
     return AuditVerdict(Cause.NO_MAJORITY, slot, tuple(voters))
 
 
@@ -333,7 +374,7 @@ def _blame(cause: Cause, slot: int, wrong: Collection[str], voters: Sequence[str
     faulty = tuple(worker for worker in voters if worker in wrong)
     correct = [worker for worker in voters if worker not in wrong]
     return AuditVerdict(
-        cause, slot, wrong=faulty, right=correct[0], in_batch=cause == Cause.DIFFERENT_DATA
+        cause, slot, wrong=faulty, reporter=correct[0], in_batch=cause == Cause.DIFFERENT_DATA
     )
 
 
@@ -360,7 +401,7 @@ def _majority(
     if 2 * count <= len(voters):
         return None
 
-    established = {attempt.worker for attempt in attempts if not attempt.new}
+    established = {attempt.worker for attempt in attempts if not attempt.is_unverified}
     established_digests = {digest for worker, digest in digests.items() if worker in established}
     if established_digests and winner not in established_digests:
         return None
@@ -398,26 +439,26 @@ def describe(
         ids += ", …"
     slot = f"slot {verdict.slot} of step {step} (samples {ids})"
     wrong = ", ".join(verdict.wrong)
-    if verdict.slot == SAMPLE_ORDER_SLOT:
+    if verdict.is_about_sample_order:
         return (
             f"the sampler of {wrong} yields the samples of this epoch (step {step}) in a "
-            f"different order than the sampler of {verdict.right}. Check whether it depends on "
+            f"different order than the sampler of {verdict.reporter}. Check whether it depends on "
             "the time, a process ID, hash(), the order of a set, or untracked state."
         )
     if verdict.cause == Cause.DIFFERENT_DATA:
         return (
-            f"the data or labels of {wrong} differ from those of {verdict.right} in {slot}. Check "
-            "for different files or file order, an unseeded split (see --seed), and values from "
-            "hash() or a set" + _unverified_steps(verdict, step, compared)
+            f"the data or labels of {wrong} differ from those of {verdict.reporter} in {slot}. "
+            "Check for different files or file order, an unseeded split (see --seed), and values "
+            "from hash() or a set" + _unverified_steps(verdict, step, compared)
         )
     if verdict.cause == Cause.FAULTY_WORKER:
         return (
-            f"{wrong} computes a different gradient than {verdict.right} from the same weights "
+            f"{wrong} computes a different gradient than {verdict.reporter} from the same weights "
             f"and data in {slot}. " + _GRADIENT_HINT + _unverified_steps(verdict, step, compared)
         )
     if verdict.cause == Cause.SKIPPED:
         return (
-            f"{wrong} skipped a micro-batch that {verdict.right} computed, {slot}, because its "
+            f"{wrong} skipped a micro-batch that {verdict.reporter} computed, {slot}, because its "
             "script caught an exception"
         )
     if verdict.cause == Cause.NO_MAJORITY:

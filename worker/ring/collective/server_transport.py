@@ -104,42 +104,52 @@ class ServerTransport:
 
     @property
     def _may_use_servers(self) -> bool:
-        return self._must_agree or bool(self._exchange.shares)
+        return self._must_agree or self._exchange.has_selected_servers
 
     def reduce(self, work: Reduction) -> tuple[StepDecision, int]:
         """All-reduce one step, and return the step's decision and the new rolling hash.
 
-        This wraps `work.requests`, so that the control message reports changed server connections.
+        This wraps `work.control`, so that the control message reports changed server connections.
         """
-        exchange = self._exchange
-        # A rebuilt ring has new `Link` objects, and its workers have not agreed on anything yet.
-        if self._peers is None or self._peers.previous is not work.previous:
-            self._peers = _RingPeers(work.previous, work.following, work.route.size)
-            self._owners = ()
-            self._must_agree = False
-            exchange.use(self._peers, LinkMonitor(work.previous, work.following, self._interrupted))
-        self._peers.rank = work.route.position
-        work.requests = functools.partial(self._flag_changed_servers, work.requests)
+        self._bind_to_ring(work)
+        requests = functools.partial(self._flag_changed_servers, work.control.requests)
+        work.control = work.control._replace(requests=requests)
 
         is_complete = False
         try:
             if self._may_use_servers:
                 is_complete = self._reduce_gradients(work)
         except BaseException:
-            exchange.cancel()
+            self._exchange.cancel()
             raise
 
         if is_complete:
-            # An idle shared memory transport could keep a dead worker's buffers mapped. It maps
-            # the buffers again when it is next used.
-            self._ring.close()
-            digest = xxhash.xxh3_64(work.chain.to_bytes(8, "little"))
-            digest.update(work.result[: work.shape.gradient_bytes].data)
-            decision, chain = work.conclude(digest, sent=b"", received=b"")
+            decision, chain = self._conclude_server_step(work)
         else:
             decision, chain = self._ring.reduce(work)
         self._update_agreement(decision)
         return decision, chain
+
+    def _bind_to_ring(self, work: Reduction) -> None:
+        """Adopt this step's position in the ring, and start over if the ring was rebuilt."""
+        # A rebuilt ring has new `Link` objects, and its workers have not agreed on anything yet.
+        if self._peers is None or self._peers.previous is not work.previous:
+            self._peers = _RingPeers(work.previous, work.following, work.route.size)
+            self._owners = ()
+            self._must_agree = False
+            self._exchange.use(
+                self._peers, LinkMonitor(work.previous, work.following, self._interrupted)
+            )
+        self._peers.rank = work.route.position
+
+    def _conclude_server_step(self, work: Reduction) -> tuple[StepDecision, int]:
+        """Hash the servers' sums, and exchange the trailer and the control message."""
+        # An idle shared memory transport could keep a dead worker's buffers mapped. It maps
+        # the buffers again when it is next used.
+        self._ring.close()
+        digest = xxhash.xxh3_64(work.chain.to_bytes(8, "little"))
+        digest.update(work.result[: work.shape.gradient_bytes].data)
+        return work.conclude(digest, sent=b"", received=b"")
 
     def _flag_changed_servers(self, requests: Callable[[], StepRequests]) -> StepRequests:
         """Return this worker's requests, with a flag if its server connections have changed."""
@@ -174,13 +184,13 @@ class ServerTransport:
         workload = ReductionWorkload(work.shape.gradient_bytes, work.blocks.size, in_ring=True)
         if self._must_agree:
             exchange.agree(slots, workload)
-        if not exchange.shares:
+        if not exchange.has_selected_servers:
             return False
 
         assert exchange.slots == slots
         missing = exchange.split(work.shape)
         failed = frozenset[str]()
-        while missing and exchange.shares:
+        while missing and exchange.has_selected_servers:
             transfer = exchange.start(missing, work.blocks, work.result)
             _upload(work, transfer)
             _download(work, transfer)
@@ -201,7 +211,7 @@ def _upload(work: Reduction, transfer: ServerTransfer) -> None:
             _receive(work.previous, (Kind.REDUCE, work.step, number), values)
         terms += [
             (item.slots, item.buffer[chunk.start : chunk.end])
-            for item in work.local_sums(chunk.end)
+            for item in work.gradients.local_sums(chunk.end)
         ]
         transfer.upload(chunk, [_sum(work, chunk, terms, slots) for slots in role.uploads])
         for slots in role.outgoing:

@@ -1,6 +1,6 @@
 """The all-reduce of a ring whose workers share one host.
 
-Each active worker adds one slice of all gradients.
+Each *active* worker, which is one that computes micro-batches, adds one slice of all gradients.
 
 A step has three all-gathers of small messages, and no worker waits for a message to pass around the
 ring and return:
@@ -94,33 +94,25 @@ class SlicedTransport:
     def __init__(self, buffers: SharedBuffers | None) -> None:
         self._buffers = buffers
         self._cpus = usable_cores()
-        # A rebuilt ring has new `Link` objects, so this one identifies the ring of `_memories`.
+        # A rebuilt ring has new `Link` objects, so this one identifies the ring of `_agreement`.
+        # Without a link, there are no peers to agree with, as for a single worker.
         self._link: Link | None = None
-        self._mode = _Mode.NOT_NEGOTIATED
-        # See `_Agreement.memories`.
-        self._memories: dict[str, Buffer] = {}
+        self._agreement = _Agreement(_Mode.NOT_NEGOTIATED, {})
         # The previous ring's mappings. Unmapping is slow, so it waits until the second step.
         self._retired_memories: dict[str, Buffer] = {}
 
     @property
     def needs_complete_slots(self) -> bool:
         """Whether this ring's next all-reduce has to wait for all of this worker's slots."""
-        return self._mode is not _Mode.RING_LINKS
+        return self._agreement.mode is not _Mode.RING_LINKS
 
     def reduce(self, work: Reduction) -> tuple[StepDecision, int]:
         """All-reduce one step, and return the step's decision and the new rolling hash."""
         if work.previous is self._link:
             self._retired_memories = {}
         else:
-            # This step ends a recovery, so it must not wait until a dead worker's memory is freed.
-            self._link = work.previous
-            self._retired_memories = self._memories
-            agreement = self._agree(work)
-            self._mode = agreement.mode
-            self._memories = agreement.memories
-            if agreement.is_layout_known:
-                work.announce_shape = False
-        if self._mode is not _Mode.SHARED_MEMORY or work.route.has_single_owner:
+            self._adopt_ring(work)
+        if self._agreement.mode is not _Mode.SHARED_MEMORY or work.route.has_single_owner:
             return work.run()
 
         assert work.previous is not None
@@ -143,9 +135,17 @@ class SlicedTransport:
         If all workers do so, the next all-reduce maps them again.
         """
         self._link = None
-        self._mode = _Mode.NOT_NEGOTIATED
-        self._memories = {}
+        self._agreement = _Agreement(_Mode.NOT_NEGOTIATED, {})
         self._retired_memories = {}
+
+    def _adopt_ring(self, work: Reduction) -> None:
+        """Agree with the workers of a new ring on how to add the gradients."""
+        # This step ends a recovery, so it must not wait until a dead worker's memory is freed.
+        self._link = work.previous
+        self._retired_memories = self._agreement.memories
+        self._agreement = self._agree(work)
+        if self._agreement.is_layout_known:
+            work.announce_shape = False
 
     def _agree(self, work: Reduction) -> _Agreement:
         """Map the buffers of all workers, and choose shared memory if all have succeeded."""
@@ -163,18 +163,17 @@ class SlicedTransport:
             return _Agreement(_Mode.RING_LINKS, {})
 
         memories = self._map_reachable(msgspec.convert(addresses, list[Address]))
-        layout = None
-        if len(memories) == len(addresses):
-            layout = xxhash.xxh3_128_digest(work.shape.encode())
-        layouts = gather(layout)
-        if None in layouts:
+        has_mapped_all = len(memories) == len(addresses)
+        layouts = gather(xxhash.xxh3_128_digest(work.shape.encode()) if has_mapped_all else None)
+        has_any_worker_failed = None in layouts
+        if has_any_worker_failed:
             return _Agreement(_Mode.RING_LINKS, {})
         return _Agreement(_Mode.SHARED_MEMORY, memories, is_layout_known=len(set(layouts)) == 1)
 
     def _map_reachable(self, addresses: Sequence[Address]) -> dict[str, Buffer]:
         memories = {}
         for address in addresses:
-            memory = self._memories.get(address.name)
+            memory = self._agreement.memories.get(address.name)
             if memory is None:
                 memory = map_peer(address)
             if memory is not None:
@@ -185,7 +184,7 @@ class SlicedTransport:
         """Wait for this worker's sums, and describe where its peers can read them."""
         buffers = self._buffers
         assert buffers is not None
-        own = work.complete_sums() if work.route.local_slots else ()
+        own = work.gradients.complete_sums() if work.route.local_slots else ()
         has_changed = bool(own) and not work.local_shape().matches(work.shape)
         return _Offer(
             name=buffers.address.name,
@@ -199,7 +198,7 @@ class SlicedTransport:
         """Add this worker's slice, copy the other slices, and agree on the step's decision."""
         result = work.result
         own_position = work.route.position
-        memories = self._memories
+        memories = self._agreement.memories
         terms = [
             (range(first, end), memories[offer.name][offset:])
             for offer in offers
@@ -230,7 +229,7 @@ def _exchange_requests(work: Reduction) -> list[StepRequests]:
     own = None
     message = b""
     if route.position <= route.last_position:
-        own = work.requests()
+        own = work.control.requests()
         message = step_agreement.encode(own)
     payloads = _exchange(work, _REQUESTS, message)
 
@@ -258,7 +257,7 @@ def _exchange_decision(
     if route.is_last:
         merged = functools.reduce(step_agreement.merge, requests)
         # `chain_after` is part of the stored decision, which must not depend on the transport.
-        decision = replace(work.decide(merged), chain_after=chain_after)
+        decision = replace(work.control.decide(merged), chain_after=chain_after)
         payloads = _exchange(work, _HASHES, own + step_agreement.encode(decision))
     else:
         payloads = _exchange(work, _HASHES, own)

@@ -159,6 +159,12 @@ class StepRequests(msgspec.Struct, frozen=True, omit_defaults=True):
 class StepDecision(msgspec.Struct, frozen=True, omit_defaults=True):
     """The workers' joint decision at the end of a step, such as to take a checkpoint or to stop.
 
+    Check `commits` first. A committed step is the last one if `stop` is set. Any other step has
+    failed its `audit`, or has workers in `left_loop`.
+
+    `decide` returns the decision for a step that no script has left. The ring protocol sets
+    `left_loop` and `ends_run`, and the transport sets `chain_after`.
+
     Checkpoints store it as part of `Committed`, so its encoded field names must not change.
     """
 
@@ -230,6 +236,7 @@ def merge(left: StepRequests, right: StepRequests) -> StepRequests:
     """Combine the control message contributions of two workers.
 
     `left` must be from the earlier workers in the ring, because the result keeps its digests.
+    `sent_digest` is omitted, because it covers one link, and each sender sets it again.
     """
     plans = [plan for plan in (left.plan, right.plan) if plan is not None]
     references = [attempt for attempt in (left.reference, right.reference) if attempt is not None]
@@ -263,7 +270,7 @@ def decide(
     *,
     generation: int,
     ring: Sequence[str],
-    current: Collection[str],
+    up_to_date_workers: Collection[str],
     used: int | None = None,  # The number of slots that contain samples. By default all slots do.
     too_few: Callable[[Collection[str]], bool] = lambda _staying: False,
 ) -> StepDecision:
@@ -272,14 +279,15 @@ def decide(
     A new assignment from the shards service is used only if it `is_applicable`.
 
     Args:
-        current: The workers that were up to date in the recovery handshake. Others may have caught
-            up since.
+        up_to_date_workers: The workers that were up to date in the recovery handshake. Others may
+            have caught up since.
         too_few: Returns whether the given remaining workers are too few to continue.
     """
     ranges = tuple(owners)
-    # A plan may assign slots to any member, because `current` omits those that have caught up.
+    # A plan may assign slots to any member, because `up_to_date_workers` omits those that have
+    # caught up.
     plan = requests.plan
-    if plan is not None and is_applicable(plan, slots, generation, ring, current=ring):
+    if plan is not None and is_applicable(plan, slots, generation, ring, up_to_date_workers=ring):
         ranges = plan.ranges
 
     accumulates = _accumulates(requests.notes, slots)
@@ -288,7 +296,7 @@ def decide(
         ranges,
         slots,
         ring=ring,
-        current=current,
+        up_to_date_workers=up_to_date_workers,
         accumulates=accumulates,
         too_few=too_few,
     )
@@ -334,7 +342,7 @@ def _decide_leaves(
     slots: int,
     *,
     ring: Sequence[str],
-    current: Collection[str],
+    up_to_date_workers: Collection[str],
     accumulates: bool,
     too_few: Callable[[Collection[str]], bool],
 ) -> _Leaves:
@@ -354,13 +362,13 @@ def _decide_leaves(
     busy = busy_workers(ranges)
     staying = [worker for worker in busy if worker not in requests.leaving]
     if not staying and not requests.stopping:  # A stopping run needs no successors.
-        staying = [worker for worker in remaining if worker in current]
+        staying = [worker for worker in remaining if worker in up_to_date_workers]
 
     deferred = _Leaves(ranges, are_deferred=True)
     if not staying:
         if accumulates:
             return deferred
-        is_syncing = any(worker not in current for worker in remaining)
+        is_syncing = any(worker not in up_to_date_workers for worker in remaining)
         is_state_needed = requests.has_joining_worker or is_syncing
         if is_state_needed and not requests.stopping:
             return deferred
@@ -394,7 +402,11 @@ def _accumulates(notes: Sequence[SlotNote], slots: int) -> bool:
 
 
 def is_applicable(
-    plan: SlotPlan, slots: int, generation: int, ring: Sequence[str], current: Collection[str]
+    plan: SlotPlan,
+    slots: int,
+    generation: int,
+    ring: Sequence[str],
+    up_to_date_workers: Collection[str],
 ) -> bool:
     """Return whether an assignment is valid for this generation, its workers and their order."""
     if plan.generation != generation:
@@ -404,7 +416,7 @@ def is_applicable(
 
     # Each busy worker must be an up-to-date member, and must occur once and in ring order.
     busy = busy_workers(plan.ranges)
-    eligible = set(busy).intersection(current)
+    eligible = set(busy).intersection(up_to_date_workers)
     return busy == [worker for worker in ring if worker in eligible]
 
 

@@ -150,11 +150,11 @@ class AuditState:
         attempt = AuditAttempt(
             slot=slot,
             worker=self._view.worker,
-            batch=batch,
+            batch_digest=batch,
             gradient=gradient,
             left_out=skipped,
-            new=self.unproven,
-            since=NO_STEP if since is None else since,
+            is_unverified=self.unproven,
+            state_copy_step=NO_STEP if since is None else since,
         )
         self._attempts.append(attempt)
         if slot == self._reference_slot():
@@ -171,16 +171,14 @@ class AuditState:
         attempts = list(self._current_attempts())
         digest = self._sample_order.unverified_digest(view.generation, view.step)
         if digest is not None and view.own_slots():
-            slot = redundant_computation.SAMPLE_ORDER_SLOT
-            attempts.append(
-                AuditAttempt(slot, view.worker, batch=digest, gradient=0, new=self.unproven)
-            )
+            order = redundant_computation.SampleOrder(view.worker, digest, self.unproven)
+            attempts.append(order.encode())
         return tuple(attempts)
 
     def accept_verdict(self, step: int, verdict: AuditVerdict) -> None:
         """Record that a step passed its comparison, which verifies its epoch's sample order."""
         self._sample_order.mark_verified(self._view.generation, step)
-        self.caught_errors.end_step(was_compared=bool(verdict.checked))
+        self.caught_errors.end_step(was_compared=bool(verdict.num_verified_slots))
 
     def start_schedule_at(self, step: int) -> None:
         """Count the intervals between checks from `step`."""
@@ -191,7 +189,7 @@ class AuditState:
         step = committed.step
         self.schedule.advance(committed)
         has_taken_part = self._step == step and bool(self._attempts)
-        if committed.decision.audit.checked and has_taken_part:
+        if committed.decision.audit.num_verified_slots and has_taken_part:
             self.unproven = False
         self._discard_other_steps(step + 1)
 

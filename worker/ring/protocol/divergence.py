@@ -146,7 +146,7 @@ class DivergenceHandler:
             audit.disable()
         elif verdict.cause != Cause.INEXACT_KERNELS or self._has_reported_inexact:
             return
-        if config.worker != verdict.right:  # Only one worker publishes the finding.
+        if config.worker != verdict.reporter:  # Only one worker publishes the finding.
             return
 
         self._has_reported_inexact = True
@@ -170,8 +170,8 @@ class DivergenceHandler:
         - `NO_MAJORITY`: the faulty worker cannot be identified, so every worker fails.
         - `SKIPPED`: a script has skipped a micro-batch. Its worker fails, and the rest end the
           ring.
-        - Otherwise the workers in `verdict.wrong` fail, `verdict.right` reports them, and the rest
-          end the ring.
+        - Otherwise the workers in `verdict.wrong` fail, `verdict.reporter` reports them, and the
+          rest end the ring.
 
         A synthetic `LinkFailed` for the link to the previous member ends the ring, so that the
         usual recovery follows.
@@ -199,7 +199,7 @@ class DivergenceHandler:
         elif faulty:
             stages.abort(RefusedByJob(reason))
         else:
-            if worker == verdict.right:
+            if worker == verdict.reporter:
                 for member in self._membership.ring_world.members:
                     if member.worker in verdict.wrong:
                         self._report_faulty_member(member, step, verdict, reason)

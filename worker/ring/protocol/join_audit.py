@@ -19,13 +19,14 @@ The next checks are then in steps 116 and 132. After a missed or different repla
 
 from __future__ import annotations
 
-import dataclasses
 from collections.abc import Iterable
 from typing import NamedTuple
 
+import msgspec
+
 from reknit.events import Range
 from reknit.worker.ring.collective import redundant_computation
-from reknit.worker.ring.collective.redundant_computation import NO_STEP, AuditAttempt
+from reknit.worker.ring.collective.redundant_computation import AuditAttempt
 from reknit.worker.ring.collective.step_agreement import Committed, busy_workers
 
 
@@ -60,7 +61,7 @@ class AuditSchedule:
         if not has_same_owners:
             self._restart_for_new_workers(committed)
 
-        if committed.decision.audit.checked:
+        if committed.decision.audit.num_verified_slots:
             self.last_compared = committed.step
             self._checked_start = self.start_step
 
@@ -73,10 +74,10 @@ class AuditSchedule:
         if next_active - active:
             # A planned join: the new worker has its first slots in the next step.
             self.start_step = step + 1
-        elif decision.audit.since != NO_STEP:
+        elif decision.audit.credits_references:
             # The new worker has reproduced all references since the step of its copy.
             # The checks count from there, unless a later start has already been checked.
-            self.start_step = decision.audit.since
+            self.start_step = decision.audit.state_copy_step
             if self._checked_start is not None:
                 self.start_step = max(self.start_step, self._checked_start)
         elif active - self._first_steps.keys():
@@ -129,13 +130,13 @@ class Replays:
             return
         reference = self._current.attempt
         self._next_step = step + 1
-        if (batch, gradient) != (reference.batch, reference.gradient):
+        if (batch, gradient) != (reference.batch_digest, reference.gradient):
             # Two workers cannot decide which of them is wrong, so the ring's own checks have to
             # find the cause.
             self._has_differed = True
             self._reproduced_since = None
         elif self._reproduced_since is None:
-            self._reproduced_since = reference.since
+            self._reproduced_since = reference.state_copy_step
 
     def checked_since(self, step: int, *, unproven: bool) -> int | None:
         """Return the step from which this worker's checks count, or None if it missed one."""
@@ -162,7 +163,9 @@ class References:
     def provide(self, step: int, attempt: AuditAttempt) -> None:
         """Make one of this worker's attempts the reference of a step."""
         assert self.copied_step is not None
-        self._latest = Reference(step, dataclasses.replace(attempt, since=self.copied_step))
+        self._latest = Reference(
+            step, msgspec.structs.replace(attempt, state_copy_step=self.copied_step)
+        )
 
     def of_step(self, step: int) -> AuditAttempt | None:
         """Return the reference of a step, if it has one."""

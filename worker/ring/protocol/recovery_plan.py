@@ -417,7 +417,7 @@ def decide_step(
     *,
     generation: int,
     ring: Sequence[str],
-    current: Collection[str],
+    up_to_date_workers: Collection[str],
     used: int | None = None,
     too_few: Callable[[Collection[str]], bool] = lambda _staying: False,
 ) -> StepDecision:
@@ -434,7 +434,7 @@ def decide_step(
     that has joined it at step 50 does not.
 
     Args:
-        current: The members that are up to date.
+        up_to_date_workers: The members that are up to date.
         used: The number of slots that contain samples, or None if all do.
         too_few: Returns whether the given members are on too few nodes to continue.
     """
@@ -445,12 +445,12 @@ def decide_step(
             slots,
             generation=generation,
             ring=ring,
-            current=current,
+            up_to_date_workers=up_to_date_workers,
             used=used,
             too_few=too_few,
         )
 
-    with_state = set(current) | {owner.worker for owner in owners}
+    with_state = set(up_to_date_workers) | {owner.worker for owner in owners}
     staying = with_state.intersection(ring) - requests.left_loop - requests.leaving
     # Both are steps at which a script entered its loop. A `break` in a script that has run since
     # step 0 ends the run, but one in a script that joined it in step 50 does not.

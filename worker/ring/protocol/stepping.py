@@ -217,7 +217,7 @@ class Stepping:
             self._config.slots,
             generation=operation.generation,
             ring=operation.ring,
-            current=self._up_to_date,
+            up_to_date_workers=self._up_to_date,
             used=self._log.data.used_slots(operation.step),
             too_few=self._membership.too_few,
         )

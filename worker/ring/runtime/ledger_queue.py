@@ -225,7 +225,7 @@ class LedgerQueue:
             loss=last.loss,
             accumulated=tuple(commit.step for commit in commits if commit.decision.accumulates),
             computed_again=sum(commit.computed_again for commit in commits),
-            compared=sum(commit.decision.audit.checked for commit in commits),
+            compared=sum(commit.decision.audit.num_verified_slots for commit in commits),
             times=step_time_histogram.count(times),
             seconds=sum(times),
             age=age,

@@ -23,6 +23,7 @@ from reknit.network.reduction.block_sum import Blocks
 from reknit.worker.process import cpu_priority
 from reknit.worker.reduction import flat_layout
 from reknit.worker.ring.collective import all_reduce, recovery_collectives
+from reknit.worker.ring.collective.local_gradients import LocalGradients
 from reknit.worker.ring.collective.step_agreement import SaveActivity
 from reknit.worker.ring.collective.transport import TcpTransport, Transport
 from reknit.worker.ring.protocol import events as ev
@@ -287,33 +288,38 @@ class RingThread(Network):
         work = all_reduce.Reduction(
             step=operation.step,
             slots=state.config.slots,
-            shape=operation.shape,
             route=_route(operation.ring, operation.owners, driver.worker),
             previous=self.links.previous,
             following=following,
             chain=operation.chain,
-            wait_for_sums=driver.wait_for_sums,
-            chunk_source=driver.partial_slot,
             blocks=Blocks(state.config.block_size, state.used_slots(operation.step)),
-            requests=lambda: driver.wait_for_requests(self._observe),
-            decide=driver.decide_step,
-            weights_digest=driver.wait_for_idle_digest,
-            own_shape=lambda: state.slot_shape,
-            allocate=driver.pool.take,
             announce_shape=operation.announce_shape,
+            gradients=LocalGradients(
+                wait_for_sums=driver.wait_for_sums,
+                chunk_source=driver.partial_slot,
+                own_shape=lambda: state.slot_shape,
+            ),
+            control=all_reduce.ControlCallbacks(
+                requests=lambda: driver.wait_for_requests(self._observe),
+                decide=driver.decide_step,
+                weights_digest=driver.wait_for_idle_digest,
+            ),
+            buffers=all_reduce.ReductionBuffers(
+                operation.shape, len(operation.ring), allocate=driver.pool.take
+            ),
         )
         try:
             decision, chain = self._transport.reduce(work)
         except ReknitError:
             self._uncommitted_buffers += [
-                buffer for buffer in (work.result, work.open_block) if buffer is not None
+                buffer for buffer in (work.result, work.buffers.open_block) if buffer is not None
             ]
             raise
 
         # The open block is the partial sum of a block of slots that the next worker continues. That
         # worker has received it, because the result exists.
-        if work.open_block is not None:
-            driver.pool.give(work.open_block)
+        if work.buffers.open_block is not None:
+            driver.pool.give(work.buffers.open_block)
         # A short step may use only slots 0 to 2 of 8. An owner of slots 4 to 7 then computes
         # nothing, so it has not shown that it has the state.
         have_all_owners_computed = operation.owners[-1].first < work.blocks.used
@@ -324,7 +330,7 @@ class RingThread(Network):
 
         ticket = following.issued if following is not None else 0
         return ev.AllReduceFinished(
-            decision, chain, work.result, work.shape, following, ticket, work.on_device
+            decision, chain, work.result, work.shape, following, ticket, work.buffers.on_device
         )
 
     def _observe(self) -> ev.Observations:

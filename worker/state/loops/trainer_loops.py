@@ -69,11 +69,15 @@ class TrainerLoops:
             f"warning: the Trainer may not resume exactly: {reason}"
         )
 
+    def has_saved_state(self) -> bool:
+        """Return whether the run resumes, without restoring any item."""
+        return self.restore_counters(names=())
+
     def restore_counters(self, names: Collection[str]) -> bool:
         """Restore the named items before :meth:`start`, and return whether the run resumes."""
         return self._loops.starter.restore_before_loops(names)
 
-    def start(self, counters: Collection[str]) -> bool:
+    def start(self, counters: Collection[str] = ()) -> bool:
         """Enter the loop over the epochs, and return whether the run resumes.
 
         A resume restores the items named in ``counters`` immediately.

@@ -64,7 +64,7 @@ class OriginTracer:
             if shard.is_floating_point() and not is_captured:
                 self._gradient_sums.append(shard.detach().sum(dtype=torch.float32))
 
-        recorder.on_replayed_loss = self._record_loss
+        recorder.watch_replayed_losses(self._record_loss)
         for parameter in self._items.parameters():
             if parameter not in self._hooks and _has_observable_gradient(parameter):
                 self._hooks[parameter] = parameter.register_hook(record)
@@ -92,7 +92,7 @@ class OriginTracer:
 
     def close(self) -> None:
         """Stop observing."""
-        recorder.on_replayed_loss = None
+        recorder.watch_replayed_losses(None)
         while self._hooks:
             _, handle = self._hooks.popitem()
             handle.remove()

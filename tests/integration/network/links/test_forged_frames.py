@@ -11,7 +11,13 @@ from reknit.network.links.frames import Kind
 from reknit.network.links.link import LinkBroken
 from reknit.network.reduction.block_sum import SlotSum
 from reknit.worker.reduction.flat_layout import BufferChunk, Section, Shape
-from reknit.worker.ring.collective.all_reduce import Reduction, RingRoute
+from reknit.worker.ring.collective.all_reduce import (
+    ControlCallbacks,
+    Reduction,
+    ReductionBuffers,
+    RingRoute,
+)
+from reknit.worker.ring.collective.local_gradients import LocalGradients
 from reknit.worker.ring.collective.step_agreement import StepDecision, StepRequests
 from support.ring.links import linked
 
@@ -45,19 +51,23 @@ def test_unexpected_frame_is_rejected(
         reduction = Reduction(
             step=STEP,
             slots=3,
-            shape=Shape((Section("f4", 0, 32),)),
             route=where,
             previous=mine,
             following=onward,
-            allocate=lambda _shape: result,
             chain=1,
-            wait_for_sums=lambda: [
-                SlotSum(where.slots_before, where.slots_before + 1, np.zeros(32, np.uint8))
-            ],
-            requests=StepRequests,
-            decide=lambda _requests: StepDecision(()),
+            gradients=LocalGradients(
+                wait_for_sums=lambda: [
+                    SlotSum(where.slots_before, where.slots_before + 1, np.zeros(32, np.uint8))
+                ]
+            ),
+            control=ControlCallbacks(
+                requests=StepRequests, decide=lambda _requests: StepDecision(())
+            ),
+            buffers=ReductionBuffers(
+                Shape((Section("f4", 0, 32),)), where.size, allocate=lambda _shape: result
+            ),
         )
-        reduction.chunks = CUT
+        reduction.buffers.chunks = CUT
         with pytest.raises(LinkBroken, match="protocol"):
             reduction.run()
         if where is not FIRST:  # The first worker has already written its own contribution.

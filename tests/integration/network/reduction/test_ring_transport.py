@@ -28,7 +28,13 @@ from reknit.worker.reduction import bandwidth_probe, flat_layout, pool
 from reknit.worker.reduction.exchange import ServerExchange, ServerTransfer
 from reknit.worker.reduction.flat_layout import BufferChunk, Section, Shape
 from reknit.worker.reduction.pool import ServerPool
-from reknit.worker.ring.collective.all_reduce import Reduction, route
+from reknit.worker.ring.collective.all_reduce import (
+    ControlCallbacks,
+    Reduction,
+    ReductionBuffers,
+    route,
+)
+from reknit.worker.ring.collective.local_gradients import LocalGradients
 from reknit.worker.ring.collective.server_transport import ServerTransport
 from reknit.worker.ring.collective.step_agreement import StepDecision, StepRequests
 from support.ring.pairs import pair
@@ -158,17 +164,19 @@ class Cluster:
         work = Reduction(
             step=self.step,
             slots=SLOTS,
-            shape=self.shape,
             route=where,
             previous=self.previous[rank],
             following=self.following[rank],
             chain=self.chain,
-            wait_for_sums=lambda: own,
             blocks=Blocks(BLOCK_SIZE, self.used),
-            requests=lambda: StepRequests(chain=self.chain),
-            decide=lambda requests: StepDecision(
-                self.next_owners, chain=requests.chain, servers_changed=requests.servers_changed
+            gradients=LocalGradients(wait_for_sums=lambda: own),
+            control=ControlCallbacks(
+                requests=lambda: StepRequests(chain=self.chain),
+                decide=lambda requests: StepDecision(
+                    self.next_owners, chain=requests.chain, servers_changed=requests.servers_changed
+                ),
             ),
+            buffers=ReductionBuffers(self.shape, where.size),
         )
         try:
             _, chain = self.transports[rank].reduce(work)

@@ -27,7 +27,7 @@ async def test_attempt_that_is_stopped_during_its_imports_publishes_no_record() 
     host = AgentCallbacks(
         fork=None,
         start_forkserver=lambda _: None,
-        is_shared=lambda _: False,
+        is_forkserver_ready=lambda _: False,
         publish=published.append,
         report=print,
     )

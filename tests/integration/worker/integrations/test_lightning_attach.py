@@ -9,6 +9,7 @@ import dataclasses
 import importlib
 import os
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -19,6 +20,7 @@ import reknit.lightning
 from reknit._utils.errors import StateError, UsageError
 from reknit.worker.integrations.lightning import _compat, api, batches, topology
 from reknit.worker.integrations.lightning.checkpoint_files import CheckpointFiles
+from reknit.worker.integrations.lightning.fit import Fit
 from reknit.worker.state.loops.pipeline import Pipeline
 
 pytestmark = pytest.mark.slow  # Importing Lightning takes several seconds.
@@ -185,3 +187,26 @@ def test_layout_follows_the_job(
         trainer.strategy.launcher.launch(lambda: trainer.distributed_sampler_kwargs["num_replicas"])
         == 6
     )
+
+
+@dataclasses.dataclass
+class WeightedBatch:
+    weight: int = dataclasses.field(default=1, init=False)
+
+
+def test_packed_batch_keeps_a_defaultdict_and_fields_without_init() -> None:
+    batch = collections.defaultdict(WeightedBatch)
+    batch["a"].weight = 2
+    assert batches.unpack(batches.pack(batch)) == batch
+
+
+def test_remaining_steps_include_incomplete_accumulations() -> None:
+    trainer = SimpleNamespace(
+        max_steps=-1,
+        max_epochs=10,
+        current_epoch=0,
+        num_training_batches=5,
+        accumulate_grad_batches=4,
+    )
+    fit: Any = SimpleNamespace(_trainer=trainer)
+    assert [Fit._remaining_steps(fit, started) for started in (0, 4)] == [20, 19]

@@ -36,7 +36,7 @@ def send_death_notices(rings: Rings, dead: str) -> None:
     them.
     """
     driver, line = rings.workers[dead].driver, LivenessLock.make()
-    line.note = driver.state.generation
+    line.generation = driver.state.generation
     line.close_descriptor()
     line.close()
     notices = broker_outage.DeathNotices(driver.context)

@@ -66,9 +66,9 @@ def recorder(monkeypatch: pytest.MonkeyPatch) -> TraceRecorder:
 def test_initial_workers_share_trace_and_later_workers_get_their_own(
     recorder: TraceRecorder,
 ) -> None:
-    assert [recorder.publisher.startup_trace(w) for w in ("n-0", "n-1")] == ["root1", "root1"]
+    assert [recorder.publisher.start_startup_trace(w) for w in ("n-0", "n-1")] == ["root1", "root1"]
     recorder.world(1, "n-0", "n-1")
-    assert [recorder.publisher.startup_trace(w) for w in ("n-0", "n-2")] == ["root2", "root3"]
+    assert [recorder.publisher.start_startup_trace(w) for w in ("n-0", "n-2")] == ["root2", "root3"]
     assert recorder.roots == ["node.started", "worker.started", "worker.started"]
 
 
@@ -76,7 +76,7 @@ def test_initial_workers_share_trace_and_later_workers_get_their_own(
 def test_member_exit_is_added_to_trace_of_next_generation(
     recorder: TraceRecorder, reaped_first: bool
 ) -> None:
-    recorder.publisher.startup_trace("n-0")
+    recorder.publisher.start_startup_trace("n-0")
     recorder.world(1, "n-0", "n-1")
     if reaped_first:
         recorder.dies("n-0")
@@ -90,19 +90,26 @@ def test_member_exit_is_added_to_trace_of_next_generation(
 
 
 def test_exit_before_admission_is_added_to_startup_trace(recorder: TraceRecorder) -> None:
-    recorder.publisher.startup_trace("n-0")
+    recorder.publisher.start_startup_trace("n-0")
     recorder.dies("n-0", 1)
     assert recorder.spans == [("root1", "n-0", "exited with code 1")]
     assert recorder.posted == ["", "root1"]
 
 
 def test_expected_exit_records_no_span_and_leaks_no_state(recorder: TraceRecorder) -> None:
-    recorder.publisher.startup_trace("n-0")
+    recorder.publisher.start_startup_trace("n-0")
     recorder.world(1, "n-0", "n-1")
     recorder.world(2, "n-1")
     recorder.dies("n-0", 0, expected=True)
     recorder.publisher.on_event(JobFinished(run="r", outcome="completed"), "")
     recorder.dies("n-1", 0, expected=True)
     assert recorder.spans == []
-    assert not recorder.publisher._removal_traces
-    assert not recorder.publisher._ends
+    assert not recorder.publisher._departures
+
+
+def test_expected_exit_before_its_removal_leaks_no_state(recorder: TraceRecorder) -> None:
+    recorder.world(1, "n-0", "n-1")
+    recorder.dies("n-0", 0, expected=True)
+    recorder.world(2, "n-1")
+    assert recorder.spans == []
+    assert not recorder.publisher._departures

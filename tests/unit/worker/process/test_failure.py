@@ -93,3 +93,9 @@ def test_one_line_summary_omits_hint() -> None:
     error = ValueError("boom")
     error.add_note("hint: try again")
     assert one_line(error) == "ValueError: boom"
+
+
+def test_summary_omits_a_note_with_several_lines() -> None:
+    error = ValueError("invalid")
+    error.add_note("first\nsecond")
+    assert one_line(error) == "ValueError: invalid"

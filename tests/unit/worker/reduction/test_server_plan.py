@@ -114,7 +114,7 @@ def test_auto_uses_servers_only_when_they_are_faster(
     rates = dict.fromkeys(list(SERVERS)[:servers], GBIT)
     workload = ReductionWorkload(int(megabytes * 1e6), block_size, in_ring=True)
     assert bool(plan.choose(offers, workload, rates, link_rate=GBIT).shares) == uses_servers
-    assert len(plan.choose(offers, workload, rates, link_rate=None).shares) == servers
+    assert len(plan.choose_all(offers, rates).shares) == servers
 
 
 def test_shares_follow_the_bandwidth_of_each_machine() -> None:
@@ -125,11 +125,9 @@ def test_shares_follow_the_bandwidth_of_each_machine() -> None:
         "failed": ConnectionInfo(3, "z"),
     }
     rates = {"a": GBIT, "b": GBIT, "c": 3 * GBIT, "failed": None}
-    choice = plan.choose(
+    choice = plan.choose_all(
         offers_of("mn", [1, 1], servers=servers),
-        ReductionWorkload(1, 1, in_ring=True),
         rates,
-        link_rate=None,
     )
     assert choice.shares == {"a": 0.125, "b": 0.125, "c": 0.75}
 

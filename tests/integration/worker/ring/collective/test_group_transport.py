@@ -18,8 +18,14 @@ from reknit.worker.reduction import flat_layout
 from reknit.worker.reduction.flat_layout import SchemaMismatch, Section, Shape, TensorSpec
 from reknit.worker.reduction.link_monitor import LinkMonitor
 from reknit.worker.ring.collective import group_transport, process_groups
-from reknit.worker.ring.collective.all_reduce import Reduction, RingRoute
+from reknit.worker.ring.collective.all_reduce import (
+    ControlCallbacks,
+    Reduction,
+    ReductionBuffers,
+    RingRoute,
+)
 from reknit.worker.ring.collective.group_transport import GroupTransport, ProcessGroupUnusable
+from reknit.worker.ring.collective.local_gradients import LocalGradients
 from reknit.worker.ring.collective.step_agreement import StepDecision, StepRequests
 from support.ring.pairs import pair
 from support.scripts.over_gloo import Backend
@@ -60,17 +66,18 @@ class WorkerPair:
         return Reduction(
             step=5,
             slots=3,
-            shape=SHAPE,
             route=RingRoute(
                 position=rank, last_position=1, size=2, slots_before=rank, local_slots=rank + 1
             ),
             previous=self.links[rank][0],
             following=self.links[rank][1],
             chain=77,
-            wait_for_sums=lambda: mine,
-            own_shape=lambda: shape,
-            requests=lambda: StepRequests(chain=77),
-            decide=lambda requests: StepDecision(owners=OWNERS, chain=requests.chain),
+            gradients=LocalGradients(wait_for_sums=lambda: mine, own_shape=lambda: shape),
+            control=ControlCallbacks(
+                requests=lambda: StepRequests(chain=77),
+                decide=lambda requests: StepDecision(owners=OWNERS, chain=requests.chain),
+            ),
+            buffers=ReductionBuffers(SHAPE, 2),
         )
 
     def reduce(self, works: list[Reduction]) -> list[Any]:
@@ -122,8 +129,10 @@ def reference_sum(shape: Shape) -> np.ndarray:
 
 
 def result_of(work: Reduction) -> np.ndarray:
-    assert work.on_device is not None
-    return np.concatenate([work.on_device.numpy(), work.result[work.shape.gradient_bytes :]])
+    assert work.buffers.on_device is not None
+    return np.concatenate(
+        [work.buffers.on_device.numpy(), work.result[work.shape.gradient_bytes :]]
+    )
 
 
 @pytest.fixture

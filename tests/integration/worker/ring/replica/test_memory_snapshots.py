@@ -49,7 +49,7 @@ class Worker:
         self.model = torch.nn.Sequential(torch.nn.Linear(50, 70), torch.nn.BatchNorm1d(70))
         self.optimizer = torch.optim.Adam(self.model.parameters())
         self.tracked = Tracked(model=self.model, optimizer=self.optimizer)
-        worker_context = context("w", memory=memory.shared_paths())
+        worker_context = context("w", memory=memory.ensure_shared_files())
         self.snapshots = BackgroundSnapshots(
             worker_context, self.tracked, lambda: LEDGER, lambda: b"script"
         )
@@ -179,7 +179,7 @@ def save_from(memory: SnapshotStore, directory: Path) -> list[int]:
         checkpoint_dir=str(directory),
     )
     saver.save(
-        RingSave(agent, memory.shared_paths(), TERMS, 1, None, 0, "", after_failure=False),
+        RingSave(agent, memory.ensure_shared_files(), TERMS, 1, None, 0, "", after_failure=False),
         lambda _event: None,
     )
     return [item.manifest.step for item in list_manifests(directory, "job")]
@@ -212,7 +212,7 @@ def test_previous_snapshot_replaces_a_damaged_one(memory: SnapshotStore, tmp_pat
     one.train_until_copied(one.train_until_copied())
     one.die()
     latest, previous = restore_order(one.snapshots.loader.headers(), None)
-    FilePair(memory.shared_paths()).find(latest).allocate(1)[0] ^= 1
+    FilePair(memory.ensure_shared_files()).find(latest).allocate(1)[0] ^= 1
     assert save_from(memory, tmp_path) == [previous.step]
     other = Worker(memory, 2)
     with pytest.raises(LookupError, match="damaged"):

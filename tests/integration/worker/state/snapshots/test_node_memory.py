@@ -42,7 +42,7 @@ def memory() -> SnapshotStore:
 
 @pytest.fixture
 def pair(memory: SnapshotStore) -> FilePair:
-    return FilePair(memory.shared_paths())
+    return FilePair(memory.ensure_shared_files())
 
 
 def test_any_writer_overwrites_the_older_snapshot(memory: SnapshotStore) -> None:
@@ -55,7 +55,7 @@ def test_any_writer_overwrites_the_older_snapshot(memory: SnapshotStore) -> None
     written = []
     # The run resumes from an older state.
     for generation, step in [(1, 3), (1, 9), (2, 4), (2, 5)]:
-        pair = FilePair(memory.shared_paths())
+        pair = FilePair(memory.ensure_shared_files())
         put(pair, step, generation)
         written.append(step)
         assert {part.step for part in pair.headers().values()} == set(written[-2:])
@@ -68,7 +68,7 @@ def test_snapshot_is_readable_after_its_file_has_grown(
     memory: SnapshotStore, pair: FilePair, copy: bool
 ) -> None:
     put(pair, 9, generation=2).allocate(2 * SIZE)
-    snapshot, ledger = read(FilePair(memory.shared_paths()), memory.latest(), copy=copy)
+    snapshot, ledger = read(FilePair(memory.ensure_shared_files()), memory.latest(), copy=copy)
     assert (snapshot.step, snapshot.chain, snapshot.generation, ledger) == (9, 7, 2, b"9")
     assert bytes(snapshot.memory) == bytes([9]) * SIZE
 
@@ -94,7 +94,7 @@ def test_damaged_snapshot_is_detected(memory: SnapshotStore, pair: FilePair, off
 def test_write_lock_excludes_readers_and_other_writers(
     memory: SnapshotStore, pair: FilePair
 ) -> None:
-    other = FilePair(memory.shared_paths())
+    other = FilePair(memory.ensure_shared_files())
     with pair.locked_for_reading() as is_locked:
         assert is_locked
         assert not other.lock_for_writing()
@@ -123,7 +123,7 @@ def test_killed_writer_leaves_latest_complete_snapshot(tmp_path: Path) -> None:
     memory, step = SnapshotStore(context("w")), 0
     env = {**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)}
     for turn in range(3):
-        command = [sys.executable, __file__, str(step), *memory.shared_paths()]
+        command = [sys.executable, __file__, str(step), *memory.ensure_shared_files()]
         with (
             (tmp_path / f"{turn}").open("w") as out,
             subprocess.Popen(command, stdout=out, env=env) as writer,
@@ -133,7 +133,7 @@ def test_killed_writer_leaves_latest_complete_snapshot(tmp_path: Path) -> None:
                 time.sleep(0.001 + turn / 3000)
             writer.kill()
         sealed_steps = [int(line) for line in (tmp_path / f"{turn}").read_text().split()]
-        sealed, rest = read(FilePair(memory.shared_paths()), memory.latest())
+        sealed, rest = read(FilePair(memory.ensure_shared_files()), memory.latest())
         assert sealed.step in (sealed_steps[-1], sealed_steps[-1] + 1)
         assert bytes(sealed.memory) == bytes([sealed.step % 251]) * SIZE
         assert rest == str(sealed.step).encode()

@@ -19,7 +19,13 @@ from hypothesis import strategies as st
 from reknit.network.reduction.block_sum import Blocks, SlotSum
 from reknit.worker.reduction.flat_layout import Section, Shape
 from reknit.worker.ring.collective import ordered_reduce
-from reknit.worker.ring.collective.all_reduce import Reduction, RingRoute
+from reknit.worker.ring.collective.all_reduce import (
+    ControlCallbacks,
+    Reduction,
+    ReductionBuffers,
+    RingRoute,
+)
+from reknit.worker.ring.collective.local_gradients import LocalGradients
 from reknit.worker.ring.collective.ordered_reduce import OrderedReduce, outgoing_buckets
 from reknit.worker.ring.collective.step_agreement import StepDecision, StepRequests
 
@@ -69,15 +75,16 @@ def reduce_in_ring(owned: Sequence[int], size: int, block_size: int) -> list[Ord
         work = Reduction(
             step=0,
             slots=sum(owned),
-            shape=SHAPE,
             route=RingRoute(rank, len(owned) - 1, size, before, count),
             previous=None,
             following=None,
             chain=0,
-            wait_for_sums=lambda: own,
-            requests=StepRequests,
-            decide=lambda _requests: StepDecision(()),
             blocks=Blocks(block_size, sum(owned)),
+            gradients=LocalGradients(wait_for_sums=lambda: own),
+            control=ControlCallbacks(
+                requests=StepRequests, decide=lambda _requests: StepDecision(())
+            ),
+            buffers=ReductionBuffers(SHAPE, size),
         )
 
         def exchange(out: Sequence[torch.Tensor], into: Sequence[torch.Tensor]) -> None:
@@ -111,7 +118,7 @@ def test_result_is_the_canonical_sum(
         canonical_sum(sum(owned), block_size)
     }
     for sender, receiver in itertools.pairwise(members[: len(owned)]):
-        assert sender.sent == receiver.received != []
+        assert sender.sent_checksums == receiver.received_checksums != []
 
 
 @given(last=st.integers(0, 6), spares=st.integers(0, 4), count=st.integers(1, 9))

@@ -36,7 +36,12 @@ def attempts(**digests: str) -> list[AuditAttempt]:
     """
     return [
         AuditAttempt(
-            2, worker, ord(one[0]), int(one[1]) or NO_GRADIENT, left_out="-" in one, new="+" in one
+            2,
+            worker,
+            ord(one[0]),
+            int(one[1]) or NO_GRADIENT,
+            left_out="-" in one,
+            is_unverified="+" in one,
         )
         for worker, text in digests.items()
         for one in text.split()
@@ -83,8 +88,8 @@ def test_verdict_identifies_cause_and_faulty_workers(
     assert (verdict.cause, verdict.wrong) == (cause, wrong)
     assert verdict.commits == (cause in ("", "chance"))
     if wrong and cause != "unknown":
-        assert verdict.right not in wrong
-        assert verdict.right in digests
+        assert verdict.reporter not in wrong
+        assert verdict.reporter in digests
     if cause not in ("", "contested"):
         assert "slot 2 of step 7 (samples 1, 2)" in describe(verdict, 7, (1, 2))
 
@@ -126,7 +131,7 @@ def test_gradient_values_never_prevent_a_commit_when_gradients_are_inexact(
     ]
     verdict = evaluate(tries, voters, exact_gradients=False)
     assert verdict.cause == ("kernels" if len({attempt.gradient for attempt in tries}) > 1 else "")
-    assert verdict.checked == (len(voters) > 1), "joining workers would remain unproven"
+    assert verdict.num_verified_slots == (len(voters) > 1), "joining workers would remain unproven"
 
 
 def test_inexact_gradients_do_not_hide_different_data_in_the_same_step() -> None:
@@ -165,18 +170,18 @@ def test_mismatch_is_a_fault_only_when_all_workers_expect_exact_gradients(
     )
     requests = step_agreement.merge(step_agreement.decode(step_agreement.encode(first)), second)
     decision = step_agreement.decide(
-        requests, owned("a", "b"), 8, generation=1, ring=("a", "b"), current=("a", "b")
+        requests, owned("a", "b"), 8, generation=1, ring=("a", "b"), up_to_date_workers=("a", "b")
     )
     assert step_agreement.decode(step_agreement.encode(decision)).audit.cause == cause
 
 
 def test_matching_slots_are_counted() -> None:
     both = [AuditAttempt(slot, worker, 1, 1) for slot in (0, 3) for worker in "ab"]
-    assert evaluate(both, ("a", "b")) == AuditVerdict(checked=2)
+    assert evaluate(both, ("a", "b")) == AuditVerdict(num_verified_slots=2)
     assert (
         evaluate(
             [*both, AuditAttempt(1, "a", 1, 1), AuditAttempt(1, "a", 1, 1)], ("a", "b")
-        ).checked
+        ).num_verified_slots
         == 2
     ), "a worker's comparison with itself must not count"
 
@@ -235,7 +240,14 @@ def test_workers_agree_on_start_of_initial_checks() -> None:
             if step == 19:
                 then = here
             auditing.advance_schedule(
-                Committed(step, 1, here, StepDecision(then, audit=AuditVerdict(checked=1)), 0, 0)
+                Committed(
+                    step,
+                    1,
+                    here,
+                    StepDecision(then, audit=AuditVerdict(num_verified_slots=1)),
+                    0,
+                    0,
+                )
             )
             start_steps.setdefault(worker, []).append(auditing.schedule.start_step)
         assert auditing.schedule.last_compared == len(memberships) - 2
@@ -273,7 +285,7 @@ def test_joining_worker_is_unproven_until_its_slot_is_compared() -> None:
                 step,
                 1,
                 owned("a", "b"),
-                StepDecision(owned("a", "b"), audit=AuditVerdict(checked=2)),
+                StepDecision(owned("a", "b"), audit=AuditVerdict(num_verified_slots=2)),
                 0,
                 0,
             )
@@ -295,3 +307,10 @@ def test_every_pair_of_workers_is_eventually_compared() -> None:
         <= 100 + redundant_computation.INITIAL_STEPS + (100 * AUDIT_INTERVAL).bit_length()
     )
     assert RECOMPUTE_ATTEMPTS >= 2
+
+
+def test_inexact_kernels_keep_the_credit_for_reproduced_references() -> None:
+    joining = AuditAttempt(0, "b", 1, 2, is_unverified=True, state_copy_step=100)
+    verdict = evaluate([AuditAttempt(0, "a", 1, 1), joining], ("a", "b"), exact_gradients=False)
+    assert verdict.cause is redundant_computation.Cause.INEXACT_KERNELS
+    assert verdict.state_copy_step == 100

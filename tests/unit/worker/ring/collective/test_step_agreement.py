@@ -33,7 +33,7 @@ OWNERS = (
 
 def decide(requests: StepRequests, generation: int = 4) -> StepDecision:
     return step_agreement.decide(
-        requests, OWNERS, 8, generation=generation, ring=RING, current=RING
+        requests, OWNERS, 8, generation=generation, ring=RING, up_to_date_workers=RING
     )
 
 
@@ -123,7 +123,7 @@ def test_last_workers_with_state_stay_while_member_syncs() -> None:
     def decision(*leaving: str) -> StepDecision:
         requests = StepRequests(leaving=frozenset(leaving))
         return step_agreement.decide(
-            requests, OWNERS[:2], 6, generation=4, ring=RING, current=RING[:2]
+            requests, OWNERS[:2], 6, generation=4, ring=RING, up_to_date_workers=RING[:2]
         )
 
     assert (decision("w0", "w1").stop, decision("w0", "w1").owners) == (False, OWNERS[:2])
@@ -143,7 +143,7 @@ def test_stopping_job_does_not_wait_for_syncing_workers(who: int) -> None:
         6,
         generation=4,
         ring=RING,
-        current=RING[:2],
+        up_to_date_workers=RING[:2],
     )
     assert decision.stop
 
@@ -152,14 +152,18 @@ def test_stopping_job_does_not_continue_on_spares() -> None:
     leaving = StepRequests(leaving=frozenset(RING[:2]), saving=SaveStatus(is_due=True))
     ring = ("w0", "w1", "spare")
     accumulates = step_agreement.decide(
-        leaving, OWNERS[:2], 6, generation=4, ring=ring, current=ring
+        leaving, OWNERS[:2], 6, generation=4, ring=ring, up_to_date_workers=ring
     )
     assert (accumulates.stop, [r.worker for r in accumulates.owners]) == (False, ["spare"])
     stopping = step_agreement.merge(leaving, StepRequests(stopping=True))
-    stops = step_agreement.decide(stopping, OWNERS[:2], 6, generation=4, ring=ring, current=ring)
+    stops = step_agreement.decide(
+        stopping, OWNERS[:2], 6, generation=4, ring=ring, up_to_date_workers=ring
+    )
     assert (stops.stop, stops.owners, stops.checkpoint) == (True, (), False)
     one = msgspec.structs.replace(stopping, leaving=frozenset({"w0"}))
-    not_yet = step_agreement.decide(one, OWNERS[:2], 6, generation=4, ring=ring, current=ring)
+    not_yet = step_agreement.decide(
+        one, OWNERS[:2], 6, generation=4, ring=ring, up_to_date_workers=ring
+    )
     assert (not_yet.stop, not_yet.checkpoint) == (False, False), (
         "the checkpoint must wait for the last step"
     )

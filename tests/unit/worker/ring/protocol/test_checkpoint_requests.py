@@ -52,7 +52,7 @@ class Ring:
                 4,
                 generation=1,
                 ring=names,
-                current=names,
+                up_to_date_workers=names,
                 too_few=lambda staying: len(staying) < 2,
             )
             for one in self.workers.values():

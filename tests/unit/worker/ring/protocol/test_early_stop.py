@@ -39,7 +39,9 @@ def decision(*requests: StepRequests) -> StepDecision:
     decoded = step_agreement.decode(step_agreement.encode(merged))
     assert decoded == merged
     owners = split(8, RING)
-    decided = recovery_plan.decide_step(merged, owners, 8, generation=1, ring=RING, current=RING)
+    decided = recovery_plan.decide_step(
+        merged, owners, 8, generation=1, ring=RING, up_to_date_workers=RING
+    )
     assert step_agreement.decode(step_agreement.encode(decided)) == decided
     return decided
 
@@ -125,6 +127,6 @@ def test_decision_is_unchanged_when_no_worker_breaks() -> None:
         requests_of("a", 0, left_loop=False), saving=SaveStatus(is_due=True)
     )
     usual = step_agreement.decide(
-        requests, split(8, RING), 8, generation=1, ring=RING, current=RING
+        requests, split(8, RING), 8, generation=1, ring=RING, up_to_date_workers=RING
     )
     assert decision(requests) == usual

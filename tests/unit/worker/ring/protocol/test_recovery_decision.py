@@ -367,7 +367,7 @@ def test_settle_assigns_no_slots_to_leaving_workers(ring, data):
         slots,
         generation=1,
         ring=ring,
-        current=frozenset(ring),
+        up_to_date_workers=frozenset(ring),
     )
     if decision.stop:
         assert leaving >= set(ring)
@@ -378,7 +378,7 @@ def test_settle_assigns_no_slots_to_leaving_workers(ring, data):
 
 def test_settle_ignores_invalid_plans():
     owners = ranges("a:0-4 b:4-8")
-    args = {"generation": 3, "ring": ["a", "b", "c"], "current": {"a", "b"}}
+    args = {"generation": 3, "ring": ["a", "b", "c"], "up_to_date_workers": {"a", "b"}}
     good = SlotPlan(3, 2, ranges("a:0-2 b:2-5 c:5-8"))
     assert (
         step_agreement.decide(step_agreement.StepRequests(plan=good), owners, 8, **args).owners
