@@ -21,7 +21,7 @@ from reknit.events import CheckpointCommitted
 from reknit.services.checkpoint.decide import Catalog
 from reknit.worker.ring.replica.tracked import Tracked
 from reknit.worker.state.checkpoints.committer import Committer
-from reknit.worker.state.checkpoints.pending import PendingCheckpoint, Share, Stage
+from reknit.worker.state.checkpoints.pending import CheckpointSpec, PendingCheckpoint, Share, Stage
 from reknit.worker.state.checkpoints.writer import Writer, flat_files
 from reknit.worker.state.snapshots.buffers import Snapshot
 from support.worker.flat_state import copy_out, describe
@@ -136,17 +136,28 @@ class Saver(Committer):
         super().__init__(name, context, announce=self.events.append)
 
     def save(
-        self, step: int, writers: Sequence[str] = (), *, generation: int = 1, **fields: Any
+        self,
+        step: int,
+        writers: Sequence[str] = (),
+        *,
+        generation: int = 1,
+        fingerprint: int = 0,
+        commits_locally: bool = False,
+        **fields: Any,
     ) -> PendingCheckpoint:
         """Start a checkpoint, by default as its only writer."""
         writers = list(writers or [self.name])
         copied = snapshot(step)
         files = assign(file_numbers(chunk_count(copied.layout.total, CHUNK)), writers)[self.name]
         pending = PendingCheckpoint(
-            checkpoint=checkpoint_id(RUN, generation, step),
-            step=step,
-            generation=generation,
-            writers=writers,
+            CheckpointSpec(
+                checkpoint=checkpoint_id(RUN, generation, step),
+                step=step,
+                generation=generation,
+                writers=writers,
+                fingerprint=fingerprint,
+                commits_locally=commits_locally,
+            ),
             shares=[Share(flat_files(copied, files, CHUNK), lambda: True)],
             **fields,
         )

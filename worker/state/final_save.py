@@ -71,7 +71,7 @@ class FinalSave:
         """Wait for all replicas and checkpoints, and return whether the latest was committed."""
         with self._counter.saving():
             self._memory.wait_for_replication()
-            is_committed = self._checkpoints.finish()
+            is_committed = self._checkpoints.commit_and_wait()
             if is_committed and success_message is not None:
                 self._group.report(success_message)
             self._group.exit_barrier()  # No rank may exit before all have the result of the commit.

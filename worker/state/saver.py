@@ -156,7 +156,7 @@ def _commit_unless_superseded(
         return False  # A resume uses the last commit, so this one would undo the ranks' progress.
     if not is_unchanged:
         raise CheckpointError(f"the ranks have overwritten the snapshot of step {selected.step}")
-    if not checkpoints.finish():
+    if not checkpoints.commit_and_wait():
         raise CheckpointError(f"the checkpoint of step {selected.step} was not written")
     return True
 

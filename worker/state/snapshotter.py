@@ -199,6 +199,6 @@ class RankSnapshotter:
         if not checkpoint:
             return None
         # The node may not have enough memory for a second private copy.
-        self._checkpoints.finish()
+        self._checkpoints.commit_and_wait()
         written, _ = contents.write(SnapshotMemory().reserve(part.size))
         return written

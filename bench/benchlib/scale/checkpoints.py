@@ -134,7 +134,7 @@ def _commit(group: _Rank, agent: socket.socket, context: RunContext, part: Writt
     started = time.process_time()
     with _joining_threads():
         checkpoints.start([part])
-        assert checkpoints.finish()
+        assert checkpoints.commit_and_wait()
     record = checkpoints.create_record()
     step = part.part.step
     while not record.is_complete:

@@ -174,7 +174,7 @@ def _save(directory: str, files: Sequence[int], items: Items, group: Group) -> P
     agent, _agent_end = agent_channel.pair()
     checkpoints = Checkpoints(group, agent, _context("node0", directory))
     checkpoints.start([written])
-    assert checkpoints.finish()
+    assert checkpoints.commit_and_wait()
     group.exit_barrier()
     return written.part
 

@@ -17,6 +17,7 @@ from reknit.checkpoint.restore import read_checkpoint
 from reknit.checkpoint.run_record import RunRecords
 from reknit.events import CheckpointCommitted, CheckpointFailed
 from reknit.worker.state.checkpoints import committer as module
+from reknit.worker.state.checkpoints import save_procedure
 from reknit.worker.state.checkpoints.pending import ManifestFields, Stage
 from reknit.worker.state.checkpoints.writer import Uploads
 from support.checkpoints import JOB, RUN, Saver, save, snapshot
@@ -72,7 +73,7 @@ def test_missing_report_fails_the_checkpoint_and_frees_its_space(tmp_path: Path)
 def test_stale_listing_only_delays_the_commit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(module, "list_reports", lambda _path: set())
+    monkeypatch.setattr(save_procedure, "list_reports", lambda _path: set())
     a, b = Saver("a", tmp_path), Saver("b", tmp_path)
     pending = a.save(5, "ab")
     b.reach(b.save(5, "ab"))
@@ -118,7 +119,7 @@ def test_final_checkpoint_is_written_again_if_its_files_vanish(
 ) -> None:
     monkeypatch.setattr(module, "RETRY_PAUSE", 0.01)
     a = Saver("a", tmp_path)
-    pending = a.reach(a.save(5, is_final=True, is_verified=False), Stage.STORED)
+    pending = a.reach(a.save(5, retries_errors=True, is_verified=False), Stage.STORED)
     shutil.rmtree(tmp_path / JOB)
     a.mark_verified(pending)
     assert a.reach(pending).is_committed
@@ -193,10 +194,10 @@ def test_commit_while_a_writer_removes_its_files_is_withdrawn(
 def test_final_wait_counts_progress_on_the_previous_checkpoint(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(module, "_PROGRESS_INTERVAL", 0.0)
+    monkeypatch.setattr(save_procedure, "_PROGRESS_INTERVAL", 0.0)
     fast = Saver("b", tmp_path)
     previous = fast.reach(fast.save(5, "ab"))
-    final = fast.save(6, "ab", is_final=True, awaits_commit=True)
+    final = fast.save(6, "ab", retries_errors=True, awaits_commit=True)
 
     def observations() -> int:
         return sum(
@@ -253,18 +254,18 @@ def test_blocked_commit_does_not_delay_the_next(
 def test_superseded_final_checkpoint_reports_the_cause(tmp_path: Path) -> None:
     a = Saver("a", tmp_path)
     a.reach(a.save(40))
-    assert "step 40 is already saved" in a.reach(a.save(20, is_final=True)).error
+    assert "step 40 is already saved" in a.reach(a.save(20, retries_errors=True)).error
 
 
 @pytest.mark.usefixtures("unblock")
 def test_slow_upload_gets_more_time_than_a_failing_one(tmp_path: Path) -> None:
     a = Saver("a", tmp_path)
-    assert a.upload_allowance() == 0
+    assert a.outage.upload_allowance() == 0
     a.writer.uploads = Uploads("s3://bucket", JOB)
-    pending = a.save(1, is_final=True)
-    assert a.upload_allowance() > 3000
+    pending = a.save(1, retries_errors=True)
+    assert a.outage.upload_allowance() > 3000
     a.record_error(pending, "access denied")
-    assert a.upload_allowance() == 0
+    assert a.outage.upload_allowance() == 0
     a.cancel(pending)
 
 

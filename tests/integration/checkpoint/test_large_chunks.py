@@ -27,7 +27,7 @@ from reknit.checkpoint.manifest import INDEX_NUMBER, StoredFile
 from reknit.checkpoint.stored_data import StoredData
 from reknit.checkpoint.tensor_layout import chunk_count
 from reknit.worker.state.checkpoints import committer
-from reknit.worker.state.checkpoints.pending import PendingCheckpoint, Share
+from reknit.worker.state.checkpoints.pending import CheckpointSpec, PendingCheckpoint, Share
 from reknit.worker.state.checkpoints.writer import Writer
 from support.checkpoints import JOB, Saver
 from support.ring.rings import wait_until
@@ -41,7 +41,9 @@ def data() -> bytes:
 def save(saver: Saver, data: bytes, *, is_final: bool = False) -> Path:
     share = Share({INDEX_NUMBER: memoryview(b""), 0: memoryview(data)}, lambda: True)
     pending = PendingCheckpoint(
-        checkpoint="c", step=1, generation=1, writers=["a"], shares=[share], is_final=is_final
+        CheckpointSpec(checkpoint="c", step=1, generation=1, writers=["a"]),
+        shares=[share],
+        retries_errors=is_final,
     )
     saver.start(pending)
     return saver.writer.root / saver.reach(pending).directory
@@ -134,6 +136,6 @@ def test_growing_file_of_another_writer_counts_as_progress(tmp_path: Path) -> No
         (saver.writer.root / pending.directory / ".chunk-00000-a.safetensors.1.tmp").write_bytes(
             bytes(size)
         )
-        saver._observe_other_writers(pending)
+        saver._create_procedure(pending, earlier=())._observe_other_writers()
         counts.append(len(pending.progress.operations))
     assert counts[0] < counts[1] == counts[2]

@@ -37,7 +37,13 @@ from reknit.worker.ring.protocol import events as ev
 from reknit.worker.ring.runtime.driver import RingDriver
 from reknit.worker.ring.runtime.ledger_queue import LedgerQueue
 from reknit.worker.state.checkpoints.committer import Committer, no_event_log
-from reknit.worker.state.checkpoints.pending import ManifestFields, PendingCheckpoint, Share, Stage
+from reknit.worker.state.checkpoints.pending import (
+    CheckpointSpec,
+    ManifestFields,
+    PendingCheckpoint,
+    Share,
+    Stage,
+)
 from reknit.worker.state.checkpoints.writer import flat_files
 from reknit.worker.state.snapshots.buffers import Snapshot
 
@@ -392,14 +398,18 @@ class Checkpointer:
         files = flat_files(snapshot, assignment.files, assignment.chunk_bytes)
         sizes = [entry.size for entry in snapshot.layout.entries]
         return PendingCheckpoint(
-            checkpoint=checkpoint,
-            step=snapshot.step,
-            generation=snapshot.generation,
-            writers=assignment.writers,
+            CheckpointSpec(
+                checkpoint=checkpoint,
+                step=snapshot.step,
+                generation=snapshot.generation,
+                writers=assignment.writers,
+                fingerprint=xxhash.xxh3_64_intdigest(
+                    msgspec.msgpack.encode([snapshot.chain, sizes])
+                ),
+                commits_locally=True,
+            ),
             shares=[Share(files, partial(self._is_finite, snapshot))],
-            fingerprint=xxhash.xxh3_64_intdigest(msgspec.msgpack.encode([snapshot.chain, sizes])),
             cost=snapshot.seconds,
-            commits_locally=True,
             manifest=ManifestFields(
                 workers=len(committed.owners),
                 evaluation=self._evaluations.get(snapshot.step),

@@ -25,7 +25,7 @@ from reknit.job.run.grace import pending_checkpoint_timeout
 from reknit.worker.ring.collective.step_agreement import Committed
 from reknit.worker.ring.runtime.driver import RingDriver
 from reknit.worker.state.checkpoints.committer import Committer
-from reknit.worker.state.checkpoints.pending import PendingCheckpoint, Stage
+from reknit.worker.state.checkpoints.pending import CheckpointSpec, PendingCheckpoint, Stage
 from reknit.worker.state.schedule import OUTAGE_TIMEOUT, STALL_TIMEOUT
 
 _POLL_INTERVAL = 0.05
@@ -93,7 +93,7 @@ class FinalCheckpoint:
         committer = self._committer
         deadlines = {earlier: self._deadline_of(earlier) for earlier in committer.unfinished}
         pending = self._start(last, self._writers(last)[:max_writers], copy_share)
-        committer.reset_stall_timer()
+        committer.outage.reset()
         try:
             while True:
                 # With a second read, a commit between the two reads would look like a failure.
@@ -125,7 +125,7 @@ class FinalCheckpoint:
             return _Outcome.UNSHARED
         if state.remaining_grace(time.monotonic()) <= 0:
             return _Outcome.GRACE_EXPIRED
-        if self._committer.seconds_until_outage() <= 0:
+        if self._committer.outage.seconds_until_outage() <= 0:
             return _Outcome.STORAGE_OUTAGE
         return None
 
@@ -163,7 +163,9 @@ class FinalCheckpoint:
             pending = copy_share(checkpoint, writers)
         else:
             pending = PendingCheckpoint(
-                checkpoint=checkpoint, step=step, generation=last.generation, writers=writers
+                CheckpointSpec(
+                    checkpoint=checkpoint, step=step, generation=last.generation, writers=writers
+                ),
             )
         self._committer.start_final(pending)
         return pending
@@ -197,7 +199,7 @@ class FinalCheckpoint:
         """Cancel the periodic checkpoints that are still being written and delay the final one."""
         # A stall may affect only their files. Canceling them halfway to the outage timeout leaves
         # time for the final checkpoint.
-        is_blocked = self._committer.seconds_until_outage() < OUTAGE_TIMEOUT / 2
+        is_blocked = self._committer.outage.seconds_until_outage() < OUTAGE_TIMEOUT / 2
         for earlier, deadline in deadlines.items():
             is_overdue = is_blocked or time.monotonic() >= deadline
             if earlier.stage < Stage.REPORTED and is_overdue:
@@ -210,7 +212,7 @@ class FinalCheckpoint:
         has_written = pending.stage is Stage.REPORTED and bool(pending.progress.files)
         if not has_written or len(pending.writers) <= 1:
             return  # This worker is not waiting for its peers.
-        if time.monotonic() - self._committer.progress_at < STALL_TIMEOUT:
+        if time.monotonic() - self._committer.outage.progress_at < STALL_TIMEOUT:
             return
 
         context = self._driver.context

@@ -22,7 +22,12 @@ from reknit.worker.process.script_misuse import print_notice
 from reknit.worker.ring.runtime.event_sink import EventSink
 from reknit.worker.ring.runtime.ledger_queue import LedgerQueue
 from reknit.worker.state.checkpoints.committer import Committer
-from reknit.worker.state.checkpoints.pending import ManifestFields, PendingCheckpoint, Share
+from reknit.worker.state.checkpoints.pending import (
+    CheckpointSpec,
+    ManifestFields,
+    PendingCheckpoint,
+    Share,
+)
 from reknit.worker.state.checkpoints.writer import flat_files
 from reknit.worker.state.restore_order import position_in, restore_order
 from reknit.worker.state.save_requests import RingSave
@@ -161,10 +166,14 @@ def _save_if_newer(
     is_finite = partial(weights_are_finite, snapshot.layout, snapshot.memory, parameters=())
     saver_id = secrets.randbits(_SAVER_ID_BITS)
     pending = PendingCheckpoint(
-        checkpoint=checkpoint_id(context.run, snapshot.generation, snapshot.step, saver=saver_id),
-        step=snapshot.step,
-        generation=snapshot.generation,
-        writers=[context.node],
+        CheckpointSpec(
+            checkpoint=checkpoint_id(
+                context.run, snapshot.generation, snapshot.step, saver=saver_id
+            ),
+            step=snapshot.step,
+            generation=snapshot.generation,
+            writers=[context.node],
+        ),
         shares=[Share(files, is_finite)],
         manifest=ManifestFields(
             after_failure=request.after_failure,

@@ -139,9 +139,9 @@ class CheckpointFinder:
         for reason in skipped:
             self._group.report(f"warning: skipped a checkpoint: {reason}")
         if opened is None:
-            self._committer.parent = None
+            self._committer.lineage.parent = None
         else:
-            self._committer.parent, _ = opened
+            self._committer.lineage.parent, _ = opened
         return opened
 
     def _list_latest_position(self) -> RunPosition | None:
@@ -155,7 +155,7 @@ class CheckpointFinder:
                 fallback = RunPosition(*self._announced_position)
         else:
             self._latest_manifest = manifests[0] if manifests else None
-            self._committer.parent = self._latest_manifest
+            self._committer.lineage.parent = self._latest_manifest
 
         position = position_in(self._context.run, self._latest_manifest)
         return fallback if position is None else position

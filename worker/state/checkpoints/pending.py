@@ -7,11 +7,8 @@ import enum
 from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
 
-from reknit._utils.errors import CheckpointError
-from reknit.checkpoint.manifest import Manifest, StoredFile, draft_manifest
+from reknit.checkpoint.manifest import Manifest, StoredFile
 from reknit.checkpoint.naming import directory_name
-from reknit.checkpoint.policy import best_so_far, latest_regular
-from reknit.checkpoint.reports import Report
 from reknit.events import Terms
 
 
@@ -47,6 +44,34 @@ class Stage(enum.IntEnum):
     ENDED = enum.auto()
 
 
+class SaveOutcome(enum.Enum):
+    """What this process knows about the result of a checkpoint."""
+
+    OPEN = enum.auto()
+    COMMITTED = enum.auto()
+    # It has failed or was cancelled, or this process has not waited for another writer's commit.
+    NO_KNOWN_COMMIT = enum.auto()
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class CheckpointSpec:
+    """The properties of a checkpoint that never change.
+
+    Attributes:
+        checkpoint: The checkpoint's ID.
+        writers: The names of the processes that store files. The first one commits.
+        fingerprint: A value that must be equal in the reports of all writers.
+        commits_locally: Whether the local copy becomes usable before its upload to an object store.
+    """
+
+    checkpoint: str
+    step: int
+    generation: int
+    writers: Sequence[str]
+    fingerprint: int = 0
+    commits_locally: bool = False
+
+
 @dataclasses.dataclass(slots=True, kw_only=True)
 class ManifestFields:
     """What the creator of a checkpoint contributes to its :class:`Manifest`, which documents it.
@@ -71,7 +96,7 @@ class ManifestFields:
 
 @dataclasses.dataclass(slots=True)
 class StorageProgress:
-    """What the ``Committer`` has stored so far, so that a retry can continue there.
+    """What the ``SaveProcedure`` has stored so far, so that a retry can continue there.
 
     Attributes:
         assigned_files: The numbers of this process's files, which a discard removes.
@@ -90,42 +115,49 @@ class StorageProgress:
     uploaded_files: set[str] = dataclasses.field(default_factory=set)
     operations: set[str] = dataclasses.field(default_factory=set)
 
+    def record_operation(self, key: str) -> bool:
+        """Record a successful storage operation, and return whether its ``key`` is new."""
+        is_new = key not in self.operations
+        self.operations.add(key)
+        return is_new
 
-@dataclasses.dataclass(slots=True, eq=False, kw_only=True)
+    def observe_directory(self, name: str, current: DirectoryProgress) -> DirectoryProgress:
+        """Record the progress in a directory, and return the highest that was ever seen there."""
+        highest = max(current, self.directories.get(name, current))
+        self.directories[name] = highest
+        return highest
+
+
+@dataclasses.dataclass(slots=True, eq=False)
 class PendingCheckpoint:
-    """A checkpoint that is being written.
+    """The progress of this process with the checkpoint that ``spec`` describes.
 
-    The arguments of the constructor describe the request. The remaining attributes belong to the
-    ``Committer``, and other code only reads them. Instances compare by identity.
+    Instances compare by identity. Any thread may read them, but the fields have different writers:
 
-    Args:
-        writers: The names of the processes that store files. The first one commits.
-        shares: The data to write. It is emptied as soon as its memory may be reused.
-        fingerprint: A value that must be equal in the reports of all writers.
-        cost: Seconds of training time that the snapshot has taken.
-        is_verified: If false, the report waits for `Committer.mark_verified`.
-        is_final: No later checkpoint would replace it, so errors are retried.
-        awaits_commit: This process watches for the manifest even if it does not commit.
-        commits_locally: Whether the local copy becomes usable before its upload to an object store.
+    * The creator may complete ``manifest`` and ``cost`` until the checkpoint is verified.
+    * The checkpoint's own thread updates ``progress`` and ``busy_since``.
+    * Threads wait for ``stage``, ``is_verified``, ``expects_reports``, ``error`` and
+      ``outcome``. After the start, they change only within `UnfinishedCheckpoints.changing`.
 
     Attributes:
-        busy_since: The start of the current storage operation, or None while its thread waits.
+        shares: The data to write, until :meth:`release_shares`.
+        cost: Seconds of training time that the snapshot has taken.
+        is_verified: If false, the report waits for `Committer.mark_verified`.
+        retries_errors: Whether an error is retried instead of ending the checkpoint.
+        awaits_commit: This process watches for the manifest even if it does not commit.
+        busy_since: When its thread last completed an operation or a wait, and thus started the
+            next operation. It is None during a wait.
         expects_reports: Whether a missing report may still arrive.
-        error: The latest failure.
+        error: The latest failure. It remains set if a retry succeeds.
     """
 
-    checkpoint: str
-    step: int
-    generation: int
-    writers: Sequence[str]
+    spec: CheckpointSpec
+    _: dataclasses.KW_ONLY
     shares: Sequence[Share] = ()
-    fingerprint: int = 0
     cost: float = 0.0
-
     is_verified: bool = True
-    is_final: bool = False
+    retries_errors: bool = False
     awaits_commit: bool = False
-    commits_locally: bool = False
     manifest: ManifestFields = dataclasses.field(default_factory=ManifestFields)
 
     stage: Stage = dataclasses.field(default=Stage.WRITING, init=False)
@@ -134,7 +166,22 @@ class PendingCheckpoint:
     busy_since: float | None = dataclasses.field(default=None, init=False)
     expects_reports: bool = dataclasses.field(default=True, init=False)
     error: str | None = dataclasses.field(default=None, init=False)
-    is_committed: bool = dataclasses.field(default=False, init=False)
+    outcome: SaveOutcome = dataclasses.field(default=SaveOutcome.OPEN, init=False)
+
+    @property
+    def checkpoint(self) -> str:
+        """The checkpoint's ID."""
+        return self.spec.checkpoint
+
+    @property
+    def step(self) -> int:
+        """The step whose state is saved."""
+        return self.spec.step
+
+    @property
+    def writers(self) -> Sequence[str]:
+        """The names of the processes that store files."""
+        return self.spec.writers
 
     @property
     def directory(self) -> str:
@@ -147,39 +194,9 @@ class PendingCheckpoint:
         return self.stage is Stage.ENDED
 
     @property
-    def has_ended_uncommitted(self) -> bool:
-        """Whether the checkpoint has ended without a commit that this process knows of."""
-        return self.has_ended and not self.is_committed
-
-    def advance_to(self, stage: Stage) -> None:
-        """Move to a stage, unless an earlier attempt has passed it."""
-        self.stage = max(self.stage, stage)
-
-    def abort_commit(self) -> None:
-        """Leave ``COMMITTING`` after an error, so that the checkpoint can be cancelled."""
-        self.stage = min(self.stage, Stage.REPORTED)
-
-    def stop_retrying(self) -> None:
-        """Treat a final checkpoint like a periodic one, which ends at its first error."""
-        self.is_final = False
-
-    def end(self) -> None:
-        """Move to ``ENDED``, and release the snapshot's memory."""
-        self.stage = Stage.ENDED
-        self.shares = ()
-
-    def complete_operation(self, key: str, now: float) -> bool:
-        """Record the end of a storage operation, and return whether its ``key`` is new."""
-        self.busy_since = now
-        is_new = key not in self.progress.operations
-        self.progress.operations.add(key)
-        return is_new
-
-    def observe_directory(self, name: str, current: DirectoryProgress) -> DirectoryProgress:
-        """Record the progress in a directory, and return the highest that was ever seen there."""
-        highest = max(current, self.progress.directories.get(name, current))
-        self.progress.directories[name] = highest
-        return highest
+    def is_committed(self) -> bool:
+        """Whether this process has written or seen the manifest."""
+        return self.outcome is SaveOutcome.COMMITTED
 
     def is_working_toward(self, stage: Stage) -> bool:
         """Return whether this process has neither reached a stage nor failed."""
@@ -191,56 +208,49 @@ class PendingCheckpoint:
             return None
         return self.manifest.evaluation.get(metric)
 
-    def draft(
-        self, reports: Sequence[Report], parent: Manifest | None, *, job: str, run: str, goal: str
-    ) -> Manifest:
-        """Return the manifest for the reports of all writers.
+    def require_commit(self) -> None:
+        """Before the start, request to retry errors and to wait for the manifest."""
+        self.retries_errors = True
+        self.awaits_commit = True
 
-        Raises:
-            CheckpointError: If the states of the writers differ.
+    def stop_retrying(self) -> None:
+        """Let the next error end the checkpoint."""
+        self.retries_errors = False
+
+    def mark_verified(self) -> None:
+        """Allow this process to write its report."""
+        self.is_verified = True
+
+    def expect_no_more_reports(self) -> None:
+        """Record that no other writer is still working on the checkpoint."""
+        self.expects_reports = False
+
+    def advance_to(self, stage: Stage) -> None:
+        """Move to a stage, unless an earlier attempt has passed it."""
+        self.stage = max(self.stage, stage)
+
+    def abort_commit(self) -> None:
+        """Leave ``COMMITTING`` after an error, so that the checkpoint can be cancelled."""
+        self.stage = min(self.stage, Stage.REPORTED)
+
+    def record_error(self, reason: str) -> None:
+        """Record a failure, which does not end the checkpoint by itself."""
+        self.error = reason
+
+    def record_commit(self) -> None:
+        """Record that the manifest exists, even if a cancellation has just ended the checkpoint."""
+        self.outcome = SaveOutcome.COMMITTED
+
+    def release_shares(self) -> None:
+        """Let the snapshot's memory be reused.
+
+        This happens at the end, or as soon as the files are written if no retry can need them.
         """
-        for report in reports:
-            if report.fingerprint != self.fingerprint:
-                raise CheckpointError(
-                    f"the steps or tensor sizes on {report.writer} differ from those on the other "
-                    "workers",
-                    hint="do not store per-worker data in the State",
-                )
+        self.shares = ()
 
-        verified_steps = 0
-        if self.manifest.verified_steps is not None:
-            verified_steps = self.manifest.verified_steps(parent)
-        parent_id = ""  # This is how a manifest stores that it has no parent.
-        regular_ancestor = None
-        best_ancestor = None
-        earlier_runs: set[str] = set()
-        if parent is not None:
-            parent_id = parent.checkpoint
-            regular_ancestor = latest_regular(parent)
-            best_ancestor = best_so_far(goal, parent)
-            earlier_runs = {*parent.earlier_runs, parent.run} - {run}
-
-        return draft_manifest(
-            [file for report in reports for file in report.files],
-            checkpoint=self.checkpoint,
-            job=job,
-            run=run,
-            step=self.step,
-            generation=self.generation,
-            parent=parent_id,
-            workers=self.manifest.workers,
-            finite=all(report.finite for report in reports),
-            terms=self.manifest.terms,
-            chain=self.manifest.chain,
-            verified_steps=verified_steps,
-            measured=self.manifest.evaluation,
-            steps_before_spikes=self.manifest.steps_before_spikes,
-            normal_loss_step=self.manifest.normal_loss_step,
-            has_parts=self.manifest.has_parts,
-            after_failure=self.manifest.after_failure,
-            requires=self.manifest.requires,
-            ends_training=self.manifest.ends_training,
-            regular_ancestor=regular_ancestor,
-            best_ancestor=best_ancestor,
-            earlier_runs=earlier_runs,
-        )
+    def end(self) -> None:
+        """Move to ``ENDED``, and release the snapshot's memory."""
+        if self.outcome is SaveOutcome.OPEN:
+            self.outcome = SaveOutcome.NO_KNOWN_COMMIT
+        self.stage = Stage.ENDED
+        self.release_shares()

@@ -31,7 +31,8 @@ from reknit.worker.state.verification.checkpoint_record import CheckpointRecord
 from .committer import Committer
 from .finder import CheckpointFinder
 from .job_result import ResultOutcome, ResultTracker
-from .pending import ManifestFields, PendingCheckpoint, Share, Stage
+from .pending import CheckpointSpec, ManifestFields, PendingCheckpoint, SaveOutcome, Share, Stage
+from .rank_queue import RankQueue
 from .stall_watch import StallWatch, WriteStatus
 from .writer import MAX_THREADS
 
@@ -47,13 +48,14 @@ class Checkpoints:
     The methods that start or finish a checkpoint are collective. ``finder`` looks up the
     checkpoints that are already committed.
 
-    A checkpoint is *pending* from :meth:`start` until no rank writes it anymore, and
-    :meth:`conclude_oldest` then makes it *concluded*. Rank 0 commits it in the background,
-    independently of that call.
+    A checkpoint passes through these states, which :class:`RankQueue` records:
 
-    :meth:`finish_result` marks the checkpoint at the end of a training as *final*. If it cannot be
-    committed promptly, it is retried in the background. It is also the job's *result* until
-    :meth:`continue_training`, and the job cannot complete while its result is unsaved.
+    1. :meth:`start` makes it *pending*, and each rank writes its files in the background.
+    2. At the end of a training, :meth:`finish_result` makes it *final*, so that it is not
+       cancelled. It is also the job's *result* until :meth:`continue_training`, and the job cannot
+       complete while its result is unsaved.
+    3. Once no rank writes it, :meth:`conclude_oldest` exchanges the errors and makes it
+       *concluded*. Rank 0 commits it in the background, independently of that call.
 
     Only the training thread changes the queue. The committer's threads call :meth:`_announce`.
 
@@ -86,16 +88,8 @@ class Checkpoints:
             local_writers=int(os.environ["LOCAL_WORLD_SIZE"]),
             threads=MAX_THREADS * local_ranks,
         )
-        # The checkpoints that some rank may be writing, oldest first.
-        self._queue: dict[PendingCheckpoint, SnapshotId] = {}
-        # The latest checkpoint that all ranks have finished writing.
-        self._last_concluded: PendingCheckpoint | None = None
-        # The checkpoint that was started last, even if it has ended.
-        self._last_started: PendingCheckpoint | None = None
+        self._queue = RankQueue(self._committer)
         self._result = ResultTracker(agent, rank=group.rank, directory=context.checkpoint_dir)
-        # The checkpoints at the ends of trainings. Later checkpoints require them, so they are
-        # never cancelled.
-        self._final_checkpoints: dict[PendingCheckpoint, SnapshotId] = {}
         self._stalls = StallWatch(group, self._committer)
         # Whether `warn_if_slow` has printed its warning.
         self._has_exceeded_grace = False
@@ -111,32 +105,23 @@ class Checkpoints:
 
         The value is the same on all ranks.
         """
-        return bool(self._queue)
+        return self._queue.oldest is not None
 
     @property
     def snapshots_in_use(self) -> set[SnapshotId]:
         """The snapshots from whose memory this rank may still be writing files."""
-        return {
-            snapshot
-            for pending, snapshot in (self._queue | self._final_checkpoints).items()
-            if pending.shares
-        }
+        return self._queue.snapshots_in_use
 
     @property
     def unsaved_final_bytes(self) -> int:
         """The memory that this rank holds for final checkpoints that are not stored yet."""
-        shares = [share for pending in self._final_checkpoints for share in pending.shares]
-        return sum(len(data) for share in shares for data in share.files.values())
+        return self._queue.unsaved_final_bytes
 
     @property
     def newest_directory(self) -> str:
         """The directory of the checkpoint that was started last."""
-        assert self._last_started is not None
-        return self._last_started.directory
-
-    @property
-    def _oldest_pending(self) -> PendingCheckpoint | None:
-        return next(iter(self._queue), None)
+        assert self._queue.last_started is not None
+        return self._queue.last_started.directory
 
     def start(
         self,
@@ -154,7 +139,7 @@ class Checkpoints:
             written: The parts that this rank writes. They must not change while they are in
                 :attr:`snapshots_in_use`.
             saver: See :func:`checkpoint_id`. Such a checkpoint is not committed before
-                :meth:`finish`.
+                :meth:`commit_and_wait`.
             after_failure: Whether the job is failing, so that the checkpoint must not displace
                 older ones.
             evaluation: The value of the metric of ``--keep-best`` for this state, by name.
@@ -169,13 +154,15 @@ class Checkpoints:
         header = parts[0]
         generation, number = header.snapshot
         pending = PendingCheckpoint(
-            checkpoint=checkpoint_id(self._context.run, generation, number, saver),
-            step=header.step,
-            generation=generation,
-            writers=writers,
+            CheckpointSpec(
+                checkpoint=checkpoint_id(self._context.run, generation, number, saver),
+                step=header.step,
+                generation=generation,
+                writers=writers,
+            ),
             shares=self._divide(parts, written),
             is_verified=saver is None,
-            is_final=saver is None and header.is_result,
+            retries_errors=saver is None and header.is_result,
             manifest=ManifestFields(
                 has_parts=True,
                 workers=len(parts),
@@ -191,9 +178,7 @@ class Checkpoints:
                 pending.manifest.normal_loss_step = losses.last_normal.step
 
         self._stalls.checkpoint_starts(is_writing=self.is_writing())
-        self._queue[pending] = header.snapshot
-        self._last_started = pending
-        self._committer.start(pending)
+        self._queue.add(pending, header.snapshot)
 
     def _divide(self, parts: Sequence[Part], written: Sequence[WrittenPart]) -> list[Share]:
         """Return this rank's files.
@@ -220,7 +205,7 @@ class Checkpoints:
 
     def create_record(self) -> CheckpointRecord:
         """Return an empty record for the steps that follow the checkpoint that was started last."""
-        pending = self._last_started
+        pending = self._queue.last_started
         assert pending is not None
 
         def wait_for_commit() -> bool:
@@ -232,21 +217,14 @@ class Checkpoints:
 
     def drop_superseded(self) -> None:
         """Cancel the queued checkpoints that a new snapshot replaces, to bound their memory."""
-        queue = list(self._queue)
-        replaceable = [pending for pending in queue[1:] if pending not in self._final_checkpoints]
-        remaining = self._committer.cancel_superseded(queue[:1] + replaceable)
-        for pending in set(replaceable) - set(remaining):
-            del self._queue[pending]
+        self._queue.drop_superseded()
 
     def cancel(self) -> None:
         """Cancel the checkpoints that are neither final nor being committed.
 
         All ranks must call this method.
         """
-        cancellable = [pending for pending in self._queue if pending not in self._final_checkpoints]
-        for pending in reversed(cancellable):
-            del self._queue[pending]
-            self._committer.cancel(pending)
+        self._queue.cancel_unless_final()
 
     def wait_until_written(self, seconds: float | None) -> bool:
         """Wait for the pending files, and return whether all ranks have written them in time.
@@ -256,7 +234,7 @@ class Checkpoints:
         """
 
         def is_written() -> bool:
-            for pending in self._queue:
+            for pending in self._queue.queued:
                 last_stage = Stage.REPORTED if pending.is_verified else Stage.STORED
                 if pending.is_working_toward(last_stage):
                     return False
@@ -266,7 +244,7 @@ class Checkpoints:
             self._committer.wait_for(is_written, seconds)
         else:
             while not is_written():
-                remaining = self._committer.seconds_until_outage()
+                remaining = self._committer.outage.seconds_until_outage()
                 if remaining <= 0:
                     break
                 self._committer.wait_for(is_written, remaining)
@@ -274,9 +252,10 @@ class Checkpoints:
 
     def is_writing(self) -> bool:
         """Return whether this rank writes the oldest pending checkpoint or commits an older one."""
-        if self._last_concluded is not None and self._last_concluded.is_working_toward(Stage.ENDED):
+        concluded = self._queue.last_concluded
+        if concluded is not None and concluded.is_working_toward(Stage.ENDED):
             return True
-        oldest = self._oldest_pending
+        oldest = self._queue.oldest
         return oldest is not None and oldest.is_working_toward(Stage.REPORTED)
 
     def warn_if_slow(self) -> None:
@@ -284,7 +263,7 @@ class Checkpoints:
 
         Call this only while a rank :meth:`is_writing`.
         """
-        oldest = self._oldest_pending
+        oldest = self._queue.oldest
         if oldest is None or self._has_exceeded_grace:
             return
         grace = self._context.grace
@@ -302,31 +281,40 @@ class Checkpoints:
         This is collective. A commit does not wait for this call, but rank 0 learns from it that a
         missing report will never arrive.
         """
-        previous = self._last_concluded
-        pending = next(iter(self._queue))
-        del self._queue[pending]
-        self._last_concluded = pending
+        previous = self._queue.last_concluded
+        pending = self._queue.conclude_oldest()
         self._stalls.checkpoint_concluded()
 
-        # Only rank 0 knows whether the previous commit has failed. The ranks then delete its files,
-        # which the checkpoint service would remove only after a later checkpoint is committed.
-        is_uncommitted = previous is not None and previous.has_ended_uncommitted
-        is_abandoned = self._group.rank == 0 and is_uncommitted
-        has_failed, discards_previous = self._group.maximum(
-            [pending.error is not None, is_abandoned]
+        # One all-reduce carries the outcomes of both checkpoints.
+        has_write_failed, has_previous_commit_failed = self._group.maximum(
+            [pending.error is not None, self._has_commit_failed(previous)]
         )
-        if previous is not None and discards_previous:
+        if previous is not None and has_previous_commit_failed:
+            # The checkpoint service would remove its files only after a later commit.
             self._committer.discard(previous)
-        if not has_failed:
-            # A result starts as final, but `_release_result` may have given it up since then.
-            pending.is_final = pending in self._final_checkpoints
-            self._committer.expect_no_more_reports(pending)
-            return
+        if has_write_failed:
+            self._conclude_failed(pending)
+        else:
+            self._conclude_written(pending)
 
+    def _has_commit_failed(self, concluded: PendingCheckpoint | None) -> bool:
+        """Return whether this rank knows of a failed commit, which only rank 0 can."""
+        if concluded is None or self._group.rank != 0:
+            return False
+        return concluded.outcome is SaveOutcome.NO_KNOWN_COMMIT
+
+    def _conclude_written(self, pending: PendingCheckpoint) -> None:
+        """Let the commit proceed with the existing reports. Only a final one may be retried."""
+        if not self._queue.is_final(pending):
+            pending.stop_retrying()
+        self._committer.expect_no_more_reports(pending)
+
+    def _conclude_failed(self, pending: PendingCheckpoint) -> None:
+        """Share a rank's error in a collective, and cancel the checkpoint unless it is final."""
         error = self._group.first(pending.error, str)
         if not pending.is_committed:  # A retry may have succeeded.
             self._committer.record_error(pending, error)
-        if pending not in self._final_checkpoints:
+        if not self._queue.is_final(pending):
             self._committer.cancel(pending)
 
     def wait(self, policy: Wait) -> bool:
@@ -334,7 +322,7 @@ class Checkpoints:
 
         This is collective.
         """
-        while self._last_started is not None:
+        while self._queue.last_started is not None:
             status = self._stalls.poll(policy, is_writing=self.is_writing())
             if status is not WriteStatus.IDLE:
                 self.warn_if_slow()
@@ -344,7 +332,7 @@ class Checkpoints:
                         f"checkpoints are delayed, because {directory} is slow or unresponsive"
                     )
                     return False
-            elif self._queue:
+            elif self.has_pending:
                 self.conclude_oldest()
             else:
                 break
@@ -352,19 +340,24 @@ class Checkpoints:
         self._stalls.wait_succeeded()
         return True
 
-    def finish(self) -> bool:
-        """Wait for all checkpoints, and return whether the latest one was committed."""
-        if self._last_started is None:
+    def commit_and_wait(self) -> bool:
+        """Authorize the commit of the latest checkpoint, and wait for all checkpoints.
+
+        Only the checkpoint of a saver needs that authorization.
+
+        Returns:
+            Whether the latest checkpoint was committed.
+        """
+        if self._queue.last_started is None:
             return False
-        self._committer.mark_verified(self._last_started)
+        self._committer.mark_verified(self._queue.last_started)
         self.wait(Wait.THROUGH_OUTAGE)
-        return self._group.is_true_on_any(self._last_started.is_committed)
+        return self._group.is_true_on_any(self._queue.last_started.is_committed)
 
     def finish_result(self) -> ResultOutcome:
         """Wait for the latest checkpoint, which is the job's result unless training continues."""
-        result = next(reversed(self._queue))
+        result = self._queue.mark_newest_final()
         self._result.track(result)
-        self._final_checkpoints[result] = self._queue[result]
         self.wait(Wait.UNTIL_STALLED)
         if self._group.is_true_on_any(result.is_committed):
             self._release_result(result)
@@ -381,9 +374,7 @@ class Checkpoints:
         return ResultOutcome.RETRYING
 
     def _release_result(self, result: PendingCheckpoint) -> None:
-        del self._final_checkpoints[result]
-        if result not in self._queue:
-            self._committer.cancel(result)
+        self._queue.release_final(result)
         self._result.clear()
 
     def _detect_unshared_directory(self, result: PendingCheckpoint) -> bool:
@@ -393,7 +384,7 @@ class Checkpoints:
         """
         spans_nodes = self._group.size > int(os.environ["LOCAL_WORLD_SIZE"])
         has_saved_before = (
-            self._committer.parent is not None or self._announced_position is not None
+            self._committer.lineage.parent is not None or self._announced_position is not None
         )
         is_stored = result.stage >= Stage.REPORTED
         if not self._group.is_true_on_all(spans_nodes and is_stored and not has_saved_before):
@@ -418,17 +409,17 @@ class Checkpoints:
         committer = self._committer
 
         def has_ended() -> bool:
-            awaited = (self._last_concluded, self._result.checkpoint)
+            awaited = (self._queue.last_concluded, self._result.checkpoint)
             return all(pending.has_ended for pending in awaited if pending is not None)
 
-        committer.reset_stall_timer()
+        committer.outage.reset()
         if exit_code == 0 and self._result.checkpoint is not None and not has_ended():
-            timeout = committer.seconds_until_outage()
+            timeout = committer.outage.seconds_until_outage()
             self._group.report(
                 f"waiting for the final checkpoint, for up to {timeout:.0f} s without progress"
             )
         while not committer.wait_for(has_ended, _FAILED_EXIT_TIMEOUT):
-            if exit_code != 0 or committer.seconds_until_outage() <= 0:
+            if exit_code != 0 or committer.outage.seconds_until_outage() <= 0:
                 return
 
     def _warn(self, warning: str) -> None:

@@ -38,12 +38,12 @@ class StallWatch:
         """Restart the timers, except that an earlier write that has stalled keeps its idle time."""
         self._queue_advanced_at = time.monotonic()
         if not (self._has_stalled and is_writing):
-            self._committer.reset_stall_timer()
+            self._committer.outage.reset()
 
     def checkpoint_concluded(self) -> None:
         """Restart the timers, and end a stall."""
         self._queue_advanced_at = time.monotonic()
-        self._committer.reset_stall_timer()
+        self._committer.outage.reset()
         self._has_stalled = False
 
     def wait_succeeded(self) -> None:
@@ -53,9 +53,9 @@ class StallWatch:
     def poll(self, policy: Wait, *, is_writing: bool) -> WriteStatus:
         """Compare the progress of the waiting ranks, and record a stall. This is collective."""
         now = time.monotonic()
-        idle = now - self._committer.progress_at
+        idle = now - self._committer.outage.progress_at
         if policy is Wait.THROUGH_OUTAGE:
-            idle -= self._committer.upload_allowance()
+            idle -= self._committer.outage.upload_allowance()
 
         # The negation lets the same all-reduce compute the minimum of the idle times.
         local = [is_writing, now - self._queue_advanced_at, -idle]

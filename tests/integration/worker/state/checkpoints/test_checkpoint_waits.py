@@ -20,7 +20,13 @@ from reknit.checkpoint.listing import list_manifests
 from reknit.checkpoint.manifest import MANIFEST, Manifest, write_manifest
 from reknit.config.child_process_env import Endpoint, WorkerContext
 from reknit.worker.process import agent_channel
-from reknit.worker.state.checkpoints import committer, rank_checkpoints, stall_watch
+from reknit.worker.state.checkpoints import (
+    committer,
+    outage_timer,
+    rank_checkpoints,
+    save_procedure,
+    stall_watch,
+)
 from reknit.worker.state.checkpoints.job_result import ResultOutcome
 from reknit.worker.state.checkpoints.rank_checkpoints import Checkpoints
 from reknit.worker.state.declared.capture import capture
@@ -87,7 +93,9 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> SlowCommits:
     monkeypatch.setattr(rank_checkpoints, "time", clock)
     monkeypatch.setattr(stall_watch, "time", clock)
     monkeypatch.setattr(committer, "time", clock)
-    monkeypatch.setattr(committer, "commit", clock.commit)
+    monkeypatch.setattr(outage_timer, "time", clock)
+    monkeypatch.setattr(save_procedure, "time", clock)
+    monkeypatch.setattr(save_procedure, "commit", clock.commit)
     monkeypatch.setattr(rank_checkpoints, "_POLL_INTERVAL", 0.01)
     # The clock would add up the times of concurrent writes.
     monkeypatch.setattr(rank_checkpoints, "MAX_THREADS", 1)
@@ -147,7 +155,7 @@ def test_stall_that_has_ended_does_not_shorten_the_final_save(
     checkpoints.wait_before_exit(0)  # Waits for the commit without a collective.
     clock.advance(2 * OUTAGE_TIMEOUT)
     start(checkpoints, 2)
-    assert checkpoints.finish()
+    assert checkpoints.commit_and_wait()
 
 
 def test_slow_storage_is_not_an_outage(
@@ -168,7 +176,7 @@ def test_slow_storage_is_not_an_outage(
     monkeypatch.setattr(DurableFile, "write", write_slowly)
     monkeypatch.setattr(Path, "stat", stat_slowly)
     start(checkpoints, 1)
-    assert checkpoints.finish()
+    assert checkpoints.commit_and_wait()
 
 
 @pytest.mark.parametrize(("upload_limit", "is_saved"), [(0.0, False), (0.1, True)])
@@ -180,7 +188,7 @@ def test_upload_limit_extends_the_wait(
     start(checkpoints, 1)
     assert checkpoints.wait_until_written(None)
     clock.commits_resume_at = clock.monotonic() + 1.2 * OUTAGE_TIMEOUT
-    assert checkpoints.finish() == is_saved
+    assert checkpoints.commit_and_wait() == is_saved
     clock.advance(OUTAGE_TIMEOUT)
     checkpoints.wait_before_exit(0)
 
@@ -194,7 +202,7 @@ def test_removal_during_a_commit_leaves_no_manifest(
 
     monkeypatch.setattr("reknit.checkpoint.commit.write_manifest", remove_and_commit)
     start(checkpoints, 1)
-    assert not checkpoints.finish()
+    assert not checkpoints.commit_and_wait()
     assert not list_manifests(tmp_path, JOB)
 
 
@@ -204,12 +212,12 @@ def test_commit_needs_only_the_latest_manifest(
 ) -> None:
     for step in (1, 2):
         start(checkpoints, step)
-        assert checkpoints.finish()
+        assert checkpoints.commit_and_wait()
     file = tmp_path / JOB / list_manifests(tmp_path, JOB)[unreadable].path.name / MANIFEST
     file.unlink()
     file.symlink_to("/proc/self/mem")  # Reading its first page fails with EIO.
     start(checkpoints, 3)
-    assert checkpoints.finish() == is_saved
+    assert checkpoints.commit_and_wait() == is_saved
 
 
 def test_warning_about_the_grace_period_precedes_the_commit(
@@ -229,11 +237,11 @@ def test_failed_commits_do_not_fill_the_disk(
     def fail(*_: object) -> None:
         raise OSError("the disk is full")
 
-    monkeypatch.setattr(committer, "commit", fail)
+    monkeypatch.setattr(save_procedure, "commit", fail)
     monkeypatch.setattr(committer, "RETRY_PAUSE", TIMEOUT)
     for step in (1, 2, 3):
         start(checkpoints, step)
-        assert not checkpoints.finish()
+        assert not checkpoints.commit_and_wait()
     wait_until(
         lambda: len(list((tmp_path / JOB).glob("step-*"))) <= 1,
         what="the earlier files are removed",
@@ -246,12 +254,12 @@ def test_final_checkpoint_is_retried_during_the_next_training(
     def fail(*_: object) -> None:
         raise OSError("the disk is full")
 
-    monkeypatch.setattr(committer, "commit", fail)
+    monkeypatch.setattr(save_procedure, "commit", fail)
     monkeypatch.setattr(committer, "RETRY_PAUSE", 0.01)
     start(checkpoints, 1, is_result=True)
     assert checkpoints.finish_result() is ResultOutcome.RETRYING
     checkpoints.continue_training()
     start(checkpoints, 2)
-    monkeypatch.setattr(committer, "commit", commit)
-    assert checkpoints.finish()
+    monkeypatch.setattr(save_procedure, "commit", commit)
+    assert checkpoints.commit_and_wait()
     assert len(list((tmp_path / JOB).glob(f"step-*/{MANIFEST}"))) == 2

@@ -43,7 +43,7 @@ def test_only_optimizer_state_may_differ_between_ranks(
     with receiver, agent:
         checkpoints = Checkpoints(Group(), agent, context)
         checkpoints.start([written_part(rank, parameters) for rank in range(2)])
-        assert checkpoints.finish()
+        assert checkpoints.commit_and_wait()
     assert (
         LazyCheckpoint(tmp_path / "j" / checkpoints.newest_directory).has_all_parameters
         == is_complete

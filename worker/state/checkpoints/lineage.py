@@ -1,0 +1,125 @@
+"""Selects the parent of a checkpoint, and drafts the manifest that links to it."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import msgspec
+
+from reknit._utils.errors import CheckpointError
+from reknit.checkpoint.latest import RunSelection, candidates
+from reknit.checkpoint.local_cache import list_checkpoints
+from reknit.checkpoint.manifest import Manifest, draft_manifest
+from reknit.checkpoint.policy import best_so_far, latest_regular
+from reknit.checkpoint.reports import (
+    Report,
+)
+from reknit.config.child_process_env import RunContext
+
+from .pending import PendingCheckpoint
+
+
+class Lineage:
+    """Links the checkpoints of one process to those that precede them.
+
+    Attributes:
+        parent: The latest checkpoint that this process has committed or restored.
+        resumed_from: The ID of the checkpoint that another process has restored for this run.
+    """
+
+    def __init__(self, context: RunContext) -> None:
+        self._context = context
+        self.parent: Manifest | None = None
+        self.resumed_from: str | None = None
+
+    def draft(self, pending: PendingCheckpoint, reports: Sequence[Report]) -> Manifest:
+        """Return a checkpoint's manifest. This lists the storage to find the parent."""
+        return self._draft(pending, reports, self._find_parent(pending))
+
+    def draft_locally(self, pending: PendingCheckpoint, reports: Sequence[Report]) -> Manifest:
+        """Return the manifest of a local copy, without accessing the object store."""
+        draft = self._draft(pending, reports, self.parent)
+        if self.parent is None and self._context.resume:
+            # Only the store has the parent's manifest.
+            draft = msgspec.structs.replace(draft, parent=self.resumed_from or "", verified_steps=0)
+        return draft
+
+    def _find_parent(self, pending: PendingCheckpoint) -> Manifest | None:
+        """Return the run's latest checkpoint, or else the one from which it has resumed."""
+        context = self._context
+        try:
+            listed = list_checkpoints(context.checkpoint_dir, context.job)
+        except CheckpointError:
+            if self.parent is None and context.resume:
+                raise  # Retention needs the link to the resumed run.
+            return self.parent  # One unreadable checkpoint must not prevent all commits.
+
+        usable = candidates(listed, RunSelection.of(context))
+        manifests = [
+            item.manifest
+            for item in usable
+            if item.manifest and item.path.name != pending.directory
+        ]
+        for manifest in manifests:
+            if manifest.run == context.run or manifest.checkpoint == self.resumed_from:
+                return manifest
+        if self.parent is not None:
+            return self.parent
+        return manifests[0] if manifests else None
+
+    def _draft(
+        self, pending: PendingCheckpoint, reports: Sequence[Report], parent: Manifest | None
+    ) -> Manifest:
+        """Return the manifest for the reports of all writers.
+
+        Raises:
+            CheckpointError: If the states of the writers differ.
+        """
+        spec = pending.spec
+        fields = pending.manifest
+        run = self._context.run
+        for report in reports:
+            if report.fingerprint != spec.fingerprint:
+                raise CheckpointError(
+                    f"the steps or tensor sizes on {report.writer} differ from those on the other "
+                    "workers",
+                    hint="do not store per-worker data in the State",
+                )
+
+        verified_steps = 0
+        if fields.verified_steps is not None:
+            verified_steps = fields.verified_steps(parent)
+        parent_id = ""  # This is how a manifest stores that it has no parent.
+        regular_ancestor = None
+        best_ancestor = None
+        earlier_runs: set[str] = set()
+        if parent is not None:
+            parent_id = parent.checkpoint
+            regular_ancestor = latest_regular(parent)
+            best_ancestor = best_so_far(self._context.keep_best, parent)
+            earlier_runs = {*parent.earlier_runs, parent.run} - {run}
+
+        return draft_manifest(
+            [file for report in reports for file in report.files],
+            checkpoint=spec.checkpoint,
+            job=self._context.job,
+            run=run,
+            step=spec.step,
+            generation=spec.generation,
+            parent=parent_id,
+            workers=fields.workers,
+            finite=all(report.finite for report in reports),
+            terms=fields.terms,
+            chain=fields.chain,
+            verified_steps=verified_steps,
+            measured=fields.evaluation,
+            steps_before_spikes=fields.steps_before_spikes,
+            normal_loss_step=fields.normal_loss_step,
+            has_parts=fields.has_parts,
+            after_failure=fields.after_failure,
+            requires=fields.requires,
+            ends_training=fields.ends_training,
+            regular_ancestor=regular_ancestor,
+            best_ancestor=best_ancestor,
+            earlier_runs=earlier_runs,
+        )
