@@ -109,7 +109,7 @@ def load(system: str, model: nn.Module, optimizer: Optimizer, path: Path) -> Non
         saved = SavedState(CheckpointSource(path), 0, 1)
         saved.verify(dict)
         Restorer(Items({"model": model, "optimizer": optimizer}), saved).restore(
-            ["model", "optimizer"]
+            ["model", "optimizer"], is_true_on_all=bool
         )
     elif system == "dcp":
         import torch.distributed.checkpoint as dcp

@@ -2,23 +2,29 @@
 
 This module performs no I/O; see docs/design/resizing.md.
 
-An *update* is an optimizer step together with the iterations whose gradients it applies.
+* An *update* is an optimizer step together with the iterations whose gradients it applies.
+* An update is *irregular* if its length proves nothing, as at the start or end of an epoch.
+* The *usual* update is the size that the other updates have at one world size.
+
+For example, a script steps if ``(i + 1) % accumulation == 0``, and a resize raises ``accumulation``
+from 2 to 6. If it resumes at ``i == 4``, its first update has only 2 iterations. That is either a
+*short* update or the new usual size, so saving is suspended. Two updates of 6 iterations then prove
+that it was short, and it can be discarded because no saved state contains it.
 """
 
 from __future__ import annotations
 
 import collections
 import dataclasses
+import enum
 import math
 from typing import NamedTuple
 
 # The share of updates that must be equal for their size to count as usual. It is below 1 because a
 # gradient scaler occasionally skips an optimizer step, which joins two accumulations.
-_REGULAR_SHARE = 0.9
-# A comparison is abandoned once more updates than this have shown no steady size.
+_USUAL_SHARE = 0.9
+# A comparison is abandoned once more updates than this have shown no usual size.
 _COMPARED_UPDATES = 4
-# Stands for an update at the start or end of an epoch, whose length proves nothing.
-_IRREGULAR: None = None
 
 
 class Update(NamedTuple):
@@ -59,6 +65,20 @@ class ShortUpdate:
     can_discard: bool = True  # Whether saving has been suspended since that step.
 
 
+class _IrregularUpdate:
+    """Takes the place of an irregular update, whose size is not recorded."""
+
+
+class _Saving(enum.Enum):
+    """Whether a comparison allows saving. The state only moves forward in this order."""
+
+    BEFORE_FIRST_UPDATE = enum.auto()
+    # The first update may be short, and no saved state contains it.
+    SUSPENDED = enum.auto()
+    # The first update may have been saved, so it can no longer be discarded.
+    ALLOWED = enum.auto()
+
+
 @dataclasses.dataclass(slots=True)
 class _Comparison:
     """Compares the first updates after a resize with the usual update before it.
@@ -66,44 +86,44 @@ class _Comparison:
     Attributes:
         before: The usual update before the resize.
         declared_size: The global batch size that the script has declared, if any.
-        updates: The updates since the resize, some of which may be ``_IRREGULAR``.
-        has_resumed_saving: Whether an accumulation has outlasted :meth:`_longest_plausible`. The
-            first update may then have been saved, so it can no longer be discarded.
+        updates: The updates since the resize.
     """
 
     before: Update
     declared_size: int | None
-    updates: list[Update | None] = dataclasses.field(default_factory=list)
-    has_resumed_saving: bool = False
+    updates: list[Update | _IrregularUpdate] = dataclasses.field(default_factory=list)
+    saving: _Saving = _Saving.BEFORE_FIRST_UPDATE
 
-    def suspends_saving(self, iterations: int) -> bool:
-        """Return whether an accumulation of ``iterations`` may yet prove the first one short."""
-        suspect = self._suspect_update()
-        return suspect is not None and iterations < self._longest_plausible(suspect)
+    def on_update(self, update: Update | _IrregularUpdate) -> None:
+        """Record an update. The first one suspends saving if it may be short."""
+        self.updates.append(update)
+        if self.saving is _Saving.BEFORE_FIRST_UPDATE:
+            may_be_short = isinstance(update, Update) and self._may_be_short(update)
+            self.saving = _Saving.SUSPENDED if may_be_short else _Saving.ALLOWED
 
-    def accumulation_continues(self, iterations: int) -> None:
-        """Resume saving once the current accumulation is longer than any plausible one."""
-        if self._suspect_update() is not None and not self.suspends_saving(iterations):
-            self.has_resumed_saving = True
+    def on_accumulation(self, iterations: int) -> None:
+        """Allow saving once an accumulation is too long for the resize to explain it."""
+        if self.saving is _Saving.SUSPENDED:
+            first = self.updates[0]
+            assert isinstance(first, Update)
+            if iterations >= self._max_iterations(first):
+                self.saving = _Saving.ALLOWED
 
-    def loop_starts(self, *, interrupts_accumulation: bool) -> None:
+    def on_loop_start(self, *, interrupts_accumulation: bool) -> None:
         """Mark the update at the boundary between two loops as irregular."""
         if interrupts_accumulation:
-            self.updates.append(_IRREGULAR)
+            self.on_update(_IrregularUpdate())
         elif self.updates:
             # That update has ended the previous loop, so it was allowed to be short.
-            self.updates[-1] = _IRREGULAR
+            self.updates[-1] = _IrregularUpdate()
+            if len(self.updates) == 1:
+                self.saving = _Saving.ALLOWED
 
-    def _suspect_update(self) -> Update | None:
-        """Return the first update if it may have been too short, and can still be discarded."""
-        if self.has_resumed_saving or not self.updates:
-            return None
-        first = self.updates[0]
-        if first is None or first.iterations == self.before.iterations_like(first):
-            return None
-        return first if first.iterations < self._longest_plausible(first) else None
+    def _may_be_short(self, first: Update) -> bool:
+        keeps_global_batch = first.iterations == self.before.iterations_like(first)
+        return not keeps_global_batch and first.iterations < self._max_iterations(first)
 
-    def _longest_plausible(self, first: Update) -> int:
+    def _max_iterations(self, first: Update) -> int:
         """Return the longest accumulation that the script may use at the size of ``first``.
 
         For example, a script accumulated 2 iterations on 6 ranks, and now runs on 2 ranks. It may
@@ -115,11 +135,11 @@ class _Comparison:
         exclusive_limit = before._replace(iterations=before.iterations + 1).iterations_like(first)
         return max(before.iterations, math.ceil(equivalent), math.ceil(exclusive_limit) - 1)
 
-    def steady_update(self) -> Update | None:
+    def usual_update(self) -> Update | None:
         """Return the usual update at the new size, once it is known."""
         first = self.updates[0]
         is_declared = self.declared_size is not None and self.declared_size == self.before.samples
-        if first is not None and is_declared:
+        if isinstance(first, Update) and is_declared:
             equivalent = self.before.iterations_like(first)
             if first.iterations == equivalent:
                 return first
@@ -129,31 +149,32 @@ class _Comparison:
                 return first._replace(iterations=int(equivalent))
 
         latest = self.updates[-1]
-        is_repeated = self.updates[-2:] == [latest, latest]
-        return latest if is_repeated else None
+        if isinstance(latest, Update) and self.updates[-2:] == [latest, latest]:
+            return latest
+        return None
 
-    def findings(self, steady: Update) -> list[ChangedBatch | ShortUpdate]:
+    def findings(self, usual: Update) -> list[ChangedBatch | ShortUpdate]:
         """Return what the resize has changed, given the usual update at the new size."""
         findings: list[ChangedBatch | ShortUpdate] = []
         before = self.before.samples
-        after = steady.samples
+        after = usual.samples
         if before is not None and after is not None and before != after:
             findings.append(ChangedBatch(before, after))
 
         first = self.updates[0]
-        if first is not None and first.iterations < steady.iterations:
-            is_plausible = steady.iterations <= self._longest_plausible(first)
-            can_discard = is_plausible and self._suspect_update() is not None
-            findings.append(ShortUpdate(first.iterations, steady.iterations, can_discard))
+        if isinstance(first, Update) and first.iterations < usual.iterations:
+            is_due_to_resize = usual.iterations <= self._max_iterations(first)
+            can_discard = is_due_to_resize and self.saving is _Saving.SUSPENDED
+            findings.append(ShortUpdate(first.iterations, usual.iterations, can_discard))
         return findings
 
 
 class BatchMeter:
     """Counts the iterations of ``state.loop()`` between the optimizer steps of one training.
 
-    The caller invokes :meth:`resume` if a state was restored, :meth:`loop_starts` for each loop,
-    and :meth:`iteration_completed` for each iteration. After a resize, the meter compares the first
-    updates with the saved one, until their size is steady or has proved to vary.
+    The caller invokes :meth:`resume` if a state was restored, :meth:`on_loop_start` for each loop,
+    and :meth:`on_iteration_end` for each iteration. After a resize, the meter compares the first
+    updates with the saved one, until their usual size is known or they prove to vary.
     """
 
     def __init__(self, world_size: int) -> None:
@@ -163,14 +184,14 @@ class BatchMeter:
         # The completed iterations of the current accumulation.
         self._accumulated_iterations = 0
         # Whether the current accumulation may have an irregular length, and is not counted.
-        self._is_partial = False
+        self._is_irregular = False
         # This exists only during the first updates after a resize.
         self._comparison: _Comparison | None = None
 
     @property
     def would_step_early(self) -> bool:
         """Whether an optimizer step in this iteration would end an unusually short accumulation."""
-        if self._is_partial:
+        if self._is_irregular:
             return False
         usual = self.usual_update
         if usual is None or usual.world_size != self._world_size:
@@ -182,7 +203,7 @@ class BatchMeter:
         """The size of nearly all optimizer steps, or ``None`` if it is unknown or varies."""
         if self._latest_update is None:
             return None
-        if self._update_counts[self._latest_update] < _REGULAR_SHARE * self._update_counts.total():
+        if self._update_counts[self._latest_update] < _USUAL_SHARE * self._update_counts.total():
             return None
         return self._latest_update
 
@@ -199,7 +220,7 @@ class BatchMeter:
         """Whether the weights may contain a :class:`ShortUpdate`, and must not be saved yet."""
         if self._comparison is None:
             return False
-        return self._comparison.suspends_saving(self._accumulated_iterations)
+        return self._comparison.saving is _Saving.SUSPENDED
 
     def resume(self, saved: Update, *, is_resized: bool, declared_size: int | None) -> None:
         """Continue with the saved :attr:`usual_update`.
@@ -210,14 +231,14 @@ class BatchMeter:
         if is_resized:
             self._comparison = _Comparison(saved, declared_size)
 
-    def loop_starts(self, *, is_accumulating: bool) -> None:
+    def on_loop_start(self, *, is_accumulating: bool) -> None:
         """Start to count in a new or a resumed loop."""
         if self._comparison is not None:
-            self._comparison.loop_starts(interrupts_accumulation=self._accumulated_iterations > 0)
+            self._comparison.on_loop_start(interrupts_accumulation=self._accumulated_iterations > 0)
         self._accumulated_iterations = 0
-        self._is_partial = is_accumulating
+        self._is_irregular = is_accumulating
 
-    def iteration_completed(
+    def on_iteration_end(
         self, samples: int | None, *, has_stepped: bool, is_irregular: bool
     ) -> list[ChangedBatch | ShortUpdate]:
         """Count an iteration, and return what a resize has changed as soon as that is known.
@@ -229,32 +250,32 @@ class BatchMeter:
                 epoch.
         """
         self._accumulated_iterations += 1
-        self._is_partial |= is_irregular
+        self._is_irregular |= is_irregular
         if not has_stepped:
             if self._comparison is not None:
-                self._comparison.accumulation_continues(self._accumulated_iterations)
+                self._comparison.on_accumulation(self._accumulated_iterations)
             return []
 
-        update: Update | None = _IRREGULAR
-        if not self._is_partial:
+        update: Update | _IrregularUpdate = _IrregularUpdate()
+        if not self._is_irregular:
             update = Update(self._accumulated_iterations, samples, self._world_size)
             self._update_counts[update] += 1
             self._latest_update = update
         self._accumulated_iterations = 0
-        self._is_partial = False
+        self._is_irregular = False
         return self._compare(update)
 
-    def _compare(self, update: Update | None) -> list[ChangedBatch | ShortUpdate]:
-        """Add an update to the comparison, and return its findings if the size is now steady."""
+    def _compare(self, update: Update | _IrregularUpdate) -> list[ChangedBatch | ShortUpdate]:
+        """Add an update to the comparison, and return its findings once the usual size is known."""
         comparison = self._comparison
         if comparison is None:
             return []
 
-        comparison.updates.append(update)
-        steady = comparison.steady_update()
-        if steady is not None:
+        comparison.on_update(update)
+        usual = comparison.usual_update()
+        if usual is not None:
             self._comparison = None
-            return comparison.findings(steady)
+            return comparison.findings(usual)
         if len(comparison.updates) > _COMPARED_UPDATES:
             self._comparison = None
         return []

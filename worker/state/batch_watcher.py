@@ -88,7 +88,7 @@ class BatchWatcher:
         usually_accumulates = usual is not None and usual.iterations > 1
         if is_accumulating and is_resized and usually_accumulates:
             self._group.report_once(_SPANS_EPOCHS)
-        self.meter.loop_starts(is_accumulating=is_accumulating)
+        self.meter.on_loop_start(is_accumulating=is_accumulating)
 
     def iteration_completed(
         self, step: int, samples: int | None, *, is_last: bool, is_skipped: bool
@@ -106,7 +106,7 @@ class BatchWatcher:
         if is_last and not is_skipped:
             self._check_epoch_end(step, has_stepped=has_stepped)
 
-        findings = self.meter.iteration_completed(
+        findings = self.meter.on_iteration_end(
             samples, has_stepped=has_stepped, is_irregular=is_last or is_skipped
         )
         for finding in findings:

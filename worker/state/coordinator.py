@@ -6,29 +6,38 @@ This module decides where those points are, and ``coordination_points.py`` runs 
 
 from __future__ import annotations
 
+import enum
 import socket
 import sys
 from collections.abc import Callable
 from contextlib import nullcontext, suppress
 
-from reknit._utils.errors import CheckpointError
 from reknit.events import StepRanges, Workload
 from reknit.worker.process import agent_channel, rank_exit
 
 from . import prepared_schedulers, schedule
 from .batch_watcher import BatchWatcher
-from .checkpoints.job_result import ResultOutcome
 from .coordination_points import CoordinationPoints
 from .ddp.ordered_reduction import OrderedHooks
 from .declared.items import Items
 from .live_state import Locate
-from .measurements import Measurements, ResizeWindow
+from .measurement_collector import MeasurementCollector
+from .measurements import ResizeWindow
 from .options import Options
 from .rank_components import RankComponents
+from .result_saver import ResultSaver
 from .saved import SavedState
-from .snapshot_procedure import SnapshotKind
-from .trainings import RankState, fits_in_memory, label_candidates
+from .trainings import label_candidates
 from .verification.verdict import Condition
+
+
+class _Phase(enum.Enum):
+    """The phase of a process, which is equal on all ranks and determines which collectives run."""
+
+    BEFORE_FIRST_TRAINING = enum.auto()
+    SKIPPING = enum.auto()  # The latest training had finished before the restart.
+    TRAINING = enum.auto()  # The latest training is not skipped, so no later one is either.
+    STOPPED = enum.auto()  # The ranks have saved for a stop, and save nothing more.
 
 
 class Coordinator:
@@ -37,6 +46,10 @@ class Coordinator:
     It is used only under ``reknit run``. All ranks must make the calls below in the same order,
     because most of them can run collectives. :meth:`set_looping`, :meth:`report_difference` and the
     ``note_*`` methods affect only this rank.
+
+    A *training* is an outermost ``state.loop()``, or one call of a Trainer. For example, a script
+    that pretrains and then fine-tunes can have two. If it restarts during the second, the first is
+    *skipped*: it runs no steps, and only restores its final state.
 
     One instance serves all trainings of a process. For each training, the loops call:
 
@@ -60,6 +73,8 @@ class Coordinator:
         components = RankComponents(agent, is_trainer=is_trainer)
         self._components = components
         self._points = CoordinationPoints(components)
+        self._collector = MeasurementCollector(components)
+        self._results = ResultSaver(components, self._collector, self._points)
         self._hooks = hooks
         self._has_started = False
         rank_exit.add_handler(self._before_exit)
@@ -77,25 +92,35 @@ class Coordinator:
         self.sigterm = components.stop_handshake.sigterm
 
     @property
+    def _phase(self) -> _Phase:
+        if self._components.stop_handshake.has_stopped:
+            return _Phase.STOPPED
+        if not self._has_started:
+            return _Phase.BEFORE_FIRST_TRAINING
+        return _Phase.SKIPPING if self.trainings.is_skipped else _Phase.TRAINING
+
+    @property
     def batches(self) -> BatchWatcher:
         """The watcher of the current training's global batch size."""
         return self._components.batches
 
     def set_resize_window(self, window: Callable[[], ResizeWindow]) -> None:
         """Register the function that returns when this rank's open loops allow a resize."""
-        self._points.set_resize_window(window)
+        self._collector.set_resize_window(window)
 
     def start_training(self, items: Items, options: Options) -> SavedState | None:
-        """Start the next training, and return its saved state, which is final if it is skipped."""
+        """Start the next training, and return the state to restore, if any."""
         components = self._components
         components.switch_items(items)
-        if components.stop_handshake.has_stopped:
+        previous_phase = self._phase
+        if previous_phase is _Phase.STOPPED:
             return None
 
-        may_have_saved_state = not self._has_started or self.trainings.is_skipped
-        if self._has_started:
+        # Once a training has run in this process, the script is past everything that was saved.
+        may_have_saved_state = previous_phase is not _Phase.TRAINING
+        if previous_phase is not _Phase.BEFORE_FIRST_TRAINING:
             self.group.renew()
-            self._save_previous_training()
+            self._results.save_held()
             self.trainings.start_next(options.max_trainings)
             components.losses.start_training(self.step)
         else:  # A Trainer creates the coordinator before it has wrapped its model.
@@ -121,55 +146,15 @@ class Coordinator:
 
         This is collective only if ``on_all_ranks``.
         """
-        is_exiting = (
-            self._components.stop_handshake.has_stopped
-            or self._components.inbox.is_terminating
-            or sys.is_finalizing()
-        )
-        if is_exiting or self.trainings.is_skipped:
+        is_exiting = self._components.inbox.is_terminating or sys.is_finalizing()
+        if is_exiting or self._phase in (_Phase.SKIPPING, _Phase.STOPPED):
             return
-        self.trainings.hold(
-            lambda: self._components.live_state.copy(locate, on_all_ranks=on_all_ranks)
-        )
-        if on_all_ranks:
-            self._check_held_state()
-
-    def _check_held_state(self) -> None:
-        # The loop may have been left within a step, which has changed the weights but is not
-        # counted.
-        self.guard.roll_back_if_faulty(self.step + 1)
+        self._results.hold(locate, on_all_ranks=on_all_ranks)
 
     def end_training(self) -> None:
         """Release the items, so that the script can free their memory. This is not collective."""
         self._components.switch_items(Items({}))
         self.guard.end_training()
-
-    def _save_previous_training(self) -> None:
-        """Save the state from :meth:`hold_final_state`, which a restart now needs.
-
-        If memory is short, this also waits until the final checkpoints have released theirs.
-        """
-        if (final_state := self.trainings.take_held()) is not None:
-            self._check_held_state()
-            measured = self._measure_at_end()
-            self._conclude_resume_check_if_due(measured)
-            self._save_result(
-                lambda: final_state, measured, evaluation={}, kind=SnapshotKind.RESULT
-            )
-
-        if self.group.is_true_on_all(
-            fits_in_memory(self._components.checkpoints.unsaved_final_bytes)
-        ):
-            return
-        if not self._components.final_save.wait():
-            raise CheckpointError(
-                f"failed to save the final state of training {self.trainings.number}, which "
-                "cannot remain in memory",
-                hint=(
-                    f"check that {self._components.context.checkpoint_dir} is available and has "
-                    "free space"
-                ),
-            )
 
     def prepare_trainer(self) -> bool:
         """Read the batch plan of the next training, and return whether it has a saved state."""
@@ -217,13 +202,13 @@ class Coordinator:
 
     def set_looping(self, *, looping: bool) -> None:
         """Notify the agent whether the script is in ``state.loop()``, where it can save."""
-        if looping and not self._components.stop_handshake.has_stopped:
+        if looping and self._phase is not _Phase.STOPPED:
             self._components.stop_handshake.enter_loop()
             return
         # After `break` or an exception, Python closes the loop's generator, which cannot raise into
         # the script.
         with suppress(RuntimeError):
-            self._components.steps.queue.poll()
+            self._components.steps.poll_device()
         self._components.stop_handshake.leave_loop()
 
     @property
@@ -252,15 +237,21 @@ class Coordinator:
 
     def offer_resize(self, locate: Locate, *, resumable: bool) -> None:
         """Save and stop before an epoch's first batch if a resize is waiting for that point."""
-        if self._components.stop_handshake.has_stopped or not self.epoch_restriction.is_active:
+        if self._phase is _Phase.STOPPED or not self.epoch_restriction.is_active:
             return
-        if schedule.allows_deferred_resize(self._points.poll_and_measure(postpone=not resumable)):
-            self._points.coordinate(locate, self._points.measure_at_boundary(resumable=resumable))
+        if schedule.allows_deferred_resize(
+            self._collector.poll_and_measure(postpone=not resumable)
+        ):
+            self._points.coordinate(
+                locate, self._collector.measure_at_boundary(resumable=resumable)
+            )
 
     def inner_loop_starts(self, locate: Locate, *, resumable: bool) -> None:
         """Perform a waiting save before an epoch, since an accumulation may end with an epoch."""
-        if self._points.awaits_optimizer_step and not self._components.stop_handshake.has_stopped:
-            self._points.coordinate(locate, self._points.measure_at_boundary(resumable=resumable))
+        if self._points.awaits_optimizer_step and self._phase is not _Phase.STOPPED:
+            self._points.coordinate(
+                locate, self._collector.measure_at_boundary(resumable=resumable)
+            )
 
     def discard_evaluation(self) -> None:
         """Discard an unsaved value of the ``--keep-best`` metric, before the weights change."""
@@ -273,7 +264,7 @@ class Coordinator:
         components.step_recorder.end_idle_period(step)
         self.optimizer_steps.observe(components.items, step)
         is_first = self.optimizer_steps.is_first_accumulation(components.items, step)
-        components.steps.counter.store_first_accumulation(is_first)
+        components.steps.report_accumulation(is_first=is_first)
         if not components.stop_handshake.has_stopped:
             components.step_recorder.record_batch(step + 1, item)
 
@@ -296,12 +287,12 @@ class Coordinator:
 
         components.final_save.mark_needed()
         if irregular:
-            components.steps.queue.use(components.items.device())
+            components.steps.use_device(components.items.device())
         components.steps.advance()
         step = self.step
         self.guard.step_completed(step)
         if irregular:
-            components.steps.queue.wait()
+            components.steps.wait_for_device()
 
         digests = components.step_recorder.record_step(step)
         components.resume_check.step_completed(step, is_later_epoch=is_later_epoch)
@@ -316,7 +307,7 @@ class Coordinator:
 
         delay_warning = self.keep_best.explaining_delay() if evaluated else nullcontext()
         with delay_warning:
-            measured = self._points.measure_at_boundary(resumable=resumable)
+            measured = self._collector.measure_at_boundary(resumable=resumable)
         if resumable and measured.evaluated and not measured.evaluated_on_all:
             raise self.keep_best.missing_on_some_ranks()
         if confirms_digests and digests is not None:
@@ -328,14 +319,10 @@ class Coordinator:
 
         The arguments are those of :meth:`step_completed`.
         """
-        if (
-            self._components.stop_handshake.has_stopped
-            or not resumable
-            or not self.keep_best.metric
-        ):
+        if self._phase is _Phase.STOPPED or not resumable or not self.keep_best.metric:
             return
         if self.group.is_true_on_any(self.keep_best.is_pending):
-            self._points.coordinate(locate, self._points.measure_at_boundary(resumable=True))
+            self._points.coordinate(locate, self._collector.measure_at_boundary(resumable=True))
 
     def loop_ended(self, locate: Locate, *, resumable: bool) -> None:
         """Write and commit a checkpoint after an outermost ``state.loop()`` has finished.
@@ -346,61 +333,13 @@ class Coordinator:
                 prefers the previous snapshot, so that the last iteration assigns its variables
                 again.
         """
-        if self._components.stop_handshake.has_stopped or self.trainings.is_skipped:
+        if self._phase in (_Phase.SKIPPING, _Phase.STOPPED):
             return
-        measured = self._measure_at_end()
-        self._conclude_resume_check_if_due(measured)
-        evaluation = self.keep_best.take() if measured.evaluated else {}
-        self.keep_best.warn_if_unused()
-        self._save_result(
-            lambda: self._components.live_state.capture_and_validate(locate),
-            measured,
-            evaluation=evaluation,
-            kind=SnapshotKind.RESULT if resumable else SnapshotKind.RESULT_NEEDING_LAST_STEP,
-        )
-        self.guard.end_replay_if_passed(self.step)
-
-    def _measure_at_end(self) -> Measurements:
-        """Measure after the last step of a training."""
-        self._components.steps.queue.wait_for_current_stream()
-        self._components.checkpoints.continue_training()
-        return self._points.poll_and_measure(postpone=True)
-
-    def _conclude_resume_check_if_due(self, measured: Measurements) -> None:
-        """Publish a verdict at the end of a training. A resume test may restart the ranks here."""
-        if measured.resume_mismatch or self._components.resume_check.ends_with_loop(self.step):
-            self._points.conclude_resume_check()
-
-    def _save_result(
-        self,
-        read: Callable[[], RankState],
-        measured: Measurements,
-        *,
-        evaluation: dict[str, float],
-        kind: SnapshotKind,
-    ) -> None:
-        """Save the final state of a training. See :meth:`SnapshotProcedure.take_snapshot`."""
-        components = self._components
-        components.final_save.start(
-            measured, checkpoint_step=components.snapshotter.last_checkpoint.step
-        )
-        with components.steps.counter.saving():
-            components.snapshot_procedure.take_snapshot(
-                components.items,
-                read,
-                checkpoint=True,
-                evaluation=evaluation,
-                kind=kind,
-            )
-            self.trainings.record_final_checkpoint(components.checkpoints.newest_directory)
-            components.memory.wait_for_replication()
-            outcome = components.checkpoints.finish_result()
-            components.final_save.end(is_saved=outcome is not ResultOutcome.RETRYING)
-            self.group.exit_barrier()
+        self._results.save(locate, resumable=resumable)
 
     def finish_saving(self) -> None:
         """Complete the saves that are in progress, because the script is leaving its loop."""
-        if self._components.stop_handshake.has_stopped:
+        if self._phase is _Phase.STOPPED:
             return
         if self._components.resume_check.awaits_verdict:
             self._points.conclude_resume_check()
@@ -413,7 +352,7 @@ class Coordinator:
             components.checkpoints.wait_before_exit(exit_code)
             return
 
-        if not components.stop_handshake.has_stopped:
+        if self._phase is not _Phase.STOPPED:
             self.guard.end_replay()
         if components.final_save.is_needed:
             self.group.report(

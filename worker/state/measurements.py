@@ -43,7 +43,6 @@ class Measurements:
     # Obstacles to a save. `schedule.plan` gives an example of each.
     must_postpone_save: bool = False
     is_snapshot_pinned: bool = False
-    suspect_gradients: bool = False
     incomplete_update: bool = False
 
     # Stops.

@@ -85,6 +85,15 @@ class SavePlan:
     digest_interval: int
 
 
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class Restrictions:
+    """The obstacles to a save that the ranks have derived. :func:`plan` describes each one."""
+
+    must_postpone_save: bool = False
+    suspect_gradients: bool = False
+    incomplete_update: bool = False
+
+
 class Wait(enum.Enum):
     """For how long the ranks wait for the checkpoints that they have started.
 
@@ -146,7 +155,12 @@ def superseded(values: Sequence[float | None], goal: str) -> list[int]:
 
 
 def plan(
-    intervals: Intervals, measured: Measurements, *, snapshot_step: int, checkpoint_step: int
+    intervals: Intervals,
+    measured: Measurements,
+    restrictions: Restrictions | None = None,
+    *,
+    snapshot_step: int,
+    checkpoint_step: int,
 ) -> SavePlan:
     """Decide whether the ranks save or stop now, and when they next communicate.
 
@@ -155,7 +169,8 @@ def plan(
     The first applicable rule decides: a postponement, a stop, an evaluation for ``--keep-best``, a
     reason to keep the previous snapshot, and finally the regular intervals.
 
-    Four flags of ``measured`` can prevent a save:
+    ``restrictions`` defaults to those that were measured. Its flags, and one of ``measured``, can
+    prevent a save:
 
     * ``must_postpone_save``: Any save or stop waits for the next step. For example, the script
       could not resume after the last iteration of a loop.
@@ -165,10 +180,15 @@ def plan(
     * ``incomplete_update``: An optimizer step may have the wrong number of samples, as after a
       resize inside a gradient accumulation.
     """
+    if restrictions is None:
+        restrictions = Restrictions(
+            must_postpone_save=measured.must_postpone_save,
+            incomplete_update=measured.incomplete_update,
+        )
     step = measured.step
     step_seconds = max(measured.step_seconds, _MIN_STEP_SECONDS)
     digest_interval = max(1, math.ceil(measured.digest_seconds / (step_seconds * _DIGEST_SHARE)))
-    if measured.must_postpone_save:
+    if restrictions.must_postpone_save:
         return SavePlan(
             snapshot=False,
             checkpoint=False,
@@ -177,11 +197,11 @@ def plan(
             digest_interval=digest_interval,
         )
 
-    is_unusable = measured.suspect_gradients or measured.incomplete_update
+    is_unusable = restrictions.suspect_gradients or restrictions.incomplete_update
     if measured.is_stopping:
         snapshot = not is_unusable  # Otherwise, the previous state remains the latest one.
         checkpoint = snapshot and not _is_left_to_agents(intervals, measured)
-    elif measured.evaluated and not measured.incomplete_update:
+    elif measured.evaluated and not restrictions.incomplete_update:
         # Suspect gradients have not affected the evaluated weights, which cannot be saved later.
         snapshot = True
         checkpoint = True

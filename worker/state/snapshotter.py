@@ -108,11 +108,14 @@ class RankSnapshotter:
         step, age = self._checkpoints.finder.latest_step_and_age()
         self.last_checkpoint = SavePoint(step, self.last_checkpoint.time - age)
 
-    def plan(self, measured: Measurements) -> schedule.SavePlan:
+    def plan(
+        self, measured: Measurements, restrictions: schedule.Restrictions
+    ) -> schedule.SavePlan:
         """Return what is due at a coordination point."""
         return schedule.plan(
             self.intervals,
             measured,
+            restrictions,
             snapshot_step=self.last_snapshot.step,
             checkpoint_step=self.last_checkpoint.step,
         )

@@ -5,6 +5,8 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 
+import torch
+
 from reknit.worker.process.collective_errors import check_process_groups
 from reknit.worker.process.metrics import recorder
 from reknit.worker.process.step_counter import StepCounter
@@ -55,6 +57,22 @@ class StepTracker:
         self.skip_to(step)
         self._timer.start_step = step
         self.counter.store(step)
+
+    def report_accumulation(self, *, is_first: bool) -> None:
+        """Report to the agent whether the rank is in its first gradient accumulation."""
+        self.counter.store_first_accumulation(is_first)
+
+    def use_device(self, device: torch.device | None) -> None:
+        """Follow the next steps on ``device``."""
+        self.queue.use(device)
+
+    def poll_device(self) -> None:
+        """Publish the steps that the device has completed, without waiting."""
+        self.queue.poll()
+
+    def wait_for_device(self) -> None:
+        """Wait until the device has completed all launched steps."""
+        self.queue.wait()
 
     def check_collectives(self) -> None:
         """Raise an error if a collective has failed, so that the tensors may have wrong values."""

@@ -208,7 +208,7 @@ class FlatPacker:
     def _build_layout(self, trained: list[tuple[str, torch.nn.Parameter]]) -> None:
         """Compute the layout for the given trained parameters and the current module buffers.
 
-        This always assigns a new ``shape`` object, by which `SlotRunner` detects the change.
+        This always assigns a new ``shape`` object, by which `LayoutFollower` detects the change.
         """
         kept = {id(parameter) for _, parameter in trained}
         for parameter in self.parameters:

@@ -120,7 +120,7 @@ def load(tracked: Tracked, layout: Layout, data: Memory | ReadRange) -> None:
         for name, parameter in tracked.parameters()
         if tracked.initial_setup.trained.get(name) != ring["initially_trained"].get(name)
     ]
-    restorer.restore(names)
+    restorer.restore(names, is_true_on_all=bool)
     for parameter, requires_grad in chosen:
         parameter.requires_grad_(requires_grad)
     tracked.restore_caches(ring["caches"])

@@ -10,7 +10,9 @@ from reknit.worker.ring.collective.means import ordered_means
 from reknit.worker.ring.collective.step_agreement import SlotNote
 from reknit.worker.ring.gradients.flat_buffer import FlatPacker
 
-from .slot_runner import SlotRunner, unprocessed_slot_error
+from .slot_lifecycle import unprocessed_slot_error
+from .slot_notes import has_contributed
+from .slot_runner import SlotRunner
 from .step_api import Step
 
 
@@ -39,32 +41,33 @@ def further_pass(step: Step, slots: SlotRunner, flat: FlatPacker) -> Generator[A
     flat.commit_buffers()
 
     contributed = False
-    all_processed = True
+    were_processed: list[bool] = []
     try:
         for slot in range(used):
             slots.driver.set_phase("evaluate")
-            batch = slots.begin_slot(step, index, slot)
-            if slots.batches.size:
-                yield batch
-            slots.take_back_slot(step)
-            all_processed &= slots.is_processed(step)
-            recorder = slots.end_slot(step, index)
-            contributed |= slots.has_contributed(recorder)
+            recorder = yield from slots.lifecycle.run(
+                step,
+                index,
+                slot,
+                present=slots.lifecycle.yield_batch,
+                on_return=were_processed.append,
+            )
+            contributed |= has_contributed(recorder, flat)
             # A pass that only inspects the micro-batches is harmless.
-            if contributed and not all_processed:
+            if contributed and not all(were_processed):
                 raise unprocessed_slot_error(index)
-            slots.add_slot(index, recorder, SlotNote(slot))
+            slots.sums.add(index, recorder, SlotNote(slot), samples=slots.lifecycle.samples)
     except BaseException:
-        slots.discard_sums()
+        slots.sums.discard()
         step.broken = contributed or any(p.grad is not None for p in flat.parameters)
         flat.set_gradients(previous)
         raise
     finally:
         # An exception ends this generator before it is reported, and looks the same as a
         # harmless `break`.
-        slots.abandon_slot()
+        slots.lifecycle.abandon_slot()
 
-    summary, notes = slots.apply_local_sum(index, used)
+    summary, notes = slots.sums.apply_locally(index, used)
     metrics = [note.metrics for note in notes]
     nonfinite = [(note.slot, note.nonfinite) for note in notes if note.nonfinite]
     if contributed:
@@ -73,7 +76,7 @@ def further_pass(step: Step, slots: SlotRunner, flat: FlatPacker) -> Generator[A
         flat.set_gradients(previous)
         step.set_result(None, ordered_means(metrics), step.nonfinite)
 
-    slots.reset_failure_context()
+    slots.lifecycle.reset_failure_context()
     slots.driver.set_phase("user")
     step.passes += 1
     slots.batches.seed_after_micro_batches(index, step.passes)

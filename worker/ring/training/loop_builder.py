@@ -44,11 +44,16 @@ from reknit.worker.state.snapshots.store import memory_budget
 from .fault_injection import FaultInjector
 from .hooks import NonFiniteReporter, SampleOrderReporter, StepHook
 from .job_client import JobClient, JobEventListener
+from .layout_follower import LayoutFollower
 from .numerics import has_deterministic_kernels
+from .pending_sums import PendingSums
 from .registration import Registration
 from .replica_manager import ReplicaManager, ScriptState
 from .restore import ReplicaRestorer
 from .script_checks import create_script_checks
+from .slot_audit import SlotAudit
+from .slot_lifecycle import SlotLifecycle
+from .slot_notes import SlotNotes
 from .slot_runner import SlotRunner
 from .state_digests import StateDigests
 from .step_loop import StepLoop
@@ -289,20 +294,43 @@ class LoopBuilder:
 
         downloads = Downloads()
         sums = SlotSums(self._flat, driver.pool, downloads, keep_on_device=transport.on_device)
-        return SlotRunner(
+        overlap = BackwardOverlap(self._flat, sums, driver, print_notice, enabled=overlaps)
+        pending = PendingSums(
             driver=driver,
-            tracked=self._tracked,
             batches=self._batches,
             flat=self._flat,
             sums=sums,
             downloads=downloads,
-            transport=transport,
-            overlap=BackwardOverlap(self._flat, sums, driver, print_notice, enabled=overlaps),
-            accumulation=self._accumulation,
             meter=meter,
+        )
+        audit = SlotAudit(
+            driver=driver, batches=self._batches, flat=self._flat, is_standalone=is_standalone
+        )
+        layout = LayoutFollower(
+            driver=driver, flat=self._flat, transport=transport, overlap=overlap, sums=pending
+        )
+        lifecycle = SlotLifecycle(
+            driver=driver,
+            batches=self._batches,
+            flat=self._flat,
+            tracked=self._tracked,
+            audit=audit,
+            layout=layout,
+        )
+        notes = SlotNotes(
+            driver=driver, batches=self._batches, flat=self._flat, accumulation=self._accumulation
+        )
+        return SlotRunner(
+            driver=driver,
+            batches=self._batches,
+            lifecycle=lifecycle,
+            sums=pending,
+            notes=notes,
+            audit=audit,
+            layout=layout,
+            overlap=overlap,
             timeline=StepTimeline(self._sink.step, list(self._tracked.optimizers().values())),
             hooks=self._build_hooks(),
-            is_standalone=is_standalone,
         )
 
     def _build_hooks(self) -> list[StepHook]:

@@ -121,7 +121,7 @@ class StepLoop:
         self.batches = slots.batches
         self.timeline = slots.timeline
         self.hooks = slots.hooks
-        self.downloads = slots.downloads
+        self.downloads = slots.sums.downloads
         self._flat = flat
         self._accumulation = accumulation
         self._meter = meter
@@ -169,7 +169,7 @@ class StepLoop:
 
             step.check_finished()
             self._accumulation.lr_scaler.check_and_reset()
-            self.slots.reset_failure_context()
+            self.slots.lifecycle.reset_failure_context()
             for hook in self.hooks:
                 hook.after_step(step.index)
             self.index = step.index + 1
@@ -182,7 +182,7 @@ class StepLoop:
 
     def micro_batches(self, step: Step) -> Generator[Any]:
         """Yield this worker's micro-batches until the step's gradient is in ``.grad``."""
-        self.slots.check_thread()
+        self.slots.lifecycle.check_thread()
         if step is not self.current:
             raise UsageError(
                 f"cannot iterate over the micro-batches of step {step.index}, because that step "
@@ -366,12 +366,12 @@ class StepLoop:
 
         if leave_reason is not None:
             self.job.request_leave(leave_reason)
-        if self.slots.current is not None:
+        if self.slots.lifecycle.current is not None:
             driver.partial_slot.invalidate(
                 "the script has left the loop in the middle of a micro-batch"
             )
             self._flat.restore_buffers()
-            self.slots.leave_slot()
+            self.slots.lifecycle.leave_slot()
 
         self.index = self.current.index
         if self.current.complete:
@@ -382,7 +382,7 @@ class StepLoop:
             # A step with these empty slots is never committed. It only signals to the peers that
             # this script has left.
             while isinstance(task := self._next_task(None), Compute):
-                self.slots.submit_empty(task.step, task.slot)
+                self.slots.sums.submit_empty(task.step, task.slot)
         except Left:
             return
         if isinstance(task, Done):
@@ -397,8 +397,8 @@ class StepLoop:
             worker=self.driver.worker,
             incarnation=self.driver.state.incarnation,
             step=self.index,
-            slot=self.slots.failed_slot,
-            samples=self.slots.samples,
+            slot=self.slots.lifecycle.failed_slot,
+            samples=self.slots.lifecycle.samples,
         )
 
     def discard_diverged_state(self) -> None:
@@ -437,7 +437,7 @@ class StepLoop:
 
         Raise ``UsageError`` before the first step or in a micro-batch.
         """
-        if self.slots.current is not None:
+        if self.slots.lifecycle.current is not None:
             raise UsageError(
                 "ring.evaluate was called inside the loop over the micro-batches of step "
                 f"{self.index}",
@@ -460,12 +460,12 @@ class StepLoop:
     def report_busy(self, samples: tuple[int, ...] = ()) -> None:
         """Make heartbeats and failure reports show that this worker is evaluating ``samples``."""
         self.raise_if_ended()
-        self.slots.reset_failure_context(samples)
+        self.slots.lifecycle.reset_failure_context(samples)
         self.driver.set_phase("evaluate")
 
     def report_back_in_script(self) -> None:
         """Make heartbeats show that the script's code runs again after :meth:`report_busy`."""
-        self.slots.samples = ()
+        self.slots.lifecycle.samples = ()
         if self.stage == "end":
             self.driver.set_phase("finish")
         else:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Callable, Mapping
 from typing import Any
 
@@ -19,6 +20,22 @@ from .tensor_reader import (
 )
 
 _MAX_LISTED_KEYS = 5
+# In the extras, the path of a dense gradient is this prefix and the name of its parameter.
+_GRADIENT_PREFIX = ".grad."
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class _RemainingExtras:
+    """The extras that are still needed after the weights and buffers are loaded.
+
+    Attributes:
+        gradient_templates: A tensor with the layout of each dense gradient, by parameter name, or
+            None if gradients were not saved. Most are placeholders on the meta device.
+        other: The flags and the sparse gradients, in the format of ``module_extras``.
+    """
+
+    gradient_templates: Mapping[str, torch.Tensor] | None
+    other: dict[str, Any]
 
 
 class ModuleRestorer:
@@ -26,6 +43,14 @@ class ModuleRestorer:
 
     A *target* is a live tensor of the module into which a saved tensor is read directly. The
     *extras* are what ``state_dict()`` omits, such as gradients and non-persistent buffers.
+
+    :meth:`load` removes the live gradients, so that they are never in memory twice.
+    :meth:`load_gradients` then puts each saved dense gradient into one of three tensors:
+
+    * Its *bucket view*, if it was a view of a DDP bucket, whose memory remains allocated anyway.
+    * The *reused* gradient. A resume can restore a module several times from the same saved state,
+      so the removed gradient may already have the saved values. The reader verifies its checksum.
+    * A *new* tensor in all other cases.
 
     Args:
         module: The live module.
@@ -53,13 +78,14 @@ class ModuleRestorer:
         self._reader = reader
         self._in_place = in_place
         self._bucket_views = bucket_views
-        self._extras: dict[str, Any] = {}
+        self._remaining: _RemainingExtras | None = None  # `load` sets it.
         self.hook_changed_weights = False
 
-    def load(self, live_tensors: LiveTensors, *, was_restored: bool) -> None:
+    def load(self, live_tensors: LiveTensors, *, was_restored: bool, is_resized: bool) -> None:
         """Release the module's gradients, and load everything else.
 
-        ``was_restored`` is whether this resume has restored the module before.
+        ``was_restored`` is whether this resume has restored the module before, and ``is_resized``
+        is whether the state was saved with a different world size.
         """
         module = self._module
         coded = self._encoded.state
@@ -67,12 +93,12 @@ class ModuleRestorer:
         read = self._reader.weight_reader(coded, targets)
         extras, to_saved_device = self._decode_extras(read)
         if "grad" in extras:
-            self._release_gradients(may_be_intact=was_restored)
+            self._release_gradients(was_restored=was_restored)
         # A non-persistent buffer may depend on the rank or on the world size.
         module_extras.load_buffers(
             module,
             extras,
-            transient=not self._reader.saved.resized,
+            transient=not is_resized,
             to_saved_device=to_saved_device,
         )
 
@@ -81,36 +107,42 @@ class ModuleRestorer:
         else:
             self._load_from_copy()
         module_extras.load_flags(module, extras)
-        del extras["buffers"]
-        self._extras = extras
+        # The decoded buffers are omitted, so that their memory is freed before the next item loads.
+        other = {key: value for key, value in extras.items() if key not in ("buffers", "grad")}
+        self._remaining = _RemainingExtras(extras.get("grad"), other)
 
     def reload(self) -> None:
         """Load a module that was loaded in place again, from a copy.
 
         One hook may have derived values from weights that another hook had changed.
         """
+        assert self._remaining is not None, "load() must be called first"
         if self._in_place:
             self._load_from_copy()
-            module_extras.load_flags(self._module, self._extras)
+            module_extras.load_flags(self._module, self._remaining.other)
 
     def load_gradients(self) -> None:
         """Give the parameters their saved gradients, if any were saved."""
-        extras = self._extras
-        if "grad" not in extras:
+        assert self._remaining is not None, "load() must be called first"
+        templates = self._remaining.gradient_templates
+        if templates is None:
             return
+
         indices = tensor_indices(self._encoded.extras)
-        reused = {
-            parameter: self._reader.reuse(indices[f".grad.{parameter}"])
-            for parameter in extras["grad"]
-        }
-        extras["grad"] |= {
-            parameter: gradient for parameter, gradient in reused.items() if gradient is not None
-        }
+        reused: dict[str, torch.Tensor] = {}
+        for name in templates:
+            gradient = self._reader.take_reusable(indices[_GRADIENT_PREFIX + name])
+            if gradient is not None:
+                reused[name] = gradient
 
-        def fill(parameter: str, target: torch.Tensor) -> None:
-            if target is not reused[parameter]:
-                self._reader.fill(indices[f".grad.{parameter}"], target)
+        def fill(name: str, target: torch.Tensor) -> None:
+            if target is not reused.get(name):  # A reused gradient already has its values.
+                self._reader.fill(indices[_GRADIENT_PREFIX + name], target)
 
+        # `module_extras` prefers a bucket view. Otherwise, it keeps a candidate that suits the
+        # parameter, and replaces any other one, such as a placeholder, with a new tensor.
+        candidates = {**templates, **reused}
+        extras = {**self._remaining.other, "grad": candidates}
         module_extras.load_gradients(self._module, extras, self._bucket_views, fill)
 
     def _decode_extras(
@@ -124,7 +156,7 @@ class ModuleRestorer:
         saved_devices: dict[int, torch.device] = {}
 
         def read_extra(index: int) -> torch.Tensor:
-            if index in gradients and index not in self._reader.container_tensors:
+            if index in gradients and not self._reader.is_in_container(index):
                 return self._reader.allocate(index, torch.device("meta"))
             tensor = read(index)
             saved_devices[id(tensor)] = self._reader.device(index)
@@ -135,10 +167,12 @@ class ModuleRestorer:
 
         return decode(self._encoded.extras, read_extra), to_saved_device
 
-    def _release_gradients(self, *, may_be_intact: bool) -> None:
+    def _release_gradients(self, *, was_restored: bool) -> None:
         reader = self._reader
-        if may_be_intact:
-            reader.offer_released(reader.match(self._encoded.extras, _gradients(self._module)))
+        if was_restored:
+            reader.offers.offer_released(
+                reader.match(self._encoded.extras, _gradients(self._module))
+            )
         self._bucket_views.update(module_extras.clear_gradients(self._module))
 
     def _load_from_copy(self) -> None:
@@ -151,14 +185,9 @@ class ModuleRestorer:
         A hook may overwrite a tensor, and rely on ``load_state_dict()`` to copy the saved values
         into it afterward.
         """
-        saved = self._reader.saved
-        history = self._reader.history
-        weights = {saved.description.tensors[index]: tensor for index, tensor in targets.items()}
-        history.record(weights)
-        _load_weights(self._module, state)
-        for entry in weights.keys() - history.intact(weights):
-            self.hook_changed_weights = True
-            saved.read_into(entry, weights[entry])
+        self.hook_changed_weights = self._reader.run_and_repair(
+            lambda: _load_weights(self._module, state), targets
+        )
 
 
 def has_standard_load(module: torch.nn.Module) -> bool:
@@ -169,7 +198,7 @@ def has_standard_load(module: torch.nn.Module) -> bool:
 def _gradients(module: torch.nn.Module) -> dict[str, torch.Tensor]:
     """Return the gradients of a module by their paths in its extras."""
     return {
-        f".grad.{name}": parameter.grad
+        _GRADIENT_PREFIX + name: parameter.grad
         for name, parameter in module.named_parameters()
         if parameter.grad is not None
     }
@@ -178,7 +207,7 @@ def _gradients(module: torch.nn.Module) -> dict[str, torch.Tensor]:
 def _gradient_indices(coded_extras: Any) -> set[int]:
     """Return the indices of the tensors in a module's extras that are used only as gradients."""
     indices = tensor_indices(coded_extras)
-    other_uses = {index for path, index in indices.items() if not path.startswith(".grad.")}
+    other_uses = {index for path, index in indices.items() if not path.startswith(_GRADIENT_PREFIX)}
     return set(indices.values()) - other_uses
 
 

@@ -9,16 +9,16 @@ from __future__ import annotations
 
 import collections
 import functools
+import operator
 from collections.abc import Callable, Collection, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from typing import Any
 
 import torch
 
 from reknit._utils.errors import StateError
 from reknit.checkpoint.formats.non_tensor_codec import decode
-from reknit.worker.state.adapters import _torchdata_compat, accelerate_items, deepspeed_items
-from reknit.worker.state.group import report
+from reknit.worker.state.adapters import _torchdata_compat, accelerate_items
 from reknit.worker.state.tensors.load_history import LoadHistory
 
 from . import optimizers
@@ -28,6 +28,7 @@ from .items import Items, accessors, is_data_source
 from .live_tensors import LiveTensors, is_transient
 from .module_restorer import ModuleRestorer, has_standard_load
 from .optional_wrapper import with_saved_names
+from .restore_memory import RestoreMemory
 from .tensor_reader import (
     RestoreSource,
     TensorReader,
@@ -44,8 +45,10 @@ class Restorer:
 
     :meth:`restore` frees the optimizers' state, and then loads the modules, the objects with
     tensors, the plain values, the gradients, the remaining objects and the generators.
-    A *coded* value has indices in place of its tensors. A *target* is a live tensor into which a
-    saved tensor is read directly.
+
+    A resume may restore the items several times. Tensors from an earlier restore are then *offered*
+    to the reader, which uses them instead of the saved state if they are unchanged. This class
+    determines the order, and :class:`RestoreMemory` determines where the tensors are put.
 
     Args:
         items: The items.
@@ -68,8 +71,8 @@ class Restorer:
         self._unchecked_names = unchecked
         self._items = items
         self._saved = saved
-        self._stored_tensors = saved.description.tensors
         self._live_tensors = LiveTensors(items, saved, self._reader)
+        self._memory = RestoreMemory(saved, self._reader, self._live_tensors, self._history)
         # The cleared gradients that are views of DDP's buckets and can be refilled, by parameter.
         self._bucket_views: dict[torch.Tensor, torch.Tensor] = {}
 
@@ -79,7 +82,7 @@ class Restorer:
         *,
         ignore_errors: bool = False,
         is_final: bool = True,
-        is_true_on_all: Callable[[bool], bool] = bool,
+        is_true_on_all: Callable[[bool], bool] | None = None,
     ) -> None:
         """Load the named items.
 
@@ -92,8 +95,8 @@ class Restorer:
             names: The items.
             ignore_errors: Whether to skip the items that cannot be loaded yet.
             is_final: False if the items will be restored again.
-            is_true_on_all: Combines a condition of all ranks. A final restore calls it exactly
-                once.
+            is_true_on_all: Combines a condition of all ranks. A final restore requires it, and
+                calls it exactly once. A process that restores alone passes ``bool``.
 
         Raises:
             StateError: If an item does not exist, or rejects its state. The message names the item.
@@ -101,34 +104,27 @@ class Restorer:
         objects = self._of_kind(names, "object", "unstarted loader")
         with_tensors = [name for name in objects if tensor_indices(self._encoded(name).state)]
         without_tensors = [name for name in objects if name not in with_tensors]
+        plain_values = self._of_kind(names, "value", "declared value")
+        generators = self._of_kind(names, "generator")
         loading = functools.partial(_loading, ignore_errors=ignore_errors)
-        self._reader.start_restore(is_final=is_final)
 
-        freed = self._free_optimizers(objects, ignore_errors=ignore_errors)
-        modules: dict[str, ModuleRestorer] = {}
-        for name in self._of_kind(names, "module"):
-            with loading(name):
-                modules[name] = self._load_module(name)
-        # Hooks may run collectives, so either all ranks load their modules again, or none does.
-        are_weights_intact = not any(module.hook_changed_weights for module in modules.values())
-        if is_final and not is_true_on_all(are_weights_intact):
+        with self._reader.restoring(is_final=is_final):
+            freed = self._free_optimizers(objects, ignore_errors=ignore_errors)
+            modules: dict[str, ModuleRestorer] = {}
+            for name in self._of_kind(names, "module"):
+                with loading(name):
+                    modules[name] = self._load_module(name)
+            if is_final:
+                assert is_true_on_all is not None, "a final restore requires is_true_on_all"
+                _reload_if_changed(modules, is_true_on_all, ignore_errors=ignore_errors)
+
+            self._memory.reuse_or_free_released(copied_objects=set(with_tensors) - freed)
+            self._load_all(with_tensors + plain_values, ignore_errors=ignore_errors)
+
             for name, module in modules.items():
                 with loading(name):
-                    module.reload()
-
-        if self._needs_device_memory(set(with_tensors) - freed):
-            self._reader.drop_offers()
-        self._reader.allow_reuse(self._live_tensors.unshared_indices)
-        plain_values = self._of_kind(names, "value", "declared value")
-        self._load_all(with_tensors + plain_values, ignore_errors=ignore_errors)
-
-        for name, module in modules.items():
-            with loading(name):
-                module.load_gradients()
-        generators = self._of_kind(names, "generator")
-        self._load_all(without_tensors + generators, ignore_errors=ignore_errors)
-
-        self._reader.drop_offers()
+                    module.load_gradients()
+            self._load_all(without_tensors + generators, ignore_errors=ignore_errors)
         self._history.record_names(names)
 
     def restore_generators(self, names: Collection[str]) -> None:
@@ -156,29 +152,9 @@ class Restorer:
             with _loading(name, ignore_errors=ignore_errors):
                 item = accelerate_items.unwrap_optimizer(self._object(name))
                 if optimizers.can_free_state(item):
-                    self._reader.offer_released(self._loaded_earlier(name, accessors(item).read))
-                    optimizers.free_state(item)
+                    self._memory.release_optimizer_state(name, item)
                     freed.add(name)
         return freed
-
-    def _loaded_earlier(self, name: str, read: Callable[[], Any]) -> dict[int, torch.Tensor]:
-        """Return an item's current tensors by saved index, or none during its first restore.
-
-        ``read`` may run collectives, so whether it is called must not depend on this rank's
-        tensors.
-        """
-        if name not in self._history.names:
-            return {}
-        return self._reader.match(self._encoded(name).state, self._live_tensors.by_path(read))
-
-    def _needs_device_memory(self, names: Collection[str]) -> bool:
-        """Return whether copying some objects needs more device memory than the largest tensor."""
-        indices: set[int] = set()
-        for name in names:
-            indices.update(self._accelerator_indices(self._encoded(name).state).values())
-        needed = sum(self._stored_tensors[index].size for index in indices)
-        largest = max((stored.size for stored in self._stored_tensors), default=0)
-        return needed > largest
 
     def _object(self, name: str) -> Any:
         item = self._items.values.get(name)
@@ -203,9 +179,12 @@ class Restorer:
             in_place=in_place,
             bucket_views=self._bucket_views,
         )
-        earlier = {} if in_place else self._loaded_earlier(name, module.state_dict)
-        with self._reader.offering(earlier):
-            restorer.load(self._live_tensors, was_restored=name in self._history.names)
+        with self._memory.offering(name, None if in_place else module.state_dict):
+            restorer.load(
+                self._live_tensors,
+                was_restored=name in self._history.names,
+                is_resized=self._saved.resized,
+            )
         return restorer
 
     def _load_all(self, names: Collection[str], *, ignore_errors: bool) -> None:
@@ -220,16 +199,18 @@ class Restorer:
         elif encoded.kind in ("object", "generator"):
             self._load_object(name, encoded.state)
         else:
-            earlier = {}
-            if tensor_indices(encoded.state) and not self._accelerator_indices(encoded.state):
-                earlier = self._loaded_earlier(name, lambda: self._items.values[name])
-            with self._reader.offering(earlier):
+            read = None
+            if tensor_indices(encoded.state) and not self._memory.accelerator_indices(
+                encoded.state
+            ):
+                read = functools.partial(operator.getitem, self._items.values, name)
+            with self._memory.offering(name, read):
                 self._load_plain_value(name, encoded)
 
     def _load_plain_value(self, name: str, encoded: EncodedItem) -> None:
         """Load a value in place if it was the object passed to ``State``, or else replace it."""
         value = encoded.state
-        is_on_accelerator = bool(self._accelerator_indices(value))
+        is_on_accelerator = bool(self._memory.accelerator_indices(value))
         # Device memory is freed before the saved tensors are allocated.
         if encoded.kind != "declared value" or name not in self._items.originals:
             if is_on_accelerator:
@@ -246,7 +227,7 @@ class Restorer:
             saved = self.decode(value)
         self._items.replace(name, update_in_place(declared, saved))
         if encoded.has_extras:
-            declared.grad = None
+            declared.grad = None  # This frees the old gradient before the saved one is allocated.
             declared.grad = self.decode(encoded.extras)
 
     def _may_reuse_tensors(self, name: str, item: object) -> bool:
@@ -257,13 +238,11 @@ class Restorer:
         kind = self._encoded(name).kind
         return kind == "object" and name not in self._unchecked_names and not is_data_source(item)
 
-    def _load_object(self, name: str, coded: Any) -> None:
+    def _load_object(self, name: str, saved_state: Any) -> None:
         item = accelerate_items.unwrap_optimizer(self._object(name))
-        earlier = {}
-        if self._may_reuse_tensors(name, item):
-            earlier = self._loaded_earlier(name, accessors(item).read)
-        with self._reader.offering(earlier):
-            state = self._decode_for(name, item, coded)
+        read = accessors(item).read if self._may_reuse_tensors(name, item) else None
+        with self._memory.offering(name, read):
+            state = self._memory.decode_for(name, item, saved_state)
         if isinstance(item, torch.optim.Optimizer):
             optimizers.load(
                 item, accessors(item).load, state, moved=self._live_tensors.moved_parameters(item)
@@ -271,57 +250,20 @@ class Restorer:
         else:
             accessors(item).load(state)
 
-    def _decode_for(self, name: str, item: Any, coded: Any) -> Any:
-        """Return the argument for a ``load_state_dict()`` that may copy or keep the tensors.
 
-        The object receives new tensors, because its current ones may share memory with anything in
-        the script. Sharded parameters and optimizer state have known owners, so they are
-        overwritten and passed back, as ``set_state_dict`` expects. For all other tensors, that is
-        the last resort on a full device.
-        """
-        if isinstance(item, deepspeed_items.EngineState):
-            return decode(coded, self._reader.weight_reader(coded, {}))
-        if isinstance(item, HeldModules):
-            targets = self._reader.match(coded, self._live_tensors.by_path(item.restore_targets))
-            return decode(coded, self._reader.weight_reader(coded, targets))
-
-        indices = self._accelerator_indices(coded)
-        indices |= {
-            path: index
-            for path, index in tensor_indices(coded).items()
-            if self._stored_tensors[index].sharded_like
-        }
-        targets = self._live_tensors.claim_sharded_targets(item, coded, indices)
-
-        with suppress(torch.OutOfMemoryError):
-            return self._decode_into(coded, targets)
-        if name in self._history.names:
-            # Free the tensors that were kept from the earlier restore, and try again.
-            self._reader.drop_offers()
-            with suppress(torch.OutOfMemoryError):
-                return self._decode_into(coded, targets)
-
-        report(
-            f"warning: the device has no memory for a second copy of {name}, so State overwrites "
-            "its current tensors; if they share memory with another object, create them with "
-            "clone()"
-        )
-        return self._decode_into(coded, self._live_tensors.claim_targets(item, indices))
-
-    def _decode_into(self, coded: Any, targets: Mapping[int, torch.Tensor]) -> Any:
-        @functools.cache
-        def read(index: int) -> torch.Tensor:
-            return self._reader.read(index, target=targets.get(index))
-
-        return decode(coded, read)
-
-    def _accelerator_indices(self, coded: Any) -> dict[str, int]:
-        """Return the indices of a saved value's tensors that were on an accelerator, by path."""
-        return {
-            path: index
-            for path, index in tensor_indices(coded).items()
-            if self._stored_tensors[index].device != "cpu"
-        }
+def _reload_if_changed(
+    modules: Mapping[str, ModuleRestorer],
+    is_true_on_all: Callable[[bool], bool],
+    *,
+    ignore_errors: bool,
+) -> None:
+    """Load the modules again if a load hook has changed weights on any rank."""
+    # Hooks may run collectives, so either all ranks load their modules again, or none does.
+    are_weights_intact = not any(module.hook_changed_weights for module in modules.values())
+    if not is_true_on_all(are_weights_intact):
+        for name, module in modules.items():
+            with _loading(name, ignore_errors=ignore_errors):
+                module.reload()
 
 
 @contextmanager

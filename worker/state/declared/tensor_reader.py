@@ -28,6 +28,7 @@ from reknit.worker.state.tensors.load_history import LoadHistory
 
 from .capture import identity
 from .items import Items
+from .offer_pool import OfferPool
 
 
 class RestoreSource(Protocol):
@@ -44,8 +45,17 @@ class TensorReader:
     """Reads the tensors of a saved state, which are identified by their indices in its description.
 
     A resume can restore an item more than once. The caller can then *offer* the tensors of the
-    earlier restore, with :meth:`offering` or :meth:`offer_released`. Reading an index consumes its
-    offer, which replaces the read if it is *intact*, that is, still has its checksum.
+    earlier restore in :attr:`offers`. Reading an index consumes its offer, which replaces the read
+    if it is *intact*, that is, still has its checksum. For example, in a second restore::
+
+        with reader.restoring(is_final=True):
+            reader.offers.offer_released({0: momentum})
+            reader.offers.allow_reuse({0})
+            reader.read(0)  # Returns `momentum` itself if it is intact.
+            with reader.offers.item_scope():
+                reader.offers.offer_current({1: average})
+                reader.read(1)  # Returns a copy of `average` if it is intact.
+            reader.read(2)  # Reads from the saved state.
 
     Args:
         items: The items of the ``State``, which determine the devices and the sharding.
@@ -58,8 +68,8 @@ class TensorReader:
 
     def __init__(self, items: Items, saved: RestoreSource, history: LoadHistory) -> None:
         self._items = items
-        self.saved = saved
-        self.history = history
+        self._saved = saved
+        self._history = history
         self._stored_tensors = saved.description.tensors
         self._accelerator = items.device()
         self._templates: dict[str, Any] = {}
@@ -70,49 +80,39 @@ class TensorReader:
             for index, entry in enumerate(self._stored_tensors)
             if entry.declared_index in contained
         }
-        self._item_tensors: dict[int, torch.Tensor] = {}
-        self._released_tensors: dict[int, torch.Tensor] = {}
-        self._reusable_indices: set[int] = set()
+        self.offers = OfferPool()
         self._records_checksums = False
 
-    def start_restore(self, *, is_final: bool) -> None:
-        """Start a restore. Unless it is final, record checksums, which the next one compares."""
-        self._records_checksums = not is_final
-
     @contextmanager
-    def offering(self, tensors: dict[int, torch.Tensor]) -> Iterator[None]:
-        """Offer an item's current tensors while it loads. The reader empties ``tensors``."""
-        self._item_tensors = tensors
+    def restoring(self, *, is_final: bool) -> Iterator[None]:
+        """Enclose one restore, and drop the unused offers at its end.
+
+        Unless it is final, the reads record checksums, which the next restore compares.
+        """
+        self._records_checksums = not is_final
         try:
             yield
         finally:
-            tensors.clear()
-
-    def offer_released(self, tensors: Mapping[int, torch.Tensor]) -> None:
-        """Offer optimizer state or gradients that are being taken from their owners."""
-        self._released_tensors.update(tensors)
-
-    def allow_reuse(self, select: Callable[[dict[int, torch.Tensor]], set[int]]) -> None:
-        """Let :meth:`reuse` return the released tensors whose indices ``select`` returns."""
-        self._reusable_indices = select(self._released_tensors)
-
-    def drop_offers(self) -> None:
-        """Drop the references to all offered tensors, so that their memory can be freed."""
-        self._item_tensors.clear()
-        self._released_tensors.clear()
+            self.offers.clear()
 
     def read(
         self, index: int, *, on_device: bool = True, target: torch.Tensor | None = None
     ) -> torch.Tensor:
-        """Return a saved tensor, in ``target`` or else on its saved device or on the host."""
+        """Return a saved tensor in the first destination that applies.
+
+        1. Its entry in :attr:`container_tensors`, regardless of the arguments.
+        2. ``target``.
+        3. A new tensor on the host, unless ``on_device``.
+        4. A reused or new tensor on its saved device.
+        """
         target = self.container_tensors.get(index, target)
         if target is not None:
-            self._overwrite(index, target)
+            self._restore_in_place(index, target)
             return target
         if not on_device:
             return self._read_new(index, HOST)
 
-        reused = self.reuse(index)
+        reused = self.take_reusable(index)
         if reused is not None:
             return reused
         return self._read_new(index, self.device(index))
@@ -149,41 +149,40 @@ class TensorReader:
             if len(sources[keys[path]]) == 1 and self._has_layout(current[path], index)
         }
 
-    def reuse(self, index: int) -> torch.Tensor | None:
+    def take_reusable(self, index: int) -> torch.Tensor | None:
         """Return a released tensor if it is intact and can replace a new one.
 
         A changed one is freed.
         """
-        tensor = self._released_tensors.get(index)
-        if (
-            tensor is None
-            or index not in self._reusable_indices
-            or not self.can_hold(tensor, index)
-        ):
+        tensor = self.offers.reusable(index)
+        if tensor is None or not self.can_hold(tensor, index):
             return None
-        del self._released_tensors[index]
-        return tensor if self.history.intact({self._stored_tensors[index]: tensor}) else None
+        self.offers.take_released(index)
+        return tensor if self._history.intact({self._stored_tensors[index]: tensor}) else None
 
     def fill(self, index: int, target: torch.Tensor) -> None:
-        """Give a tensor the saved values.
+        """Copy the saved values into ``target``, from an intact offer or else from the source."""
+        self._copy_or_read(index, target, earlier=self.offers.take(index))
 
-        They are read only if the result of an earlier restore is not intact.
+    def run_and_repair(
+        self, action: Callable[[], None], targets: Mapping[int, torch.Tensor]
+    ) -> bool:
+        """Run ``action``, and read those of the already loaded ``targets`` again that it changes.
+
+        Returns:
+            Whether it has changed any of them.
         """
-        self._fill(index, target, earlier=self._take_offer(index))
+        tensors = {self._stored_tensors[index]: tensor for index, tensor in targets.items()}
+        self._history.record(tensors)
+        action()
+        changed = tensors.keys() - self._history.intact(tensors)
+        for entry in changed:
+            self._saved.read_into(entry, tensors[entry])
+        return bool(changed)
 
-    def _take_offer(self, index: int) -> torch.Tensor | None:
-        """Remove both kinds of offers for an index, and return the item's own tensor if any."""
-        released = self._released_tensors.pop(index, None)
-        return self._item_tensors.pop(index, released)
-
-    def _fill(self, index: int, target: torch.Tensor, *, earlier: torch.Tensor | None) -> None:
-        entry = self._stored_tensors[index]
-        if earlier is None or not self.history.intact({entry: earlier}):
-            self.saved.read_into(entry, target)
-            if self._records_checksums:
-                self.history.record({entry: target})
-        elif earlier is not target:
-            dtensors.local(target).detach().copy_(dtensors.local(earlier).detach())
+    def is_in_container(self, index: int) -> bool:
+        """Return whether a saved tensor is restored into the tensor of a declared container."""
+        return index in self.container_tensors
 
     def allocate(self, index: int, device: torch.device) -> torch.Tensor:
         """Return an uninitialized tensor with the layout of a saved one."""
@@ -203,10 +202,23 @@ class TensorReader:
         """Return the device to which a saved tensor is restored."""
         return devices.resolve(self._stored_tensors[index], self._accelerator)
 
-    def _overwrite(self, index: int, target: torch.Tensor) -> None:
+    def _copy_or_read(
+        self, index: int, target: torch.Tensor, *, earlier: torch.Tensor | None
+    ) -> None:
+        """Give ``target`` the values of ``earlier`` if that is intact, or else read them."""
+        entry = self._stored_tensors[index]
+        if earlier is None or not self._history.intact({entry: earlier}):
+            self._saved.read_into(entry, target)
+            if self._records_checksums:
+                self._history.record({entry: target})
+        elif earlier is not target:
+            dtensors.local(target).detach().copy_(dtensors.local(earlier).detach())
+
+    def _restore_in_place(self, index: int, target: torch.Tensor) -> None:
+        """Restore a tensor of the script, which may be intact or have a different layout."""
         if self._has_layout(target, index):
-            self._take_offer(index)  # It is not needed, because the target itself may be intact.
-            self._fill(index, target, earlier=target)
+            self.offers.take(index)  # It is not needed, because the target itself may be intact.
+            self._copy_or_read(index, target, earlier=target)
         else:
             update_in_place(target, self._read_new(index, HOST))
 

@@ -67,7 +67,7 @@ def test_weights_are_read_in_pieces_into_the_tensors_of_their_module() -> None:
     saved = SavedState(source, 0, 1)
     source.reads.clear()
     saved.verify(dict)
-    Restorer(Items({"model": model}), saved).restore(["model"])
+    Restorer(Items({"model": model}), saved).restore(["model"], is_true_on_all=bool)
     sizes = [size for _, size in source.reads]
     assert max(sizes) <= PIECE_BYTES
     assert sum(sizes) == 2 * model.weight.nbytes + model.bias.nbytes
@@ -118,7 +118,7 @@ def test_repeated_restore_reads_only_changed_tensors(
     if changed:
         tensors_of(values)[changed].data.neg_()
     source.reads.clear()
-    Restorer(*arguments).restore(values)
+    Restorer(*arguments).restore(values, is_true_on_all=bool)
     assert sum(size for _, size in source.reads) == (
         tensors_of(values)[changed].nbytes if changed else 0
     )
@@ -158,7 +158,9 @@ def test_unchecked_module_may_keep_its_own_weights() -> None:
         lambda module, state, *_: state.update(weight=module.weight)
     )
     saved = SavedState(snapshot_of(model=nn.Linear(4, 4)), 0, 1)
-    Restorer(Items({"model": model}), saved, unchecked=["model"]).restore(["model"])
+    Restorer(Items({"model": model}), saved, unchecked=["model"]).restore(
+        ["model"], is_true_on_all=bool
+    )
     assert torch.equal(model.weight, initial)
 
 
@@ -171,7 +173,7 @@ def test_weights_are_restored_when_load_hook_overwrites_them() -> None:
     original, model = (nn.Sequential(nn.Linear(4, 4), nn.Linear(4, 4)) for _ in range(2))
     model[0].register_load_state_dict_post_hook(copy_to_second)
     Restorer(Items({"model": model}), SavedState(snapshot_of(model=original), 0, 1)).restore(
-        ["model"]
+        ["model"], is_true_on_all=bool
     )
     torch.testing.assert_close(model.state_dict(), original.state_dict(), rtol=0, atol=0)
 
@@ -183,7 +185,7 @@ def test_buffer_is_restored_when_it_has_separated_from_non_persistent_one() -> N
         module.register_buffer("average", module.initial)
     original.average = original.average + 1
     Restorer(Items({"model": model}), SavedState(snapshot_of(model=original), 0, 1)).restore(
-        ["model"]
+        ["model"], is_true_on_all=bool
     )
     assert (model.initial.tolist(), model.average.tolist()) == ([0, 0], [1, 1])
 
@@ -195,7 +197,7 @@ def test_damage_after_the_verification_uses_the_replica_or_fails() -> None:
     saved.verify(dict)
     restorer = Restorer(Items({"model": model}), saved)
     source.data[0][0, 300] ^= 1
-    restorer.restore(["model"])
+    restorer.restore(["model"], is_true_on_all=bool)
     assert torch.equal(model.weight, original.weight)
     source.data[0][1, 300] ^= 1
     model.weight.data.zero_()

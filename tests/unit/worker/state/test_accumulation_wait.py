@@ -14,7 +14,7 @@ from reknit.worker.state.accumulation_wait import (
     NonFiniteWait,
 )
 from reknit.worker.state.measurements import Measurements
-from reknit.worker.state.schedule import Intervals, plan
+from reknit.worker.state.schedule import Intervals, Restrictions, plan
 
 NEVER = 10**9
 IDLE = Measurements()
@@ -85,8 +85,14 @@ def test_non_finite_gradients_of_idle_optimizer_do_not_prevent_saves() -> None:
 def test_stop_keeps_previous_state_when_gradients_are_suspect(
     in_memory: bool, evaluated: int
 ) -> None:
-    measured = replace(IDLE, step=5, stop_requested=1, suspect_gradients=1, evaluated=evaluated)
-    planned = plan(Intervals(in_memory=in_memory), measured, snapshot_step=1, checkpoint_step=0)
+    measured = replace(IDLE, step=5, stop_requested=1, evaluated=evaluated)
+    planned = plan(
+        Intervals(in_memory=in_memory),
+        measured,
+        Restrictions(suspect_gradients=True),
+        snapshot_step=1,
+        checkpoint_step=0,
+    )
     assert (planned.stop, planned.snapshot, planned.checkpoint) == (True, False, False)
 
 

@@ -42,7 +42,7 @@ def train(
     meter: BatchMeter, samples: int | None, lengths: list[int], *, is_irregular: bool = False
 ) -> list[object]:
     findings = [
-        meter.iteration_completed(samples, has_stepped=index == length, is_irregular=is_irregular)
+        meter.on_iteration_end(samples, has_stepped=index == length, is_irregular=is_irregular)
         for length in lengths
         for index in range(1, length + 1)
     ]
@@ -111,7 +111,7 @@ def test_declared_batch_reveals_short_update_at_next_update() -> None:
 def test_last_update_may_be_short_when_epoch_has_unknown_length(declared_size: int | None) -> None:
     meter = resized(3, declared_size)
     assert train(meter, 12, [2]) == []
-    meter.loop_starts(is_accumulating=False)
+    meter.on_loop_start(is_accumulating=False)
     assert not meter.is_unconfirmed
     assert train(meter, 12, [4, 4, 4]) == []
 
@@ -126,5 +126,5 @@ def test_possibly_short_update_delays_saving_for_limited_time() -> None:
     train(meter, 12, [2])
     assert meter.is_unconfirmed
     for _ in range(6):
-        meter.iteration_completed(12, has_stepped=False, is_irregular=False)
+        meter.on_iteration_end(12, has_stepped=False, is_irregular=False)
     assert not meter.is_unconfirmed

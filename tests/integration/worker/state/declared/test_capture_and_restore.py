@@ -26,6 +26,7 @@ from reknit.worker.state.ddp import bucket_views
 from reknit.worker.state.declared.capture import capture
 from reknit.worker.state.declared.items import Items
 from reknit.worker.state.declared.restore import Restorer
+from reknit.worker.state.declared.restore_memory import RestoreMemory
 from reknit.worker.state.declared.tensor_reader import tensor_indices
 from reknit.worker.state.group import Group
 from reknit.worker.state.saved import SavedState
@@ -53,7 +54,7 @@ class InMemory:
 def transfer(source: dict[str, Any], target: dict[str, Any], *, world_size: int = 1) -> None:
     saved, items = SavedState(InMemory(source), 0, world_size), Items(target)
     names: Collection[str] = source.keys()
-    Restorer(items, saved).restore(names)
+    Restorer(items, saved).restore(names, is_true_on_all=bool)
     check_restored(items, saved, names, Group())
 
 
@@ -206,7 +207,9 @@ def as_on_accelerator(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """Provide a process group, and restore CPU tensors in the same way as those of an
     accelerator.
     """
-    monkeypatch.setattr(Restorer, "_accelerator_indices", lambda _, coded: tensor_indices(coded))
+    monkeypatch.setattr(
+        RestoreMemory, "accelerator_indices", lambda _, coded: tensor_indices(coded)
+    )
     dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
     yield
     dist.destroy_process_group()
@@ -217,11 +220,11 @@ def full_device(as_on_accelerator: None, monkeypatch: pytest.MonkeyPatch) -> Non
     """Fail the first attempt to deserialize an object."""
 
     def fail_once(*_: object) -> None:
-        monkeypatch.setattr(Restorer, "_decode_into", original)
+        monkeypatch.setattr(RestoreMemory, "_decode_into", original)
         raise torch.OutOfMemoryError
 
-    original = Restorer._decode_into
-    monkeypatch.setattr(Restorer, "_decode_into", fail_once)
+    original = RestoreMemory._decode_into
+    monkeypatch.setattr(RestoreMemory, "_decode_into", fail_once)
 
 
 @pytest.mark.usefixtures("as_on_accelerator")
@@ -297,7 +300,8 @@ def build(device):
 source, target = build("cpu"), build("fake")
 for name in ("moved", "offloaded"):
     source["optimizer"].state[source[name].weight]["momentum_buffer"] = torch.ones(2, 2)
-Restorer(Items(target), SavedState(InMemory(source), 0, 1)).restore(source.keys())
+restorer = Restorer(Items(target), SavedState(InMemory(source), 0, 1))
+restorer.restore(source.keys(), is_true_on_all=bool)
 states = target["optimizer"].state.values()
 assert [state["momentum_buffer"].device.type for state in states] == ["fake", "cpu"]
 """

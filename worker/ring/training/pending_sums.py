@@ -1,0 +1,178 @@
+"""Holds the results of a worker's micro-batches until they are passed to the ring.
+
+A *slot* is the index of a micro-batch within its step, and ``index`` is the ring's step number.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import math
+import time
+from collections.abc import Sequence
+
+from reknit.network.reduction.block_sum import Blocks
+from reknit.worker.process.accelerator import Downloads
+from reknit.worker.ring.collective.step_agreement import SlotNote
+from reknit.worker.ring.data.batches import Batches
+from reknit.worker.ring.gradients.flat_buffer import FlatPacker, StepSummary
+from reknit.worker.ring.gradients.slot_sums import GradientBuffer, SlotSums
+from reknit.worker.ring.protocol import events as ev
+from reknit.worker.ring.runtime.driver import RingDriver
+from reknit.worker.ring.runtime.heartbeat import HeartbeatMeter
+
+from .slot_recorder import SlotRecorder
+
+_WAKE_BYTES = 8 << 20
+"""The gradient size above which the all-reduce starts before the weight digest is complete."""
+
+
+class PendingSums:
+    """The gradient sums, notes and durations of the slots that were added but not submitted."""
+
+    def __init__(
+        self,
+        *,
+        driver: RingDriver,
+        batches: Batches,
+        flat: FlatPacker,
+        sums: SlotSums,
+        downloads: Downloads,
+        meter: HeartbeatMeter,
+    ) -> None:
+        self._driver = driver
+        self._batches = batches
+        self._flat = flat
+        self._sums = sums
+        self.downloads = downloads
+        self._meter = meter
+        self._micro_batch = batches.schedule.micro_batch
+        # The step that the sums, the notes and the durations belong to.
+        self._sums_step: int | None = None
+        self._notes: dict[int, SlotNote] = {}
+        self._slot_seconds: list[float] = []
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether no slot waits to be submitted."""
+        return not self._sums
+
+    def add(
+        self,
+        index: int,
+        recorder: SlotRecorder,
+        note: SlotNote,
+        *,
+        samples: tuple[int, ...],
+        buffer: GradientBuffer | None = None,
+        copied: Sequence[bool] = (),
+    ) -> None:
+        """Move a micro-batch's gradients into the sums.
+
+        Its note and its *trailer*, which follows the gradients and holds values such as the loss
+        and the module's buffers, are completed after the downloads from the device.
+
+        Args:
+            index: The step.
+            recorder: The slot's losses and metrics.
+            note: The slot's note, to which the metrics are added.
+            samples: The IDs of the slot's samples.
+            buffer: The buffer into which gradients were copied during the backward pass, if any.
+            copied: For each parameter, whether ``buffer`` already contains its gradient.
+        """
+        flat = self._flat
+        slot = note.slot
+        has_gradients = flat.has_gradients()
+        scale = recorder.scale / self._micro_batch
+        shape = self._driver.state.slot_shape
+        self._sums_step = index
+        is_finite = self._sums.add(
+            slot, self._blocks(index), shape, scale, into=buffer, copied=copied
+        )
+        values = flat.buffers.download(self.downloads)
+
+        def complete() -> None:
+            report = recorder.report()
+            trailer = flat.make_trailer(
+                values,
+                has_gradients,
+                slot=slot,
+                buffer_scale=len(samples) / self._micro_batch,
+                loss=report.loss,
+                loss_weight=report.weight,
+            )
+            self._sums.set_trailer(slot, trailer)
+
+            has_finite_loss = report.loss is None or math.isfinite(report.loss)
+            all_finite = has_finite_loss and is_finite()
+            nonfinite = () if all_finite else samples
+            metrics = {**report.metrics, **note.metrics}
+            self._notes[slot] = dataclasses.replace(note, metrics=metrics, nonfinite=nonfinite)
+
+        self.downloads.then(complete)
+
+    def record_duration(self, seconds: float) -> None:
+        """Record the time that the host has spent on the latest slot."""
+        self._slot_seconds.append(seconds)
+
+    def discard(self) -> None:
+        """Discard the slots that were added but not submitted."""
+        self._sums.discard()
+        self._notes.clear()
+
+    def submit_empty(self, index: int, slot: int) -> None:
+        """Pass a zero gradient to the ring in place of a micro-batch."""
+        zeros = self._sums.zeros(slot, self._driver.state.slot_shape)
+        self._driver.handle_event(ev.SlotsComputed(index, zeros))
+
+    def submit(self, *, digest_follows: bool) -> None:
+        """Wait for the device, and pass the computed sums and their notes to the ring thread.
+
+        Args:
+            digest_follows: The digest of the weights is reported next, which wakes that thread.
+        """
+        if not self._sums:
+            self.downloads.wait()
+            return
+
+        assert self._sums_step is not None
+        started = time.monotonic()
+        shape = self._driver.state.slot_shape
+        sums = self._sums.finish(self._blocks(self._sums_step), shape)
+        durations = self._slot_seconds
+        self._slot_seconds = []
+        # Until now, the device may have been computing any of these micro-batches, so each gets an
+        # equal share of the wait.
+        for seconds in durations:
+            self._meter.record_slot(seconds + (time.monotonic() - started) / len(durations))
+
+        urgent = shape.nbytes > _WAKE_BYTES or not digest_follows
+        for partial_sum in sums:
+            notes = [self._notes.pop(slot) for slot in partial_sum.slots]
+            nonempty = tuple(note for note in notes if not _is_empty(note))
+            self._driver.handle_event(
+                ev.SlotsComputed(self._sums_step, partial_sum, nonempty, urgent=urgent)
+            )
+
+    def apply_locally(self, index: int, used: int) -> tuple[StepSummary, list[SlotNote]]:
+        """Write the mean gradient of this worker's slots to ``.grad``, without an all-reduce."""
+        (total,) = self._sums.finish(self._blocks(index), self._driver.state.slot_shape)
+        notes = [self._notes.pop(slot) for slot in total.slots]
+        samples = self._batches.count(index)
+        summary = self._flat.apply(
+            total.buffer,
+            total.on_device,
+            samples=samples,
+            micro_batch=self._micro_batch,
+            used_slots=used,
+        )
+        self._driver.pool.give(total.buffer)
+        return summary, notes
+
+    def _blocks(self, index: int) -> Blocks:
+        state = self._driver.state
+        return Blocks(state.config.block_size, state.used_slots(index))
+
+
+def _is_empty(note: SlotNote) -> bool:
+    """Return whether all fields but the slot have their defaults."""
+    return note == SlotNote(note.slot)

@@ -1,0 +1,70 @@
+"""Reports the digests with which workers compare a micro-batch.
+
+A *slot* is the index of a micro-batch within its step, and ``index`` is the ring's step number.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from reknit.worker.ring.collective.redundant_computation import NO_GRADIENT
+from reknit.worker.ring.data.batches import Batches
+from reknit.worker.ring.gradients.flat_buffer import FlatPacker
+from reknit.worker.ring.gradients.slot_gradients import gradient_digest
+from reknit.worker.ring.protocol import events as ev
+from reknit.worker.ring.runtime.driver import RingDriver
+from reknit.worker.state.tensors import content_digest
+
+from .slot_recorder import SlotRecorder
+
+
+class SlotAudit:
+    """Hashes the data and the gradient of a slot that is *audited*, or compared with a peer's."""
+
+    def __init__(
+        self, *, driver: RingDriver, batches: Batches, flat: FlatPacker, is_standalone: bool
+    ) -> None:
+        self._driver = driver
+        self._batches = batches
+        self._flat = flat
+        self._is_standalone = is_standalone
+        self._micro_batch = batches.schedule.micro_batch
+        # None unless the current slot is compared with another worker's.
+        self._batch_digest: int | None = None
+
+    def on_fetched(self, index: int, slot: int, batch: Any) -> None:
+        """Hash the batch of an audited slot before the script receives it."""
+        # The script can modify the batch, so a slot that is selected for comparison later must be
+        # computed again.
+        self._batch_digest = None
+        if self._driver.is_audited(index, slot):
+            self._batch_digest = content_digest.digest(batch)
+
+    def on_computed(self, index: int, slot: int, recorder: SlotRecorder) -> None:
+        """Report one of this worker's slots if it is audited, or if it has caused an error."""
+        if recorder.error and not self._is_standalone:
+            # The peers must confirm that they cannot compute this micro-batch either.
+            if self._batch_digest is None:
+                # The script may have modified its copy of the batch.
+                self._batch_digest = content_digest.digest(self._batches.fetch(index, slot))
+            self._submit_digests(index, slot, recorder, caught=recorder.error)
+        elif self._batch_digest is not None and self._driver.is_audited(index, slot):
+            self._submit_digests(index, slot, recorder)
+
+    def on_computed_redundantly(self, index: int, slot: int, recorder: SlotRecorder) -> None:
+        """Report a slot that was computed only for an audit."""
+        if self._batch_digest is not None:
+            self._submit_digests(index, slot, recorder)
+
+    def _submit_digests(
+        self, index: int, slot: int, recorder: SlotRecorder, caught: str | None = None
+    ) -> None:
+        """Report a micro-batch's data and gradient digests, and any error caught in it."""
+        gradient = NO_GRADIENT
+        if any(self._flat.has_gradients()):
+            gradient = gradient_digest(
+                self._flat.gradient_layout, recorder.scale / self._micro_batch
+            )
+        self._driver.handle_event(
+            ev.SlotAudited(index, slot, self._batch_digest or 0, gradient, caught)
+        )

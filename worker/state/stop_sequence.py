@@ -1,0 +1,46 @@
+"""Stops the ranks gracefully at a coordination point."""
+
+from __future__ import annotations
+
+import dataclasses
+
+from . import schedule
+from .final_save import FinalSave
+from .group import Group
+from .measurements import Measurements
+from .snapshotter import RankSnapshotter
+from .stop_handshake import StopHandshake
+from .verification.step_recorder import StepRecorder
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class StopSequence:
+    """The actions before and after the last snapshot of a stop. Both methods are collective."""
+
+    group: Group
+    snapshotter: RankSnapshotter
+    step_recorder: StepRecorder
+    final_save: FinalSave
+    stop_handshake: StopHandshake
+
+    def prepare(self, plan: schedule.SavePlan, measured: Measurements) -> None:
+        """Announce the final save to the agent, and warn if it omits the current step."""
+        if not plan.snapshot:
+            self.group.report(
+                f"warning: step {measured.step} is not saved before stopping, because its "
+                "accumulated gradients are not finite or not complete; a resume continues from "
+                "the previous saved state"
+            )
+        self.final_save.start(measured, checkpoint_step=self.snapshotter.last_checkpoint.step)
+
+    def complete(self, plan: schedule.SavePlan, measured: Measurements) -> None:
+        """Wait for the final save, and then let the stop signal reach the script."""
+        # A script that handles the signal may run further steps differently.
+        self.step_recorder.detach_checkpoint()
+        message = f"saved step {measured.step} before stopping" if plan.checkpoint else None
+        is_committed = self.final_save.wait(message)
+        self.final_save.end(is_saved=plan.checkpoint and is_committed)
+        if measured.stop_requested:
+            self.stop_handshake.wait_for_signal()
+        else:
+            self.stop_handshake.sigterm.deliver()
