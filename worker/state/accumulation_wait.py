@@ -51,11 +51,11 @@ class AccumulationWait:
         if is_unresumable and not uses_accumulation:
             return True
 
-        is_expired = self._continue_wait(measured)
+        start = self._start_wait(measured)
         if is_unresumable:
             return True
         if _should_wait(measured):
-            if not is_expired:
+            if not self._has_expired(start, measured):
                 return True
             self._expired_step = measured.step
         self._end()
@@ -71,23 +71,31 @@ class AccumulationWait:
         is_progressing = measured.step - measured.update_step < _step_limit(measured)
         return is_progressing and _needs_boundary(measured)
 
-    def _continue_wait(self, measured: Measurements) -> bool:
-        """Start or continue the wait, and return whether it has reached a limit."""
+    def _start_wait(self, measured: Measurements) -> Measurements:
+        """Start the wait and a stop's deadline if needed, and return the wait's start."""
         if self._start is None:
             self._start = measured
         if self._stop_deadline is None and measured.is_stopping:
             self._stop_deadline = measured.since_snapshot + measured.stop_timeout
+        return self._start
+
+    def _has_expired(self, start: Measurements, measured: Measurements) -> bool:
+        """Return whether the wait has reached a limit.
+
+        ``since_snapshot`` serves as the clock, because it is equal on all ranks. No coordination
+        point resets it during a wait, since the wait postpones all snapshots.
+        """
         if self._expired_step is not None and measured.update_step <= self._expired_step:
             return True  # An earlier save has already waited for this accumulation.
 
         deadline = math.inf
         if not _needs_boundary(measured):
-            deadline = self._start.since_snapshot + TIMEOUT
+            deadline = start.since_snapshot + TIMEOUT
         if self._stop_deadline is not None:
             deadline = min(deadline, self._stop_deadline)
         if measured.since_snapshot + measured.step_seconds > deadline:
             return True
-        return measured.step - self._start.step >= _step_limit(measured)
+        return measured.step - start.step >= _step_limit(measured)
 
     def _end(self) -> None:
         self._start = None

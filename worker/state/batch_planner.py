@@ -49,44 +49,49 @@ class BatchPlanner:
         if header is not None:
             self.saved = header.batch_plans.get(training)
 
-    def choose(self, script: BatchPlan, declared_world_size: int | None = None) -> BatchPlan:
+    def choose(self, script_plan: BatchPlan, declared_world_size: int | None = None) -> BatchPlan:
         """Return the plan of the training.
 
         A saved plan applies after a resize. For a new training, the script's settings apply to the
         world size for which they were written, which by default is the current one.
 
+        For example, if the first Trainer was adapted from 4 ranks to 2, a second one gets
+        ``script_plan.at(4)``. It thus has the global batch that it would have had without the
+        resize.
+
         Args:
-            script: The script's current settings.
+            script_plan: The script's current settings.
             declared_world_size: The world size for which they are meant, if the script names it.
         """
         if self.saved is not None:
-            is_resized = self.saved.world_size != script.world_size
-            return self.saved if is_resized else script
+            is_resized = self.saved.world_size != script_plan.world_size
+            return self.saved if is_resized else script_plan
         if declared_batch() is not None:  # The script has called `reknit.accumulation_steps`.
-            return script
+            return script_plan
         if declared_world_size:
-            return script.at(declared_world_size)
+            return script_plan.at(declared_world_size)
         if self._script_world_size is not None:
-            return script.at(self._script_world_size)
-        return script
+            return script_plan.at(self._script_world_size)
+        return script_plan
 
-    def apply(self, plan: BatchPlan, script: BatchPlan, constraints: Constraints) -> int:
+    def apply(self, plan: BatchPlan, script_plan: BatchPlan, constraints: Constraints) -> int:
         """Report the usable sizes, and return the accumulation.
 
         At an unusable size, this ends the attempt.
         """
-        usable = batch_plan.usable_sizes(plan, script, constraints, declared_batch())
-        usable_sizes.report(f"trainer-{self._training}", usable, world_size=script.world_size)
-        steps = batch_plan.accumulation_steps(plan, script)
+        usable = batch_plan.usable_sizes(plan, script_plan, constraints, declared_batch())
+        # This ends the attempt unless the current world size is usable.
+        usable_sizes.report(f"trainer-{self._training}", usable, world_size=script_plan.world_size)
+        steps = batch_plan.accumulation_steps(plan, script_plan)
         self.plans[self._training] = plan
 
         is_new = self.saved is None or self.saved.global_batch_size != plan.global_batch_size
-        if steps != script.accumulation_steps:
+        if steps != script_plan.accumulation_steps:
             self._script_world_size = plan.world_size
             self._group.report_once(
-                f"changed the Trainer's gradient accumulation from {script.accumulation_steps} to "
-                f"{steps}, to keep the global batch that it has with "
-                f"{format_count(plan.world_size, 'rank')}"
+                "changed the Trainer's gradient accumulation from "
+                f"{script_plan.accumulation_steps} to {steps}, to keep the global batch that it "
+                f"has with {format_count(plan.world_size, 'rank')}"
             )
         elif is_new and len(usable.sizes) > 1:
             self._group.report_once(

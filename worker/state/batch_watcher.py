@@ -33,7 +33,9 @@ _COUNTER_HINT = (
 
 
 class BatchWatcher:
-    """Reports the findings of a :class:`BatchMeter` for one training.
+    """Acts on the findings of a :class:`BatchMeter` for one training.
+
+    Most findings cause a warning. A short update that can be discarded ends the attempt.
 
     No method communicates with other ranks.
     """
@@ -130,6 +132,7 @@ class BatchWatcher:
                     f"the first optimizer step at that size had only {iterations} of {expected} "
                     f"micro-batches, and was discarded; {_COUNTER_HINT}"
                 )
+                # This ends the attempt, so that the job resumes at the saved world size.
                 restorable_sizes.require(self._saved_world_size, reason, self._group)
 
     def _check_epoch_end(self, step: int, *, has_stepped: bool) -> None:

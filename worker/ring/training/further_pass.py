@@ -63,8 +63,9 @@ def further_pass(step: Step, slots: SlotRunner, flat: FlatPacker) -> Generator[A
         flat.set_gradients(previous)
         raise
     finally:
-        # An exception ends this generator before it is reported, and looks the same as a
-        # harmless `break`.
+        # An exception in the script arrives here as `GeneratorExit`, just like a `break`. The slot
+        # and its samples are therefore kept for a failure report. After a complete pass,
+        # `reset_failure_context` clears them below.
         slots.lifecycle.abandon_slot()
 
     summary, notes = slots.sums.apply_locally(index, used)

@@ -45,6 +45,14 @@ class SlotRecorder:
     The gradients are kept relative to the first weight, so that a single loss needs no scaling. For
     two losses with the weights 10 and 30, `add_loss` returns the factors 1 and 3, so ``.grad`` is
     ``g1 + 3 * g2``. Multiplied by the `scale` of 10, that is the sum over a `weight` of 40 items.
+
+    The first case that applies determines the micro-batch's `weight`:
+
+    1. A backward pass has failed: 0, and nothing is reported.
+    2. It was skipped: the number of samples. Only the metrics are reported.
+    3. A loss has a weight: the sum of the weights. An unweighted loss is a further term with that
+       same weight, so it is also excluded if the sum is 0.
+    4. Otherwise: the number of samples.
     """
 
     def __init__(self, size: int, downloads: Downloads) -> None:

@@ -127,6 +127,8 @@ class StepLoop:
         self._meter = meter
 
         self.current: Step | None = None
+        # The step that this worker is computing or will start next, or None before the loop. Unlike
+        # `current.index`, it follows each task, and advances when the script ends a complete step.
         self.index: int | None = None
         self.left_early = False
         self._stage: Stage | None = None
@@ -144,7 +146,7 @@ class StepLoop:
 
     def steps(self) -> Iterator[Step]:
         """Yield the steps of the run. See :meth:`Ring.steps`."""
-        first = self._next_task(None)
+        first = self._next_task(in_step=False)
         assert isinstance(first, Begin), f"a run must start with {first}"
         self.index = first.step
         self.driver.handle_event(ev.LoopEntered(first.step))
@@ -196,7 +198,7 @@ class StepLoop:
 
         self._before_micro_batches(step)
         while not step.complete:
-            match self._next_task(step):
+            match self._next_task(in_step=True):
                 case Compute(index, slot, orphan):
                     self.index = index
                     yield from self.slots.compute(step, index, slot, orphan=orphan)
@@ -228,7 +230,7 @@ class StepLoop:
         self.replica.before_micro_batches(step.index)
         self.timeline.mark("step.script")
 
-    def _next_task(self, step: Step | None) -> Compute | Audit | Apply | Begin | Done:
+    def _next_task(self, *, in_step: bool) -> Compute | Audit | Apply | Begin | Done:
         """Handle tasks that only concern the state, and return the next task for the script."""
         while True:
             match self._wait_for_task():
@@ -236,10 +238,10 @@ class StepLoop:
                     self.replica.restore_saved_state()
                 case Load(copy):
                     self.replica.load_peer_state(copy)
-                    if step is None:
-                        self._received_state = copy
-                    else:
+                    if in_step:
                         self.replica.begin_step(copy.step)
+                    else:
+                        self._received_state = copy
                     return Begin(copy.step)
                 case Copy(index):
                     self.replica.copy_for_joining_workers(index)
@@ -340,7 +342,7 @@ class StepLoop:
 
         Raise ``Interrupted`` if the run was stopped early.
         """
-        while not isinstance(task := self._next_task(None), Done):
+        while not isinstance(task := self._next_task(in_step=False), Done):
             # This worker was evicted and has rejoined in the meantime, so it has loaded the final
             # state.
             assert isinstance(task, Begin), f"{task} after the last step"
@@ -381,7 +383,7 @@ class StepLoop:
         try:
             # A step with these empty slots is never committed. It only signals to the peers that
             # this script has left.
-            while isinstance(task := self._next_task(None), Compute):
+            while isinstance(task := self._next_task(in_step=False), Compute):
                 self.slots.sums.submit_empty(task.step, task.slot)
         except Left:
             return

@@ -27,7 +27,7 @@ from .source import CheckpointSource
 
 T = TypeVar("T")
 
-# Seconds by which a checkpoint in progress may delay the alert about a loss spike.
+# Seconds for which `latest_step_up_to` blocks while a checkpoint is in progress.
 _COMMIT_TIMEOUT = 30.0
 
 

@@ -27,7 +27,7 @@ def flat_layout(description: Description, names: Mapping[int, str]) -> Layout:
 
     Args:
         description: The state.
-        names: The names of those entries that must not have the path of their tensor, by index.
+        names: Overrides of entry names, by tensor index. The default is the tensor's path.
     """
     entries = []
     tensors = []
@@ -37,9 +37,14 @@ def flat_layout(description: Description, names: Mapping[int, str]) -> Layout:
             raise StateError(f"{stored.path} is a DTensor, which only restart mode can save")
         name = names.get(index, stored.path)
         entries.append(Entry(name, stored.dtype, stored.shape, total, stored.size))
-        only_shard = (index, ())
+        # An unsharded tensor has no global shape, and its only shard has no offset.
+        no_offset = ()
         tensor = SavedTensor(
-            (), (only_shard,), stored.device, stored.declared_index, stored.device_offset
+            shape=(),
+            shards=((index, no_offset),),
+            device=stored.device,
+            declared_index=stored.declared_index,
+            device_offset=stored.device_offset,
         )
         tensors.append(tensor)
         total = aligned(total + stored.size)

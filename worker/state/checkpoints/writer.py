@@ -186,13 +186,13 @@ class Uploads:
         self._next_upload_at = 0.0  # The earliest time at which the next upload may start.
 
     def send(
-        self, directory: Path, files: Iterable[str], cancelled: Callable[[float], bool]
+        self, directory: Path, files: Iterable[str], wait_unless_cancelled: Callable[[float], bool]
     ) -> Iterator[str]:
         """Upload files from a checkpoint's directory, and yield the name of each when it is stored.
 
         Args:
-            cancelled: Waits for at most the given number of seconds, and returns whether the
-                checkpoint was cancelled. The remaining files are then skipped.
+            wait_unless_cancelled: Waits for at most the given number of seconds, and returns
+                whether the checkpoint was cancelled. The remaining files are then skipped.
 
         Raises:
             StoreUnreachable: If an upload fails.
@@ -201,7 +201,7 @@ class Uploads:
         def upload(name: str) -> str | None:
             data = (directory / name).read_bytes()
             delay = self._reserve_bandwidth(len(data))
-            if cancelled(delay):
+            if wait_unless_cancelled(delay):
                 return None
             (self._job_directory / directory.name / name).write_bytes(data)
             return name

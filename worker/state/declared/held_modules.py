@@ -52,7 +52,7 @@ class HeldModules:
         self._warn = warn
         self._report_difference = report_difference
         self._unchanged_checksums = {
-            path: self._reproducible_checksums(tensors)
+            path: self._reshard_and_checksum(tensors)
             for path, tensors in self._reshard_and_collect().items()
         }
         """The checksum of each tensor that has the values that a restart recreates, by module and
@@ -67,7 +67,7 @@ class HeldModules:
         modules = {}
         for path, tensors in self._reshard_and_collect().items():
             if path in self._unchanged_checksums:
-                modules[path] = self._collect_changes(path, tensors)
+                modules[path] = self._mark_and_collect_changes(path, tensors)
             elif tensors:
                 self._warn(
                     f"{path} is created during training, so it is not saved; create it before "
@@ -115,7 +115,7 @@ class HeldModules:
                 if is_dtensor(tensor):
                     yield f"{path}.{name}", tensor
 
-    def _reproducible_checksums(self, tensors: Mapping[str, torch.Tensor]) -> dict[str, int]:
+    def _reshard_and_checksum(self, tensors: Mapping[str, torch.Tensor]) -> dict[str, int]:
         """Return the checksums of a module's tensors, except for copies of the trained weights.
 
         For example, an exponential moving average starts as a copy of the model. A restarted script
@@ -160,7 +160,9 @@ class HeldModules:
     def _declared_modules(self) -> list[nn.Module]:
         return [item for item in self._declared.values() if isinstance(item, nn.Module)]
 
-    def _collect_changes(self, path: str, tensors: Mapping[str, torch.Tensor]) -> dict[str, Any]:
+    def _mark_and_collect_changes(
+        self, path: str, tensors: Mapping[str, torch.Tensor]
+    ) -> dict[str, Any]:
         """Return a module's changed tensors, and mark them to be saved in all later snapshots."""
         initial = self._unchanged_checksums[path]
         current = _checksums({name: tensor for name, tensor in tensors.items() if name in initial})
@@ -169,7 +171,9 @@ class HeldModules:
         }
         sharded = {name for name, tensor in tensors.items() if is_dtensor(tensor)}
         if changed & sharded:
-            changed |= sharded  # A resize needs the shards of all ranks, including empty ones.
+            # A resize needs the shards of all ranks, including empty ones. Each rank decides alone,
+            # which assumes that an update of the module changes at least one shard on every rank.
+            changed |= sharded
 
         self._unchanged_checksums[path] = {
             name: checksum for name, checksum in current.items() if name not in changed

@@ -30,6 +30,9 @@ class LiveTensors:
 
     A saved tensor is identified by its index in the description, and a *coded* value has these
     indices in place of its tensors. A *target* is a live tensor into which a saved one is read.
+
+    ``identity`` is a key for the memory of a plain tensor. ``shard_identity`` also accepts a
+    DTensor, and returns the key of this rank's shard.
     """
 
     def __init__(self, items: Items, saved: RestoreSource, reader: TensorReader) -> None:
@@ -78,7 +81,9 @@ class LiveTensors:
             path: tensor for path, tensor in current.items() if shard_identity(tensor) in registered
         }
 
-        # The readers put these tensors elsewhere, so a target would not receive the saved values.
+        # `TensorReader.weight_reader` ignores a target in two cases. A tensor that the module may
+        # keep, such as its extra state, gets separate memory. A tensor that is also in a declared
+        # container is read into the container's tensor.
         kept = kept_indices(coded)
         targets = {}
         for index, tensor in self._reader.match(coded, candidates).items():
@@ -153,9 +158,12 @@ class LiveTensors:
         # The states of ring mode do not list their parameters.
         saved = self._saved.description.parameters or range(len(self._stored_tensors))
         on_host = {index for index in saved if self._stored_tensors[index].device == "cpu"}
-        if not candidates or len(on_host) == len(saved):
+        were_all_on_host = len(on_host) == len(saved)
+        if were_all_on_host:
             return candidates
-        indices = self._weight_indices() if on_host else {}
+        if not candidates or not on_host:
+            return set()  # Nothing has moved, so the modules need not be read.
+        indices = self._weight_indices()
         return {
             parameter
             for parameter in candidates

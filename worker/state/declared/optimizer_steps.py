@@ -73,6 +73,9 @@ class OptimizerSteps:
 
     A hook flags each optimizer step, and :meth:`observe` assigns it to a step of the loop. A
     gradient that remains afterward counts as applied until its storage or its version changes.
+    :meth:`is_accumulating` looks for changes since the end of that iteration, whereas
+    :meth:`applied_gradients` looks for changes since the optimizer step itself.
+
     The queries reflect the latest call of :meth:`observe`, which must precede them.
     """
 
@@ -86,7 +89,7 @@ class OptimizerSteps:
         # the search is too slow for every step.
         self._held: list[weakref.ref[Optimizer]] | None = None
         self._has_observed_step = False
-        # The number of steps that had been completed after the latest optimizer step.
+        # The step of the loop in which an optimizer last stepped.
         self.update_step = 0
         # The highest number of steps between two consecutive steps of one optimizer.
         self.longest_interval = 1
@@ -144,7 +147,7 @@ class OptimizerSteps:
                 applied.update(gradient_ids)
             else:
                 pending.update(gradient_ids)
-        return not pending <= applied
+        return bool(pending - applied)
 
     def applied_gradients(self, items: Items) -> list[torch.Tensor]:
         """Return the gradients that all of their optimizers have applied and that are unchanged."""

@@ -145,12 +145,22 @@ def load(
             if (number, key) in withheld:
                 saved[key] = withheld.pop((number, key))
                 state[key] = saved[key]
-            if isinstance(saved[key], torch.Tensor) and isinstance(state.get(key), torch.Tensor):
-                state[key] = _corrected(
-                    state[key], saved[key], parameter, keep_on_host=keep_on_host
-                )
-                # Replacing the saved tensor frees it before the next one is converted.
-                saved[key] = state[key]
+            _correct_entry(state, saved, key, parameter, keep_on_host=keep_on_host)
+
+
+def _correct_entry(
+    state: dict[str, Any],
+    saved: dict[str, Any],
+    key: str,
+    parameter: torch.Tensor,
+    *,
+    keep_on_host: bool,
+) -> None:
+    """Correct one entry of a parameter's loaded ``state``, if it is a tensor."""
+    if isinstance(saved[key], torch.Tensor) and isinstance(state.get(key), torch.Tensor):
+        corrected = _corrected(state[key], saved[key], parameter, keep_on_host=keep_on_host)
+        state[key] = corrected
+        saved[key] = corrected  # This frees the saved tensor before the next one is converted.
 
 
 def _withhold_from_conversion(
@@ -161,11 +171,11 @@ def _withhold_from_conversion(
     They are replaced by empty tensors in ``state_dict``, and returned.
     """
     if type(optimizer).load_state_dict is not torch.optim.Optimizer.load_state_dict:
-        return {}
+        return {}  # A custom method may need the values.
     sizes = [len(group["params"]) for group in optimizer.param_groups]
     saved_sizes = [len(group["params"]) for group in state_dict["param_groups"]]
     if sizes != saved_sizes:
-        return {}
+        return {}  # `load_state_dict()` reports the mismatch.
 
     withheld = {}
     for number, parameter in numbered_parameters(optimizer, state_dict):
@@ -173,6 +183,7 @@ def _withhold_from_conversion(
             continue
         saved = state_dict["state"].get(number, {})
         for key, value in saved.items():
+            # A scalar such as `step` is cheap to copy, and the optimizer may read it while loading.
             if not isinstance(value, torch.Tensor) or value.numel() <= 1:
                 continue
             if value.is_cpu or value.dtype != parameter.dtype:
