@@ -24,7 +24,7 @@ from reknit.events import CheckpointCommitted, CheckpointFailed
 from reknit.worker.state import schedule
 
 from .directory import remove_share
-from .lineage import Lineage
+from .lineage import CheckpointLineage
 from .outage_timer import OutageTimer
 from .pending import PendingCheckpoint, Stage
 from .save_procedure import SaveCancelled, SaveProcedure
@@ -77,7 +77,7 @@ class Committer:
     ) -> None:
         upload_limit = context.upload_limit * _MIB / local_writers
         self.name = name
-        self.lineage = Lineage(context)
+        self.lineage = CheckpointLineage(context)
         self.outage = OutageTimer(upload_limit, self._may_be_uploading)
         self.writer = Writer(
             name,

@@ -19,7 +19,7 @@ from reknit.config.child_process_env import RunContext
 from .pending import PendingCheckpoint
 
 
-class Lineage:
+class CheckpointLineage:
     """Links the checkpoints of one process to those that precede them.
 
     Attributes:

@@ -24,7 +24,7 @@ from reknit.config.child_process_env import RunContext
 from reknit.events import CheckpointCommitted
 
 from .directory import measure_progress, withdraw_if_incomplete
-from .lineage import Lineage
+from .lineage import CheckpointLineage
 from .outage_timer import OutageTimer
 from .pending import PendingCheckpoint, Stage
 from .unfinished import UnfinishedCheckpoints
@@ -76,7 +76,7 @@ class SaveProcedure:
     root: StoragePath
     writer: Writer
     unfinished: UnfinishedCheckpoints
-    lineage: Lineage
+    lineage: CheckpointLineage
     outage: OutageTimer
     announce: Callable[[CheckpointCommitted], None]
     event_log: Callable[[], str]

@@ -32,6 +32,8 @@ from reknit.worker.state.snapshots.buffers import Snapshot
 
 T = TypeVar("T")
 R = TypeVar("R")
+# The hashes of the blocks of one chunk that are already durable.
+BlockHashes = list[bytes]
 
 MAX_THREADS = 4
 # Objects are limited in size, because an upload is held in memory and is retried as a whole.
@@ -94,7 +96,7 @@ class Writer:
         self,
         name: str,
         files: Mapping[int, memoryview],
-        synced: dict[int, list[bytes]],
+        synced: dict[int, BlockHashes],
         on_piece: Callable[[str], None] = lambda _piece: None,
     ) -> Generator[StoredFile, None, None]:
         """Write files of a checkpoint, and yield each one when it is durable.
