@@ -45,8 +45,8 @@ from reknit.events import (
     AgentJoined,
     JobSubmitted,
     Range,
+    RunConfiguration,
     StepsCommitted,
-    Terms,
     WorkerExited,
     WorkerRegistered,
     WorkerStarted,
@@ -145,7 +145,7 @@ def register_all(
             gossip_address=f"{address}:9",
         )
         bus.post(NAME, agent)
-    terms = Terms(
+    terms = RunConfiguration(
         slots=SLOTS,
         micro_batch=1,
         samples=SLOTS * 1000,

@@ -19,11 +19,11 @@ from reknit.bus.bus import Received
 from reknit.events import (
     AgentLeft,
     DrainRequested,
+    ProcessStateChanged,
     RingBroken,
     RingLinked,
     WorkerDying,
     WorkerExited,
-    WorkerStuck,
     WorkerUnreachable,
     WorldChanged,
 )
@@ -191,7 +191,7 @@ def stages(log: Sequence[Received], at: float) -> dict[str, float]:
                 | WorkerDying()
                 | WorkerExited()
                 | WorkerUnreachable()
-                | WorkerStuck()
+                | ProcessStateChanged()
                 | AgentLeft()
             ):
                 found.setdefault("evidence", seconds)

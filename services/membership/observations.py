@@ -15,10 +15,10 @@ from reknit.events import (
     Event,
     EvidenceSource,
     NodeHeartbeat,
+    ProcessStateChanged,
     RingBroken,
     WorkerHeartbeat,
     WorkerRegistered,
-    WorkerStuck,
     WorkerUnreachable,
     WorldChanged,
 )
@@ -223,7 +223,7 @@ def note_event(
                 local = frozen.replace(local, ring=frozen.replace(local.ring, breaks_since=now))
             if ("ring", event.peer) not in local.liveness.failure_reported_at:
                 local = _note_report(local, "ring", event.peer, now)
-        case WorkerStuck():
+        case ProcessStateChanged():
             local = _note_report(local, "frozen", event.worker, now)
         case WorkerUnreachable():
             local = _note_report(local, "unreachable", event.worker, now)

@@ -23,11 +23,11 @@ from reknit.events import (
     JobScaled,
     JobStopRequested,
     JobSubmitted,
+    LeaseLoopChanged,
     RunEndRequested,
     RunRefused,
     RunRemembered,
     RunRequested,
-    WorkerLeasing,
     WorldChanged,
 )
 from reknit.job.run.memory import generation_of
@@ -68,7 +68,7 @@ def apply(runs: RunRequests, log_state: LogState, event: Event, seq: int, at: fl
                 decided_runs=runs.decided_runs | {event.run},
                 has_started=runs.has_started,
             )
-        case WorldChanged(status="running") | WorkerLeasing() if event.run == log_state.run:
+        case WorldChanged(status="running") | LeaseLoopChanged() if event.run == log_state.run:
             if log_state.open and not runs.has_started:
                 runs = replace(runs, has_started=True)
         case JobScaled() | HostsListed() | JobStopRequested():

@@ -24,9 +24,9 @@ from reknit.events import (
     Mode,
     NodeHeartbeat,
     RingBroken,
+    RunConfiguration,
     RunEndRequested,
     RunRemembered,
-    Terms,
     WorkerHeartbeat,
     WorldChanged,
 )
@@ -164,7 +164,7 @@ class LogState:
     # How each process stopped taking part in the job.
     endings: Mapping[WorkerIncarnation, Termination] = dataclasses.field(default_factory=dict)
     # Run configuration of the first accepted worker, which all others must match.
-    terms: Terms | None = None
+    terms: RunConfiguration | None = None
     compatibility: Compatibility = dataclasses.field(default_factory=Compatibility)
 
     # ----------------------------------------------------------------------------------- Membership

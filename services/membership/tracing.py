@@ -7,6 +7,7 @@ from reknit.bus.service_runner.reducer_types import TraceStart
 from reknit.events import (
     AgentLeft,
     Event,
+    ProcessStateChanged,
     RingBroken,
     WorkerCaughtUp,
     WorkerDying,
@@ -14,7 +15,6 @@ from reknit.events import (
     WorkerFailed,
     WorkerLeaving,
     WorkerRegistered,
-    WorkerStuck,
     WorkerUnreachable,
     WorldChanged,
 )
@@ -110,7 +110,7 @@ def _may_cause_change(log_state: LogState, event: Event) -> bool:
             | WorkerExited()
             | WorkerFailed()
             | WorkerLeaving()
-            | WorkerStuck()
+            | ProcessStateChanged()
             | WorkerUnreachable()
         ):
             return (event.worker, event.incarnation) in log_state.member_keys

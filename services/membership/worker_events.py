@@ -19,18 +19,18 @@ from __future__ import annotations
 from reknit._utils import frozen
 from reknit.events import (
     Event,
-    Terms,
+    LeaseLoopChanged,
+    ProcessStateChanged,
+    RunConfiguration,
     WorkerCaughtUp,
     WorkerDying,
     WorkerExited,
     WorkerFailed,
     WorkerFinished,
-    WorkerLeasing,
     WorkerLeaving,
     WorkerRefused,
     WorkerRegistered,
     WorkerStarted,
-    WorkerStuck,
     WorkerUnreachable,
 )
 from reknit.job.sampling.sample_order import known_schedule
@@ -74,7 +74,7 @@ def apply_worker_event(log_state: LogState, event: Event, seq: int) -> LogState:
             log_state = _on_exited(log_state, event)
         case WorkerFailed() if log_state.open and not event.is_root_cause:
             log_state = _on_failed(log_state, event)
-        case WorkerLeasing() if log_state.open:
+        case LeaseLoopChanged() if log_state.open:
             process = {(event.worker, event.incarnation)}
             leasing = (
                 log_state.leasing_workers - process
@@ -86,7 +86,7 @@ def apply_worker_event(log_state: LogState, event: Event, seq: int) -> LogState:
             WorkerLeaving()
             | WorkerCaughtUp()
             | WorkerFinished()
-            | WorkerStuck()
+            | ProcessStateChanged()
             | WorkerUnreachable()
         ):
             if worker := live_incarnation(log_state, event.worker, event.incarnation):
@@ -102,7 +102,7 @@ def _apply_to_live_worker(log_state: LogState, worker: Worker, event: Event) -> 
             return update_worker(log_state, worker, has_state=True)
         case WorkerFinished() if log_state.open:
             return _on_finished(log_state, worker, event)
-        case WorkerStuck():
+        case ProcessStateChanged():
             frozen_state = event.state if event.is_stuck else None
             return update_worker(log_state, worker, frozen_state=frozen_state)
         case WorkerUnreachable(address=worker.address):
@@ -288,7 +288,7 @@ def _on_finished(log_state: LogState, worker: Worker, event: WorkerFinished) -> 
     return end_incarnation(log_state, worker.key, ending)
 
 
-def _is_last_step(terms: Terms | None, step: int) -> bool:
+def _is_last_step(terms: RunConfiguration | None, step: int) -> bool:
     """Return whether no step is known to follow ``step`` in a run that has a configuration."""
     if terms is None:
         return False

@@ -27,8 +27,8 @@ from reknit.events import (
     JobFinished,
     JobSubmitted,
     Member,
+    RunConfiguration,
     TargetsSet,
-    Terms,
     WorkerRegistered,
     WorkerStarted,
     WorldChanged,
@@ -198,7 +198,7 @@ class AgentUnderTest:
                 run=self.context.run,
                 pid=started.pid,
                 address="127.0.0.1:1",
-                terms=Terms(slots=1, micro_batch=1, samples=1, epochs=1, seed=0),
+                terms=RunConfiguration(slots=1, micro_batch=1, samples=1, epochs=1, seed=0),
             )
         )
         return Member(

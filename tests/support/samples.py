@@ -14,7 +14,7 @@ from reknit._utils import msgpack_codec
 
 CORPUS = Path(__file__).with_name("corpus")
 
-_TERMS = events.Terms(
+_TERMS = events.RunConfiguration(
     slots=8,
     micro_batch=32,
     samples=50_000,
@@ -207,7 +207,7 @@ SAMPLES: tuple[events.Event | events.Heartbeat, ...] = (
         usage_error=True,
     ),
     events.WorkerLeaving(worker="n2-0", incarnation=1, reason="SIGTERM", idle=True),
-    events.WorkerLeasing(
+    events.LeaseLoopChanged(
         worker="n2-0",
         incarnation=2,
         node="n2",
@@ -258,7 +258,9 @@ SAMPLES: tuple[events.Event | events.Heartbeat, ...] = (
     ),
     events.WorkerCaughtUp(worker="n2-0", incarnation=1, generation=3, step=42, seconds=0.75),
     events.WorkerFinished(worker="n2-0", incarnation=1, generation=3, step=999, state_hash="ff00"),
-    events.WorkerStuck(worker="n2-0", incarnation=1, node="n2", state="T stopped", seconds=2.5),
+    events.ProcessStateChanged(
+        worker="n2-0", incarnation=1, node="n2", state="T stopped", seconds=2.5
+    ),
     events.WorkerUnreachable(
         worker="n3-0",
         incarnation=1,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 
 from reknit.config.child_process_env import AgentContext
-from reknit.events import Event, Terms, WorkerHeartbeat, WorkerRegistered, WorldChanged
+from reknit.events import Event, RunConfiguration, WorkerHeartbeat, WorkerRegistered, WorldChanged
 from reknit.worker.state.save_requests import RingSave
 
 from .decision.actions import Post
@@ -43,7 +43,7 @@ class RingSaver(Saver):
         self._world = world
         self._event_log = event_log
         self._saved = RingSaveStatus()
-        self._terms: Terms | None = None
+        self._terms: RunConfiguration | None = None
         self._reported: tuple[int, bool] | None = None  # The last step and activity from `poll`.
 
     def on_event(self, event: Event) -> None:

@@ -19,7 +19,7 @@ import xxhash
 from reknit._utils.errors import StateError, UsageError
 from reknit.config.child_process_env import WORKER, WorkerContext, from_env
 from reknit.events import (
-    WorkerLeasing,
+    LeaseLoopChanged,
 )
 from reknit.events.subjects import valid_name
 from reknit.job.leases.state import RESULT_AREAS, results_of
@@ -201,7 +201,7 @@ class Lease:
 
         # The script has finished its imports, so the agent can now prepare standby processes.
         recorder.finish()
-        opened = WorkerLeasing(
+        opened = LeaseLoopChanged(
             worker=context.worker,
             incarnation=context.incarnation,
             node=context.node,

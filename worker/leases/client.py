@@ -19,10 +19,10 @@ from reknit.config.child_process_env import WorkerContext
 from reknit.events import (
     Grant,
     LeaseGranted,
+    LeaseLoopChanged,
     ResultsPublished,
     ShardResult,
     ShardsReported,
-    WorkerLeasing,
 )
 from reknit.worker.process.current_session import BROKER_TIMEOUT, ActiveSession
 from reknit.worker.process.failure import Left, failure
@@ -53,7 +53,7 @@ class LeaseClient:
     """
 
     def __init__(
-        self, session: ActiveSession, context: WorkerContext, open_event: WorkerLeasing
+        self, session: ActiveSession, context: WorkerContext, open_event: LeaseLoopChanged
     ) -> None:
         assert session.bus is not None
         self._session = session

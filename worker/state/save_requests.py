@@ -9,7 +9,7 @@ import dataclasses
 import socket
 
 from reknit.config.child_process_env import AgentContext
-from reknit.events import CheckpointRestored, Terms
+from reknit.events import CheckpointRestored, RunConfiguration
 from reknit.worker.process.agent_channel import Attached
 
 
@@ -38,7 +38,7 @@ class RingSave:
 
     context: AgentContext
     memory: tuple[str, ...]  # The paths of the node's snapshot files.
-    terms: Terms
+    terms: RunConfiguration
     generation: int  # The generation of the latest membership.
     restored: CheckpointRestored | None  # The run's latest restore.
     done: int  # The number of steps in a state that the script has loaded itself.

@@ -163,7 +163,9 @@ class LongRun:
             yield ev.MilestoneReached(RUN, self._generation, milestone, self._step)
 
     def _join_ring(self, workers: list[str]) -> Iterator[ev.Event]:
-        terms = ev.Terms(slots=len(self._workers), micro_batch=1, samples=10**9, epochs=1, seed=0)
+        terms = ev.RunConfiguration(
+            slots=len(self._workers), micro_batch=1, samples=10**9, epochs=1, seed=0
+        )
         for worker in workers:
             yield self._start(worker)
             member = self._members[worker]

@@ -11,7 +11,7 @@ from itertools import zip_longest
 
 import msgspec
 
-from reknit.events import DatasetFingerprint, Terms, WorkerRegistered
+from reknit.events import DatasetFingerprint, RunConfiguration, WorkerRegistered
 from reknit.events.common import Order
 from reknit.job.sampling.dataset_content import find_differences, is_same_data
 from reknit.services.membership.local_state import LocalObservations
@@ -23,7 +23,7 @@ from .admission import may_start, nodes_of
 # -------------------------------------------------------------------------------- Run configuration
 
 
-# The fields of `Terms` whose values are shown if they differ.
+# The fields of `RunConfiguration` whose values are shown if they differ.
 _PLAIN_FIELDS = (
     "slots",
     "micro_batch",
@@ -40,13 +40,15 @@ _PLAIN_FIELDS = (
     "gradient_dtype",
 )
 # Messages use the names that the event log shows.
-_STORED_NAMES = {field.name: field.encode_name for field in msgspec.structs.fields(Terms)}
+_STORED_NAMES = {
+    field.name: field.encode_name for field in msgspec.structs.fields(RunConfiguration)
+}
 # The numerics that follow from a worker's accelerator model and from the instruction set of its
 # host CPU.
 _HARDWARE = ("device_model", "machine", "cpu_capability", "nnpack")
 
 
-def configuration_difference(job: Terms, worker: Terms) -> str | None:
+def configuration_difference(job: RunConfiguration, worker: RunConfiguration) -> str | None:
     """Describe the first configuration difference that prevents a worker from joining."""
     for name in _PLAIN_FIELDS:
         ours = getattr(job, name)
@@ -69,7 +71,7 @@ def configuration_difference(job: Terms, worker: Terms) -> str | None:
     return _verification_difference(job, worker)
 
 
-def _verification_difference(job: Terms, worker: Terms) -> str | None:
+def _verification_difference(job: RunConfiguration, worker: RunConfiguration) -> str | None:
     """Describe why a worker's weights cannot be compared with those of the job."""
     if job.verify != worker.verify:
         if job.verify:
@@ -87,7 +89,7 @@ def _verification_difference(job: Terms, worker: Terms) -> str | None:
     return None
 
 
-def forbidden_numerics_difference(job: Terms, worker: Terms) -> str | None:
+def forbidden_numerics_difference(job: RunConfiguration, worker: RunConfiguration) -> str | None:
     """Describe a difference in numerics for which `--numerics strict` rejects a worker.
 
     A run with nondeterministic kernels is not bitwise reproducible on any hardware, so its hardware
@@ -98,7 +100,9 @@ def forbidden_numerics_difference(job: Terms, worker: Terms) -> str | None:
     return numerics_difference(job, worker, ignored=_HARDWARE)
 
 
-def numerics_difference(job: Terms, worker: Terms, *, ignored: Collection[str] = ()) -> str | None:
+def numerics_difference(
+    job: RunConfiguration, worker: RunConfiguration, *, ignored: Collection[str] = ()
+) -> str | None:
     """Describe a difference in numerical settings that could prevent bitwise identical results."""
     for name in sorted(job.numerics.keys() | worker.numerics.keys()):
         ours = job.numerics.get(name, "nothing")

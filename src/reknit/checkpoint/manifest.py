@@ -22,7 +22,7 @@ import xxhash
 
 from reknit._utils.atomic_file import DurableFile
 from reknit._utils.errors import MALFORMED, CheckpointError, UnsupportedFormat
-from reknit.events import Record, Terms
+from reknit.events import Record, RunConfiguration
 from reknit.job.sampling.sample_order import known_schedule
 
 from .naming import directory_name
@@ -92,7 +92,7 @@ class Manifest(Record, frozen=True):
     # Root seed of the sample order and of each micro-batch's random numbers.
     seed: int = 0
     # The run configuration, including numerics, or None if unknown.
-    terms: Terms | None = None
+    terms: RunConfiguration | None = None
     # The membership generation in which the checkpoint was taken.
     generation: int = 0
     # Rolling hash of the all-reduce results up to the last committed step.
@@ -160,7 +160,7 @@ class Manifest(Record, frozen=True):
         """The index file, followed by the files with the tensor data."""
         return (self.index, *self.chunks)
 
-    def verified_steps_for(self, terms: Terms | None) -> int:
+    def verified_steps_for(self, terms: RunConfiguration | None) -> int:
         """Return `verified_steps` if `terms` gives each step the same samples, and otherwise 0.
 
         With different samples, a resumed run would report batches as verified that it never used.
@@ -172,7 +172,7 @@ class Manifest(Record, frozen=True):
         return self.verified_steps
 
 
-def _batching(terms: Terms) -> tuple[object, ...]:
+def _batching(terms: RunConfiguration) -> tuple[object, ...]:
     """Return the fields of a run configuration that can change a step's samples on a resume."""
     return (
         terms.slots,
@@ -195,7 +195,7 @@ def draft_manifest(
     parent: str,
     workers: int,
     finite: bool,
-    terms: Terms | None = None,
+    terms: RunConfiguration | None = None,
     chain: int = 0,
     verified_steps: int = 0,
     measured: Mapping[str, float] | None = None,

@@ -41,9 +41,9 @@ from .common import (
     RankError,
     Record,
     ReductionMethod,
+    RunConfiguration,
     Scores,
     SlotNotFinite,
-    Terms,
 )
 from .evaluation import EvaluationDiffers, EvaluationFinished, EvaluationPart
 from .heartbeats import (
@@ -126,17 +126,17 @@ from .ring import RingBroken, RingLinked, RingRecovered, RingRepaired
 from .shards import OrderDrawn, ShardsPlanned, StepNotFinite, StepsCommitted
 from .sizes import FailedSize, SizeLimited, SizeLimits, UsableSizes, UsableSizesReported
 from .worker import (
+    LeaseLoopChanged,
+    ProcessStateChanged,
     WorkerCaughtUp,
     WorkerDiverged,
     WorkerDying,
     WorkerExited,
     WorkerFailed,
     WorkerFinished,
-    WorkerLeasing,
     WorkerLeaving,
     WorkerRegistered,
     WorkerStarted,
-    WorkerStuck,
     WorkerUnreachable,
 )
 from .world import GrowthDeferred, ResizePlanned, TargetsSet, WorkerRefused, WorldChanged

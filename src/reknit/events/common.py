@@ -67,7 +67,7 @@ def encode_adaptive_accumulation(max_accumulation: int) -> dict[int, int]:
     return {-1: max_accumulation}
 
 
-class Terms(Record, frozen=True):
+class RunConfiguration(Record, frozen=True):
     """The run configuration that a joining worker must share with the job to be admitted.
 
     Configurations are compared field by field, and the first difference is reported.

@@ -16,6 +16,7 @@ from .ring import RingLinked
 from .shards import StepsCommitted
 from .subjects import ROOT, root_of
 from .worker import (
+    ProcessStateChanged,
     WorkerCaughtUp,
     WorkerDying,
     WorkerExited,
@@ -23,14 +24,13 @@ from .worker import (
     WorkerLeaving,
     WorkerRegistered,
     WorkerStarted,
-    WorkerStuck,
 )
 
 _RING_REPORTS = (WorkerStarted, WorkerCaughtUp, WorkerDying, WorkerExited)
 _RESTART_REPORTS = (
     WorkerStarted,
     WorkerLeaving,
-    WorkerStuck,
+    ProcessStateChanged,
     WorkerExited,
     NodeReady,
     NodeResizing,
@@ -72,7 +72,7 @@ def for_submission() -> list[str]:
 def for_ring_worker() -> list[str]:
     """Return the events that a worker needs in ring mode."""
     areas = ("world", "shards", "checkpoint", "job", "node", "worker")
-    reports = (WorkerStarted, WorkerRegistered, WorkerCaughtUp, WorkerStuck, WorkerFailed)
+    reports = (WorkerStarted, WorkerRegistered, WorkerCaughtUp, ProcessStateChanged, WorkerFailed)
     return _without(areas, {*reports, StepsCommitted})
 
 

@@ -7,7 +7,7 @@ from typing import Literal
 
 import msgspec
 
-from .common import Event, RankError, Terms
+from .common import Event, RankError, RunConfiguration
 from .heartbeats import Stall
 
 _HANG_SIGNATURE_PREFIX = "hang "
@@ -34,7 +34,7 @@ class WorkerRegistered(Event, frozen=True, tag="worker.registered"):
     run: str
     pid: int
     address: str
-    terms: Terms
+    terms: RunConfiguration
     # The step whose weights the worker already holds if it rejoins after an eviction, or -1.
     state_step: int = msgspec.field(default=-1, name="has_state_of")
     # NATS client ID of the worker's connection.
@@ -162,7 +162,7 @@ class WorkerFailed(Event, frozen=True, tag="worker.failed"):
         return self.cause is not FailureCause.EXTERNAL
 
 
-class WorkerLeasing(Event, frozen=True, tag="worker.leasing"):
+class LeaseLoopChanged(Event, frozen=True, tag="worker.leasing"):
     """A worker has entered or left its loop over the work items of `reknit.lease`.
 
     The first such event in a run defines the set of work items.
@@ -227,7 +227,7 @@ class WorkerFinished(Event, frozen=True, tag="worker.finished"):
     save_error: str | None = None
 
 
-class WorkerStuck(Event, frozen=True, tag="worker.stuck"):
+class ProcessStateChanged(Event, frozen=True, tag="worker.stuck"):
     """The agent found that a worker process has become stuck in the kernel, or has resumed."""
 
     worker: str

@@ -10,8 +10,8 @@ from reknit.events import (
     CheckpointFailed,
     Event,
     JobSubmitted,
+    LeaseLoopChanged,
     ReductionSelected,
-    WorkerLeasing,
     WorldChanged,
 )
 from reknit.job.leases.progress import describe_resumed
@@ -74,7 +74,7 @@ class EventNotices:
         show_wait_reason = False
         if isinstance(event, WorldChanged):
             show_wait_reason = self._waiting_notices.record_if_due(event.awaiting, time.monotonic())
-        elif isinstance(event, WorkerLeasing):
+        elif isinstance(event, LeaseLoopChanged):
             message = describe_resumed(before.leases, after.leases)
             if message:
                 self._screen.note(message, "yellow")

@@ -16,8 +16,8 @@ from reknit.events import (
     JobStopRequested,
     JobSubmitted,
     RingBroken,
+    RunConfiguration,
     StepsCommitted,
-    Terms,
     WorkerCaughtUp,
     WorkerDying,
     WorkerExited,
@@ -29,7 +29,7 @@ from reknit.events import (
     WorldChanged,
 )
 
-TERMS = Terms(
+TERMS = RunConfiguration(
     slots=8,
     micro_batch=4,
     samples=320,

@@ -9,7 +9,7 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Callable
 
-from reknit.events import Event, JobFinished, StepsCommitted, WorkerStuck, WorldChanged
+from reknit.events import Event, JobFinished, ProcessStateChanged, StepsCommitted, WorldChanged
 from reknit.services.membership.state import MembershipState
 from reknit.services.shards import state as shards
 from support.membership.fake_cluster import FakeCluster, FakeService
@@ -179,7 +179,7 @@ class FaultInjector:
         self.mark_lost(name)
         proc = self.cluster.workers[name]
         proc.sends_heartbeats = False
-        stuck = WorkerStuck(
+        stuck = ProcessStateChanged(
             worker=name, incarnation=proc.incarnation, node=proc.node, state="T stopped"
         )
         self.cluster.later(0.5, lambda: self.cluster.publish(stuck) and None)
@@ -201,7 +201,7 @@ class FaultInjector:
         self.truth.gone.discard(worker_key)
         self.truth.recently_frozen.add(worker_key)
         self.truth.alive.add(worker_key)
-        running = WorkerStuck(
+        running = ProcessStateChanged(
             worker=name, incarnation=proc.incarnation, node=proc.node, state="R running"
         )
         self.cluster.later(0.5, lambda: self.cluster.publish(running) and None)

@@ -25,17 +25,19 @@ from reknit.config.child_process_env import Endpoint
 from reknit.events import (
     AgentJoined,
     NodeHeartbeat,
-    Terms,
+    ProcessStateChanged,
+    RunConfiguration,
     WorkerCaughtUp,
     WorkerExited,
     WorkerHeartbeat,
     WorkerRegistered,
     WorkerStarted,
-    WorkerStuck,
     WorldChanged,
 )
 
-TERMS = Terms(slots=8, micro_batch=4, samples=320, epochs=1, seed=0, parameters=("w float32 4x2",))
+TERMS = RunConfiguration(
+    slots=8, micro_batch=4, samples=320, epochs=1, seed=0, parameters=("w float32 4x2",)
+)
 _PR_SET_PDEATHSIG = 1
 HEARTBEAT_INTERVAL = 0.25
 
@@ -164,7 +166,9 @@ async def agent(options: dict[str, Any]) -> None:
                 description = "T stopped" if state == "T" else "R running"
                 bus.post(
                     job,
-                    WorkerStuck(worker=name, incarnation=incarnation, node=node, state=description),
+                    ProcessStateChanged(
+                        worker=name, incarnation=incarnation, node=node, state=description
+                    ),
                 )
         await bus.send_heartbeat(job, NodeHeartbeat(node=node, workers=states))
         await asyncio.sleep(HEARTBEAT_INTERVAL)

@@ -19,8 +19,8 @@ from reknit.events import (
     JobSubmitted,
     Member,
     Range,
+    RunConfiguration,
     StepsCommitted,
-    Terms,
     WorkerCaughtUp,
     WorkerRegistered,
     WorldChanged,
@@ -41,7 +41,7 @@ def member(worker: str, incarnation: int = 1, role: str = "active", node: str = 
 
 
 def registered(
-    worker: str, terms: Terms, run: str = "r1", incarnation: int = 1, node: str = ""
+    worker: str, terms: RunConfiguration, run: str = "r1", incarnation: int = 1, node: str = ""
 ) -> WorkerRegistered:
     m = member(worker, incarnation, node=node)
     return WorkerRegistered(
@@ -73,7 +73,7 @@ class History:
     Each method appends the events that the workers would publish.
     """
 
-    terms: Terms
+    terms: RunConfiguration
     workers: list[str]
     run: str = "r1"
     generation: int = 0
@@ -254,7 +254,7 @@ def taken_over(
 def random_history(seed: int, *, finish: bool = True) -> History:
     """Return the history of a random run."""
     rng = random.Random(seed)
-    terms = Terms(
+    terms = RunConfiguration(
         slots=rng.choice((1, 2, 4, 8)),
         micro_batch=rng.randint(1, 5),
         samples=rng.randint(1, 200),

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable
 
 from reknit.bus.bus import Received
-from reknit.events import Event, JobFinished, JobSubmitted, Logged, StepsCommitted, Terms
+from reknit.events import Event, JobFinished, JobSubmitted, Logged, RunConfiguration, StepsCommitted
 from reknit.job.ledger.exactly_once import prove
 from reknit.job.ledger.report import Proof
 from reknit.job.ledger.run_histories import read
@@ -14,7 +14,7 @@ from reknit.job.sampling.micro_batch_assignment import split
 from support.services.history import chain_of, member, registered, world
 
 # 5 steps per epoch. The last step has 2 samples.
-TERMS = Terms(slots=4, micro_batch=3, samples=50, epochs=2, seed=7)
+TERMS = RunConfiguration(slots=4, micro_batch=3, samples=50, epochs=2, seed=7)
 
 
 def baseline_events(finish: bool = True, steps: int = 10) -> list[Event]:

@@ -8,12 +8,12 @@ from collections.abc import AsyncIterator
 from typing import Any
 
 from reknit.bus.bus import Bus
-from reknit.events import JobSubmitted, Terms, WorkerHeartbeat, WorkerStuck
+from reknit.events import JobSubmitted, ProcessStateChanged, RunConfiguration, WorkerHeartbeat
 from support.services.history import member, registered, world
 
-TERMS = Terms(slots=4, micro_batch=5, samples=100, epochs=2, seed=1)
-STUCK = WorkerStuck(worker="b", incarnation=1, node="n", state="T stopped")
-RUNS = WorkerStuck(worker="b", incarnation=1, node="n", state="R running")
+TERMS = RunConfiguration(slots=4, micro_batch=5, samples=100, epochs=2, seed=1)
+STUCK = ProcessStateChanged(worker="b", incarnation=1, node="n", state="T stopped")
+RUNS = ProcessStateChanged(worker="b", incarnation=1, node="n", state="R running")
 
 
 async def submit_job(bus: Bus, job: str = "j", **spec: Any) -> None:

@@ -6,7 +6,14 @@ import dataclasses
 from typing import Any
 
 from reknit.bus.service_runner.reducer_types import ReducerInput
-from reknit.events import Alert, JobSubmitted, NodeHeartbeat, StepsCommitted, Terms, WorkerHeartbeat
+from reknit.events import (
+    Alert,
+    JobSubmitted,
+    NodeHeartbeat,
+    RunConfiguration,
+    StepsCommitted,
+    WorkerHeartbeat,
+)
 from reknit.job.sampling.micro_batch_assignment import split
 from reknit.job.status.status import Status
 from reknit.services.monitor.decide import decide
@@ -14,7 +21,7 @@ from reknit.services.monitor.state import View
 from support.services.history import member, registered, world
 from support.services.reducer_harness import ReducerHarness
 
-TERMS = Terms(slots=4, micro_batch=2, samples=800, epochs=10, seed=1)
+TERMS = RunConfiguration(slots=4, micro_batch=2, samples=800, epochs=10, seed=1)
 
 
 class MonitoredJob(ReducerHarness[View]):

@@ -5,7 +5,14 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import TypeVar
 
-from reknit.events import Event, Member, TargetsSet, Terms, WorkerRegistered, WorldChanged
+from reknit.events import (
+    Event,
+    Member,
+    RunConfiguration,
+    TargetsSet,
+    WorkerRegistered,
+    WorldChanged,
+)
 from reknit.worker.agent.decision.actions import Action, Post
 from reknit.worker.agent.decision.decide import decide
 from reknit.worker.agent.decision.frozen_process import ProcessSample
@@ -27,7 +34,7 @@ from reknit.worker.agent.decision.state import (
 
 T = TypeVar("T")
 JOINED = 10
-TERMS = Terms(slots=2, micro_batch=1, samples=4, epochs=1, seed=0)
+TERMS = RunConfiguration(slots=2, micro_batch=1, samples=4, epochs=1, seed=0)
 
 
 class Node:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from reknit.cli import status_lines
-from reknit.events import WorkerStuck
+from reknit.events import ProcessStateChanged
 from reknit.job.status.json_report import report
 from support.services.watched import MonitoredJob
 
@@ -11,7 +11,10 @@ from support.services.watched import MonitoredJob
 def test_alerts_of_one_kind_share_a_row() -> None:
     job = MonitoredJob(*(f"w{i}-0" for i in range(6)))
     job.publish(
-        *(WorkerStuck(worker=w, incarnation=1, node="n", state="T stopped") for w in job.workers)
+        *(
+            ProcessStateChanged(worker=w, incarnation=1, node="n", state="T stopped")
+            for w in job.workers
+        )
     )
     (row,) = (
         row for row in status_lines.alerts(report(job.state.status)) if row[1] == "worker-stuck"

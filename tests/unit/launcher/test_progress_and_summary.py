@@ -20,8 +20,8 @@ from reknit.events import (
     JobSubmitted,
     Member,
     RingBroken,
+    RunConfiguration,
     StepsCommitted,
-    Terms,
     WorkerExited,
     WorkerFailed,
     WorkerFinished,
@@ -39,7 +39,7 @@ from reknit.launcher.outcome import Failures, LocalOutcome, local_outcome, nodes
 from reknit.launcher.progress import is_in_progress, line_of, live_line, progress_bar, progress_key
 from reknit.launcher.summary import RunSummary, final_summary, next_steps
 
-TERMS = Terms(slots=4, micro_batch=8, samples=320, epochs=2, seed=0)
+TERMS = RunConfiguration(slots=4, micro_batch=8, samples=320, epochs=2, seed=0)
 
 
 def submitted(run: str = "r") -> JobSubmitted:

@@ -20,15 +20,15 @@ from reknit.events import (
     JobScaled,
     JobStopRequested,
     JobSubmitted,
+    LeaseLoopChanged,
     NodeQuarantined,
+    ProcessStateChanged,
     TargetsSet,
     WorkerFailed,
     WorkerFinished,
-    WorkerLeasing,
     WorkerLeaving,
     WorkerRefused,
     WorkerRegistered,
-    WorkerStuck,
     WorkerUnreachable,
     WorldChanged,
 )
@@ -193,7 +193,7 @@ def _on_event_since_joining(state: AgentState, event: Event, now: float) -> Agen
             return AgentDecision(replace(state, target_workers=None))
         case WorkerRegistered():
             return membership.on_registered(state, event)
-        case WorkerLeasing():
+        case LeaseLoopChanged():
             return membership.on_leasing(state, event)
         case WorkerRefused():
             return membership.on_refused(state, event, now)
@@ -338,7 +338,7 @@ def _on_tick(state: AgentState, trigger: Ticked) -> AgentDecision:
 def _report_stuck(
     node: str, record: WorkerRecord, notice: StuckReport, now: float
 ) -> tuple[Action, ...]:
-    event = WorkerStuck(
+    event = ProcessStateChanged(
         worker=record.worker,
         incarnation=record.incarnation,
         node=node,

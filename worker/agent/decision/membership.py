@@ -10,9 +10,9 @@ from dataclasses import replace
 
 from reknit._utils.formatting import format_count
 from reknit.events import (
+    LeaseLoopChanged,
     NodeQuarantined,
     TargetsSet,
-    WorkerLeasing,
     WorkerRefused,
     WorkerRegistered,
     WorkerUnreachable,
@@ -69,7 +69,7 @@ def on_registered(state: AgentState, event: WorkerRegistered) -> AgentDecision:
     return AgentDecision(state.with_record(record), (Watch(record.worker),))
 
 
-def on_leasing(state: AgentState, event: WorkerLeasing) -> AgentDecision:
+def on_leasing(state: AgentState, event: LeaseLoopChanged) -> AgentDecision:
     """Record that a local worker has started or finished processing leased shards."""
     record = state.living_record(event.worker)
     if record is None or event.incarnation < record.incarnation:

@@ -217,7 +217,7 @@ class Accumulation:
         return self._schedule is not None
 
     def encode_schedule(self) -> dict[int, int]:
-        """Return the schedule in the format of ``Terms.accumulate``."""
+        """Return the schedule in the format of ``RunConfiguration.accumulate``."""
         if isinstance(self._schedule, GradientNoise):
             return encode_adaptive_accumulation(self._schedule.largest)
         return self._schedule or {}

@@ -29,7 +29,7 @@ from reknit.events import (
     CheckpointRequested,
     CheckpointRestored,
     Event,
-    Terms,
+    RunConfiguration,
 )
 from reknit.worker.process.script_misuse import print_notice
 from reknit.worker.ring.collective.step_agreement import Committed, SaveActivity
@@ -115,7 +115,7 @@ class Checkpointer:
         export_script: Callable[[], bytes] = _export_nothing,
         export_ledger: Callable[[], bytes] = _export_nothing,
         event_log: Callable[[], str] = no_event_log,
-        terms: Callable[[], Terms | None] = lambda: None,
+        terms: Callable[[], RunConfiguration | None] = lambda: None,
         preloaded_steps: int = 0,
     ) -> None:
         context = driver.context
@@ -460,7 +460,7 @@ class Checkpointer:
 
 def verified_steps(
     step: int,
-    terms: Terms | None,
+    terms: RunConfiguration | None,
     ledger: LedgerQueue,
     preloaded_steps: int,
     parent: Manifest | None,

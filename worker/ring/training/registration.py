@@ -6,7 +6,7 @@ import os
 from pathlib import Path
 
 from reknit.bus.bus_thread import BusThread
-from reknit.events import DatasetFingerprint, Terms, WorkerRegistered
+from reknit.events import DatasetFingerprint, RunConfiguration, WorkerRegistered
 from reknit.job.sampling.sample_order import configuration_fields
 from reknit.worker.process import script_snapshot
 from reknit.worker.process.preloading import recorder
@@ -37,7 +37,7 @@ class Registration:
         accumulate: dict[int, int],
     ) -> None:
         # The run configuration with which this worker has registered last.
-        self.terms: Terms | None = None
+        self.terms: RunConfiguration | None = None
         self._accumulate = accumulate
         self._driver = driver
         self._tracked = tracked
@@ -65,7 +65,7 @@ class Registration:
         context = self._driver.context
         schedule = self._batches.schedule
         parameters = [parameter for _, parameter in self._tracked.parameters()]
-        terms = Terms(
+        terms = RunConfiguration(
             **configuration_fields(schedule),
             sampler_order_digest=self._batches.first_order_digest or 0,
             accumulate=self._accumulate,

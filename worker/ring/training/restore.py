@@ -31,7 +31,7 @@ from reknit.checkpoint.latest import RunSelection, candidates
 from reknit.checkpoint.manifest import Manifest
 from reknit.checkpoint.restore import CheckpointReader
 from reknit.checkpoint.storage import is_outage
-from reknit.events import CheckpointRestored, Terms
+from reknit.events import CheckpointRestored, RunConfiguration
 from reknit.job.sampling.sample_order import SampleSchedule, schedule_of
 from reknit.worker.process import script_misuse
 from reknit.worker.ring.gradients.flat_buffer import FlatPacker
@@ -88,7 +88,7 @@ class ReplicaRestorer:
         *,
         memory_snapshots: BackgroundSnapshots,
         bus: BusThread | None,
-        terms: Callable[[], Terms | None],
+        terms: Callable[[], RunConfiguration | None],
         preloaded_steps: int,
     ) -> None:
         self._memory_snapshots = memory_snapshots
@@ -376,7 +376,7 @@ class ReplicaRestorer:
                 hint="pass the total number of epochs to ring.steps, including the completed ones",
             )
 
-    def _warn_if_rounding_differs(self, terms: Terms) -> None:
+    def _warn_if_rounding_differs(self, terms: RunConfiguration) -> None:
         block_size = self._driver.state.config.block_size
         if terms.block_size != block_size:
             script_misuse.warn_once(

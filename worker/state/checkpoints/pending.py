@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from reknit.checkpoint.manifest import Manifest, StoredFile
 from reknit.checkpoint.naming import directory_name
-from reknit.events import Terms
+from reknit.events import RunConfiguration
 
 
 class Share(NamedTuple):
@@ -89,7 +89,7 @@ class ManifestFields:
     steps_before_spikes: Sequence[int] = ()
     normal_loss_step: int | None = None
     has_parts: bool = False
-    terms: Terms | None = None
+    terms: RunConfiguration | None = None
     chain: int = 0
     verified_steps: Callable[[Manifest | None], int] | None = None
 

@@ -20,7 +20,7 @@ import dataclasses
 from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
-from reknit.events import FailedShard, Grant, ShardsReported, Spans, WorkerLeasing
+from reknit.events import FailedShard, Grant, LeaseLoopChanged, ShardsReported, Spans
 
 from . import ranges
 
@@ -48,7 +48,7 @@ class LeaseState:
     """The shards of one lease, grouped by their state, and the workers that request them."""
 
     # The event with which the run's first worker opened the lease.
-    opened: WorkerLeasing
+    opened: LeaseLoopChanged
     # Shards that were returned, or released when their worker died.
     returned_shards: Spans = ()
     # Shards that have never been granted.
@@ -95,12 +95,12 @@ class LeaseState:
         return finished == self.total_shards
 
 
-def new_lease(opened: WorkerLeasing) -> LeaseState:
+def new_lease(opened: LeaseLoopChanged) -> LeaseState:
     """Create a lease in which no shard has been assigned to a worker yet."""
     return LeaseState(opened, new_shards=ranges.union(((0, opened.shards * opened.epochs),)))
 
 
-def describe_mismatch(opened: WorkerLeasing, other: WorkerLeasing) -> str | None:
+def describe_mismatch(opened: LeaseLoopChanged, other: LeaseLoopChanged) -> str | None:
     """Describe how a worker's items differ from those of the open lease, if they do."""
     for name, unit in (
         ("items", "items"),

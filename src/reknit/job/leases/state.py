@@ -22,7 +22,9 @@ from reknit.events import (
     JobFinished,
     JobSubmitted,
     LeaseGranted,
+    LeaseLoopChanged,
     Logged,
+    ProcessStateChanged,
     ResultsPublished,
     ShardResult,
     ShardsReported,
@@ -30,9 +32,7 @@ from reknit.events import (
     WorkerDying,
     WorkerExited,
     WorkerFailed,
-    WorkerLeasing,
     WorkerStarted,
-    WorkerStuck,
     WorldChanged,
 )
 from reknit.job.run import lifecycle
@@ -95,7 +95,7 @@ def apply_event(state: Leases, event: Event) -> Leases:  # noqa: C901, PLR0911, 
         case JobFinished() if lifecycle.is_run_end(event, state.run, over=bool(state.outcome)):
             return dataclasses.replace(state, outcome=event.outcome)
         # After the loss of the event log, no run is known, so the event's run is adopted.
-        case WorkerLeasing() if event.run == state.run or not state.run:
+        case LeaseLoopChanged() if event.run == state.run or not state.run:
             if event.has_ended:  # The worker has left its loop, so the event opens nothing.
                 return state
             return _on_opened(dataclasses.replace(state, run=event.run), event)
@@ -121,7 +121,7 @@ def apply_event(state: Leases, event: Event) -> Leases:  # noqa: C901, PLR0911, 
         case WorkerStarted():
             # A new incarnation proves that all earlier ones have exited.
             return _release_dead_worker(state, event.worker, event.incarnation - 1)
-        case WorkerStuck() if event.is_stopped or not event.is_stuck:
+        case ProcessStateChanged() if event.is_stopped or not event.is_stuck:
             is_stopped = event.is_stopped
             return _set_reassignable_in_all_leases(
                 state, lambda holder: holder.worker == event.worker, is_reassignable=is_stopped
@@ -165,7 +165,7 @@ def _reset_for_new_run(state: Leases, event: JobSubmitted) -> Leases:
     return Leases(event.run, leases=kept, latest_token=state.latest_token)
 
 
-def _on_opened(state: Leases, event: WorkerLeasing) -> Leases:
+def _on_opened(state: Leases, event: LeaseLoopChanged) -> Leases:
     """Register a worker with a lease, which the first worker creates.
 
     If the worker's items differ from those of an earlier run, the lease starts from scratch. If
@@ -228,7 +228,7 @@ def _on_reported(state: Leases, event: ShardsReported) -> Leases:
 
 
 def _forget_interrupted_shard(
-    state: Leases, event: WorkerLeasing | ShardsReported
+    state: Leases, event: LeaseLoopChanged | ShardsReported
 ) -> Mapping[str, tuple[str, int]]:
     """Forget the shard that a worker was processing when it stopped, because it runs again."""
     return {
@@ -337,7 +337,7 @@ def results_of(log: Iterable[Logged], lease: str) -> tuple[dict[int, bytes], int
                 for result in received
                 if ranges.contains(accepted, result.number)
             }
-        elif isinstance(event, JobSubmitted | WorkerLeasing) and ranges.subtract(before, after):
+        elif isinstance(event, JobSubmitted | LeaseLoopChanged) and ranges.subtract(before, after):
             # The lease was reset.
             results = {
                 number: value for number, value in results.items() if ranges.contains(after, number)

@@ -16,7 +16,14 @@ from collections.abc import Iterable
 from typing import NamedTuple
 
 from reknit._utils.errors import UsageError
-from reknit.events import CheckpointRestored, JobFinished, OrderDrawn, Range, StepsCommitted, Terms
+from reknit.events import (
+    CheckpointRestored,
+    JobFinished,
+    OrderDrawn,
+    Range,
+    RunConfiguration,
+    StepsCommitted,
+)
 from reknit.job.sampling.sample_order import SampleSchedule, schedule_of
 
 from .spans import StepSpan, can_compare_all_steps, first_difference, merge_spans
@@ -208,7 +215,7 @@ class StepHistory:
         """The index of the step that follows the latest committed step."""
         return self.spans[-1].end if self.spans else 0
 
-    def configure(self, terms: Terms) -> None:
+    def configure(self, terms: RunConfiguration) -> None:
         """Replace the sample schedule. An invalid configuration is reported in `problems`."""
         try:
             self.schedule = schedule_of(terms)

@@ -28,8 +28,8 @@ from reknit.events import (
     JobFinished,
     JobSubmitted,
     Logged,
+    RunConfiguration,
     StepsCommitted,
-    Terms,
     WorkerRegistered,
     WorldChanged,
 )
@@ -55,7 +55,7 @@ class Ledger:
         self, unmerged_spans: int = sys.maxsize, protected_ranges: Iterable[tuple[int, int]] = ()
     ) -> None:
         self.histories: dict[str, StepHistory] = {}
-        self._terms: dict[tuple[str, int], Terms] = {}
+        self._terms: dict[tuple[str, int], RunConfiguration] = {}
         self._unmerged_spans = unmerged_spans
         self._protected_ranges = tuple(protected_ranges)
 

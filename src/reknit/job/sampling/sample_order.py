@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any, Self
 import xxhash
 
 from reknit._utils.errors import UsageError
-from reknit.events import Terms
+from reknit.events import RunConfiguration
 from reknit.events.common import Order
 
 if TYPE_CHECKING:
@@ -382,7 +382,7 @@ def _stored_length(schedule: SampleSchedule) -> int:
     return 1 if schedule.samples is None else schedule.samples
 
 
-def _shared_fields(source: SampleSchedule | Terms) -> dict[str, Any]:
+def _shared_fields(source: SampleSchedule | RunConfiguration) -> dict[str, Any]:
     return {
         "micro_batch": source.micro_batch,
         "slots": source.slots,
@@ -407,7 +407,7 @@ def configuration_fields(schedule: SampleSchedule) -> dict[str, Any]:
     return fields
 
 
-def schedule_of(terms: Terms) -> SampleSchedule:
+def schedule_of(terms: RunConfiguration) -> SampleSchedule:
     """Return the sample schedule for a run configuration.
 
     Raise `UsageError` if the configuration is invalid.
@@ -423,7 +423,7 @@ def schedule_of(terms: Terms) -> SampleSchedule:
     )
 
 
-def known_schedule(terms: Terms | None) -> SampleSchedule | None:
+def known_schedule(terms: RunConfiguration | None) -> SampleSchedule | None:
     """Return the schedule for a run configuration, or None if that is missing or invalid."""
     try:
         return schedule_of(terms) if terms is not None else None

@@ -37,10 +37,10 @@ from reknit.events import (
     NodeUnhealthy,
     ReductionSelected,
     ResumeChecked,
+    RunConfiguration,
     ServerHeartbeat,
     ShardsPlanned,
     SizeLimits,
-    Terms,
     WorkerExited,
     WorkerFailed,
     WorkerHeartbeat,
@@ -306,7 +306,7 @@ class Status:
     # Whether old ledger records were omitted, so that sums over them are unknown.
     is_abridged: bool = False
     # Ring mode: the run configuration of the first worker that has registered.
-    terms: Terms | None = None
+    terms: RunConfiguration | None = None
     # The reason for a requested stop, if any.
     stop_reason: str = ""
     finished: JobFinished | None = None

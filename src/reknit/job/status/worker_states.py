@@ -15,6 +15,7 @@ from __future__ import annotations
 
 from reknit._utils import frozen
 from reknit.events import (
+    ProcessStateChanged,
     WorkerCaughtUp,
     WorkerExited,
     WorkerFailed,
@@ -23,7 +24,6 @@ from reknit.events import (
     WorkerRefused,
     WorkerRegistered,
     WorkerStarted,
-    WorkerStuck,
     WorkerUnreachable,
 )
 
@@ -48,7 +48,7 @@ WorkerEvent = (
     | WorkerLeaving
     | WorkerCaughtUp
     | WorkerFinished
-    | WorkerStuck
+    | ProcessStateChanged
     | WorkerUnreachable
 )
 
@@ -140,6 +140,6 @@ def _next_worker_status(  # noqa: C901, PLR0911, PLR0912 - One case per event ty
             if worker.state in GONE:
                 return worker
             return frozen.replace(worker, state="lost", note=note, has_current_state=False)
-        case WorkerStuck():
+        case ProcessStateChanged():
             stuck = event.state if event.is_stuck else ""
             return frozen.replace(worker, stuck_reason=stuck)

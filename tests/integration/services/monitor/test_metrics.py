@@ -18,6 +18,7 @@ from reknit.events import (
     CheckpointRestored,
     LoggedValue,
     NodeProgress,
+    ProcessStateChanged,
     ReductionSelected,
     ReductionServerJoined,
     RingRecovered,
@@ -25,7 +26,6 @@ from reknit.events import (
     StepsCommitted,
     WorkerExited,
     WorkerHeartbeat,
-    WorkerStuck,
 )
 from reknit.job.sampling.micro_batch_assignment import split
 from reknit.services.monitor.counters import Histogram
@@ -40,7 +40,7 @@ def job_with_all_metrics() -> MonitoredJob:
     """Return a job whose history gives every metric a value."""
     job = MonitoredJob("w1-0", "w2-0", max_restarts=3)
     job.advance(5)
-    job.publish(WorkerStuck(worker="w2-0", incarnation=1, node="w2", state="T stopped"))
+    job.publish(ProcessStateChanged(worker="w2-0", incarnation=1, node="w2", state="T stopped"))
     job.publish(WorkerExited(worker="w2-0", incarnation=1, node="w2", pid=9, code=-9))
     job.change("w1-0", reason="w2-0 died", removed=("w2-0",))
     job.publish(RingRecovered(worker="w1-0", generation=2, step=21, seconds=0.14))

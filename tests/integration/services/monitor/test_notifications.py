@@ -24,7 +24,7 @@ from reknit.bus.bus import Received
 from reknit.bus.service_runner.reducer_types import ReducerInput, Tick
 from reknit.config.child_process_env import Endpoint
 from reknit.config.settings import MonitorSettings
-from reknit.events import Alert, JobFinished, WorkerStuck
+from reknit.events import Alert, JobFinished, ProcessStateChanged
 from reknit.job.status import requests
 from reknit.services.monitor.decide import decide
 from reknit.services.monitor.notifications import delivery, formats, notification
@@ -37,8 +37,8 @@ from support.services.service_process import ServiceProcess, ready
 from support.services.watched import MonitoredJob
 
 
-def stuck(worker: str, state: str = "T stopped") -> WorkerStuck:
-    return WorkerStuck(worker=worker, incarnation=1, node=worker, state=state)
+def stuck(worker: str, state: str = "T stopped") -> ProcessStateChanged:
+    return ProcessStateChanged(worker=worker, incarnation=1, node=worker, state=state)
 
 
 def notified(job: MonitoredJob) -> list[tuple[str, str]]:

@@ -14,9 +14,9 @@ from reknit.config.child_process_env import Endpoint
 from reknit.events import (
     JobSubmitted,
     Range,
+    RunConfiguration,
     ShardsPlanned,
     StepsCommitted,
-    Terms,
     WorkerCaughtUp,
     WorkerLeaving,
 )
@@ -24,7 +24,9 @@ from support.buses import joined, until
 from support.services.history import member, registered, world
 from support.services.service_process import ServiceProcess, ready
 
-TERMS = Terms(slots=4, micro_batch=5, samples=100, epochs=2, seed=1)  # Five steps per epoch.
+TERMS = RunConfiguration(
+    slots=4, micro_batch=5, samples=100, epochs=2, seed=1
+)  # Five steps per epoch.
 TRACE = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
 
 

@@ -17,11 +17,11 @@ from reknit.events import (
     AgentLeft,
     DrainRequested,
     JobStopRequested,
+    LeaseLoopChanged,
+    ProcessStateChanged,
     WorkerExited,
     WorkerFinished,
-    WorkerLeasing,
     WorkerStarted,
-    WorkerStuck,
 )
 from support.agents import AgentUnderTest, alive
 
@@ -123,7 +123,7 @@ def test_unregistered_worker_is_restarted_when_only_it_receives_sigterm(make_age
         .submit()
         .start()
     )
-    agent.event(WorkerLeasing)
+    agent.event(LeaseLoopChanged)
     os.kill(agent.started().pid, signal.SIGTERM)
     exited = agent.event(WorkerExited)
     assert (exited.code, exited.expected) == (143, False)
@@ -172,7 +172,7 @@ def test_stopped_worker_is_reported_as_stuck(make_agent: Make) -> None:
     agent.wait_for_output("runs")
     started = agent.started()
     os.kill(started.pid, signal.SIGSTOP)
-    stuck = agent.event(WorkerStuck)
+    stuck = agent.event(ProcessStateChanged)
     assert (stuck.worker, stuck.incarnation, stuck.state) == (
         started.worker,
         started.incarnation,
@@ -180,7 +180,7 @@ def test_stopped_worker_is_reported_as_stuck(make_agent: Make) -> None:
     )
     assert 0.5 < stuck.seconds < 3
     os.kill(started.pid, signal.SIGCONT)
-    assert agent.event(WorkerStuck, 2).state == "R running"
+    assert agent.event(ProcessStateChanged, 2).state == "R running"
 
 
 def test_evicted_worker_is_replaced_when_it_does_not_rejoin(make_agent: Make) -> None:

@@ -20,12 +20,12 @@ from harness.waiting import until
 from reknit._utils import memfd
 from reknit.events import (
     Event,
+    ProcessStateChanged,
     WorkerDying,
     WorkerExited,
     WorkerFailed,
     WorkerFinished,
     WorkerStarted,
-    WorkerStuck,
 )
 from reknit.worker.agent.worker_process import ExitWatcher
 from reknit.worker.process import liveness_lock
@@ -305,7 +305,7 @@ def test_stopped_worker_is_not_dying_until_killed(make_agent: Make) -> None:
     agent = make_agent(FOREVER.format(megabytes=1), evict_grace=0.5).submit().start()
     started = registered(agent)
     os.kill(started.pid, signal.SIGSTOP)
-    agent.event(WorkerStuck)
+    agent.event(ProcessStateChanged)
     assert not exit_events(agent, started)
     with reaping_suspended(started):
         agent.world(2)  # The worker is evicted and does not rejoin in time, so the agent kills it.

@@ -16,7 +16,7 @@ from harness.waiting import until
 from reknit._utils.errors import ShardsFailed, StateError, UsageError
 from reknit.bus.bus_thread import BusThread
 from reknit.config.child_process_env import WORKER, Endpoint, WorkerContext, to_env
-from reknit.events import JobSubmitted, LeaseGranted, ShardsReported, WorkerDying, WorkerLeasing
+from reknit.events import JobSubmitted, LeaseGranted, LeaseLoopChanged, ShardsReported, WorkerDying
 from reknit.worker.leases import api as lease_api
 from reknit.worker.leases.api import Lease, Shard
 from reknit.worker.process import current_session
@@ -158,7 +158,7 @@ class OtherWorker:
         """Lease the first shard and never finish it."""
         me = {"worker": "w1", "incarnation": 1, "run": "r", "lease": "l"}
         self.bus.publish(
-            self.job, WorkerLeasing(node="n", shards=shards, items=shards, source=source, **me)
+            self.job, LeaseLoopChanged(node="n", shards=shards, items=shards, source=source, **me)
         )
         self.bus.publish(self.job, ShardsReported(want=1, **me))
         until(lambda: self.granted, "the other worker has leased a shard")

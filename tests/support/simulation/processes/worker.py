@@ -11,7 +11,7 @@ from typing import Literal, Protocol
 
 from reknit.events import (
     RingBroken,
-    Terms,
+    RunConfiguration,
     WorkerCaughtUp,
     WorkerHeartbeat,
     WorkerRegistered,
@@ -24,7 +24,7 @@ from .broker_connection import Link
 from .log_entry import Entry
 from .training import STEP, Training
 
-TERMS = Terms(slots=1, micro_batch=1, samples=1 << 40, epochs=1, seed=0)
+TERMS = RunConfiguration(slots=1, micro_batch=1, samples=1 << 40, epochs=1, seed=0)
 KINDS = ("world.changed",)
 SYNC_SECONDS = (0.2, 0.6)  # Range of seconds that a joining worker takes to sync state.
 _SYNC_RETRY = 0.2

@@ -18,8 +18,8 @@ from reknit.events import (
     JobSubmitted,
     OrderDrawn,
     Range,
+    RunConfiguration,
     StepsCommitted,
-    Terms,
 )
 from reknit.events.common import Order
 from reknit.job.ledger.exactly_once import verify
@@ -317,7 +317,7 @@ def test_problem_list_is_truncated() -> None:
 
 
 def test_verification_scales_to_100000_steps() -> None:
-    terms = Terms(slots=4, micro_batch=1, samples=4000, epochs=100, seed=1)
+    terms = RunConfiguration(slots=4, micro_batch=1, samples=4000, epochs=100, seed=1)
     schedule = IndexedSchedule(4000, 1, 4, 100, 1)
     events: list[Event] = [registered("a", terms)]
     ranges = split(4, ["a", "b"])
@@ -395,7 +395,9 @@ def test_run_resumed_with_different_batch_size_is_verified(
     assert read_with(1, events)[0] == proof
 
 
-def verify_run(terms: Terms, steps: int, *orders: OrderDrawn, finish: bool = True) -> Proof:
+def verify_run(
+    terms: RunConfiguration, steps: int, *orders: OrderDrawn, finish: bool = True
+) -> Proof:
     """Verify a single-worker run with the given run configuration and sampler orders."""
     events: list[Event] = [
         JobSubmitted(run="r1", script="t.py"),
@@ -423,7 +425,7 @@ def verify_run(terms: Terms, steps: int, *orders: OrderDrawn, finish: bool = Tru
 
 
 # Three steps per epoch.
-DRAWN = Terms(
+DRAWN = RunConfiguration(
     slots=4, micro_batch=3, samples=50, epochs=2, seed=7, order=Order.CUSTOM_SAMPLER, batches=10
 )
 
@@ -483,7 +485,7 @@ def test_different_orders_for_one_epoch_conflict() -> None:
 
 def test_samples_skipped_by_drop_last_are_reported() -> None:
     proof = verify_run(
-        Terms(slots=4, micro_batch=3, samples=50, epochs=1, seed=7, dropped_samples=2), 4
+        RunConfiguration(slots=4, micro_batch=3, samples=50, epochs=1, seed=7, dropped_samples=2), 4
     )
     assert proof.ok, proof.text()
     assert (proof.samples, proof.epochs[0].is_exactly_once) == (48, True)
@@ -495,14 +497,17 @@ def test_samples_skipped_by_drop_last_are_reported() -> None:
 
 def test_generated_and_streamed_data_are_verified() -> None:
     draws = verify_run(
-        Terms(slots=4, micro_batch=1, samples=24, epochs=1, seed=7, order=Order.GENERATED), 6
+        RunConfiguration(
+            slots=4, micro_batch=1, samples=24, epochs=1, seed=7, order=Order.GENERATED
+        ),
+        6,
     )
     assert draws.ok
     assert (
         "every generated micro-batch was used in exactly one committed step per epoch"
         in draws.text()
     )
-    terms = Terms(
+    terms = RunConfiguration(
         slots=4, micro_batch=3, samples=1, epochs=2, seed=7, order=Order.STREAM, batches=4 * ENDLESS
     )
     stream = verify_run(terms, 9)

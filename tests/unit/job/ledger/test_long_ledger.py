@@ -14,7 +14,14 @@ from hypothesis import strategies as st
 
 from reknit._utils.errors import UsageError
 from reknit.bus.bus import Received
-from reknit.events import CheckpointRestored, Event, JobSubmitted, Logged, StepsCommitted, Terms
+from reknit.events import (
+    CheckpointRestored,
+    Event,
+    JobSubmitted,
+    Logged,
+    RunConfiguration,
+    StepsCommitted,
+)
 from reknit.events.common import Order
 from reknit.job.ledger.committed_steps import StepHistory
 from reknit.job.ledger.exactly_once import prove
@@ -40,7 +47,7 @@ def memory(field: str) -> int:
 def test_memory_is_bounded_for_ten_million_steps() -> None:
     """Storing even eight bytes per step would take 76 MiB."""
     each, steps = 500, 10**7
-    terms = Terms(slots=10, micro_batch=10, samples=10**9, epochs=1, seed=1)
+    terms = RunConfiguration(slots=10, micro_batch=10, samples=10**9, epochs=1, seed=1)
     chains = tuple(range(1, each + 1))
 
     async def log(sink: Callable[[Logged], None]) -> None:
@@ -116,8 +123,8 @@ def record(run: str, step: int, slots: int, worker: str, generation: int) -> Ste
 
 
 def test_sample_lookup_spans_runs_with_different_batch_sizes() -> None:
-    terms = Terms(slots=4, micro_batch=3, samples=50, epochs=1, seed=7)
-    other = Terms(slots=2, micro_batch=3, samples=50, epochs=1, seed=7)
+    terms = RunConfiguration(slots=4, micro_batch=3, samples=50, epochs=1, seed=7)
+    other = RunConfiguration(slots=2, micro_batch=3, samples=50, epochs=1, seed=7)
     events: list[Event] = [
         JobSubmitted(run="r1", script="t.py"),
         registered("a", terms),
@@ -146,7 +153,7 @@ def test_sample_lookup_spans_runs_with_different_batch_sizes() -> None:
     assert [use.missing for use in find_uses(line, later)] == ["no record of this step"]
 
 
-def empty_history(terms: Terms) -> StepHistory:
+def empty_history(terms: RunConfiguration) -> StepHistory:
     line = ledger_of([JobSubmitted(run="r1", script="t.py"), registered("a", terms)]).history()
     assert line is not None
     return line
@@ -156,14 +163,17 @@ def test_sample_lookup_explains_missing_results() -> None:
     with pytest.raises(UsageError, match="sample index 50 is out of range"):
         list(
             find_uses(
-                empty_history(Terms(slots=4, micro_batch=3, samples=50, epochs=1, seed=7)), 50
+                empty_history(
+                    RunConfiguration(slots=4, micro_batch=3, samples=50, epochs=1, seed=7)
+                ),
+                50,
             )
         )
     with pytest.raises(UsageError, match="uses its own sampler"):
         list(
             find_uses(
                 empty_history(
-                    Terms(
+                    RunConfiguration(
                         slots=4,
                         micro_batch=3,
                         samples=50,
@@ -177,7 +187,7 @@ def test_sample_lookup_explains_missing_results() -> None:
             )
         )
     line = empty_history(
-        Terms(
+        RunConfiguration(
             slots=4,
             micro_batch=3,
             samples=50,

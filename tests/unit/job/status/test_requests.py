@@ -11,14 +11,14 @@ from reknit.events import (
     DrainRequested,
     JobScaled,
     JobSubmitted,
-    Terms,
+    RunConfiguration,
 )
 from reknit.job.status import requests
 from reknit.job.status.reducer import apply_event
 from reknit.job.status.status import Status
 from support.services.history import member, registered, world
 
-TERMS = Terms(slots=4, micro_batch=5, samples=100, epochs=2, seed=1)
+TERMS = RunConfiguration(slots=4, micro_batch=5, samples=100, epochs=2, seed=1)
 
 
 def job(*workers: str) -> Status:

@@ -24,8 +24,8 @@ from reknit.events import (
     JobSubmitted,
     ListedHost,
     RingRecovered,
+    RunConfiguration,
     StepsCommitted,
-    Terms,
     WorkerCaughtUp,
     WorkerExited,
     WorkerFailed,
@@ -42,7 +42,7 @@ from reknit.job.status.reducer import apply_event, apply_heartbeat
 from reknit.job.status.status import MAX_LOSS_POINTS, Status
 from support.services.history import member, random_history, registered, world
 
-TERMS = Terms(slots=4, micro_batch=2, samples=80, epochs=3, seed=1)
+TERMS = RunConfiguration(slots=4, micro_batch=2, samples=80, epochs=3, seed=1)
 
 
 def status_after(*events: Event, job: str = "j") -> Status:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from reknit.events import WorkerStuck
+from reknit.events import ProcessStateChanged
 from support.membership.fake_cluster import FakeCluster
 
 
@@ -23,7 +23,7 @@ def gone(cluster: FakeCluster, worker: str) -> float:
 def stuck(cluster: FakeCluster, worker: str, state: str) -> None:
     proc = cluster.workers[worker]
     cluster.publish(
-        WorkerStuck(
+        ProcessStateChanged(
             worker=worker, incarnation=proc.incarnation, node=proc.node, state=state, seconds=0.5
         )
     )

@@ -7,7 +7,7 @@ from __future__ import annotations
 import pytest
 
 from reknit.bus.service_runner.service import Tick
-from reknit.events import WorkerStuck
+from reknit.events import ProcessStateChanged
 from support.membership.fake_cluster import FakeCluster
 
 NAMES = [f"{n}-{i}" for n in "abcd" for i in range(2)]
@@ -136,7 +136,7 @@ def test_worker_frozen_after_outage_is_evicted() -> None:
     cluster.run(3.0)
     proc = cluster.workers["b-0"]
     proc.sends_heartbeats = False
-    cluster.publish(WorkerStuck(worker="b-0", incarnation=1, node="b", state="T stopped"))
+    cluster.publish(ProcessStateChanged(worker="b-0", incarnation=1, node="b", state="T stopped"))
     assert cluster.until(lambda: "b-0" not in cluster.members) < 2.0
 
 
@@ -147,7 +147,9 @@ def test_worker_frozen_during_outage_is_evicted_afterward() -> None:
     cluster.later(
         0.5,
         lambda: (
-            cluster.publish(WorkerStuck(worker="b-0", incarnation=1, node="b", state="T stopped"))
+            cluster.publish(
+                ProcessStateChanged(worker="b-0", incarnation=1, node="b", state="T stopped")
+            )
             and None
         ),
     )

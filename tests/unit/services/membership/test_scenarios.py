@@ -14,7 +14,14 @@ from pathlib import Path
 
 import pytest
 
-from reknit.events import Event, JobFinished, TargetsSet, WorkerRefused, WorkerStuck, WorldChanged
+from reknit.events import (
+    Event,
+    JobFinished,
+    ProcessStateChanged,
+    TargetsSet,
+    WorkerRefused,
+    WorldChanged,
+)
 from reknit.services.membership.state import MembershipState
 from support.membership.fake_cluster import FakeCluster, FakeService
 
@@ -130,7 +137,9 @@ class ScenarioRunner:
     def stuck(self, name: str, state: str) -> None:
         proc = self.cluster.workers[name]
         self.cluster.publish(
-            WorkerStuck(worker=name, incarnation=proc.incarnation, node=proc.node, state=state)
+            ProcessStateChanged(
+                worker=name, incarnation=proc.incarnation, node=proc.node, state=state
+            )
         )
 
     def restart_service(self, _names: list[str], _options: dict[str, str]) -> None:

@@ -4,7 +4,14 @@ from __future__ import annotations
 
 import pytest
 
-from reknit.events import Member, RingBroken, Terms, WorkerExited, WorkerRegistered, WorldChanged
+from reknit.events import (
+    Member,
+    RingBroken,
+    RunConfiguration,
+    WorkerExited,
+    WorkerRegistered,
+    WorldChanged,
+)
 from reknit.services.membership import tracing
 from reknit.services.membership.local_state import LocalObservations
 from reknit.services.membership.state import LogState
@@ -52,7 +59,7 @@ def test_membership_change_starts_trace_named_after_cause(
 
 
 def test_join_continues_worker_trace_unless_worker_died() -> None:
-    terms = Terms(slots=1, micro_batch=1, samples=1, epochs=1, seed=0, parameters="")
+    terms = RunConfiguration(slots=1, micro_batch=1, samples=1, epochs=1, seed=0, parameters="")
     registration = WorkerRegistered(
         worker="c", incarnation=1, node="c", run="r", pid=1, address="h:1", terms=terms
     )

@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from reknit.events import Alert, WorkerCaughtUp, WorkerExited, WorkerStuck
+from reknit.events import Alert, ProcessStateChanged, WorkerCaughtUp, WorkerExited
 from reknit.job.status.alerts import AlertType, with_alert
 from reknit.job.status.status import Status
 from reknit.services.monitor.alerting import (
@@ -25,8 +25,8 @@ from support.services.history import random_history
 from support.services.watched import MonitoredJob, fresh
 
 
-def stuck(state: str, worker: str = "w2-0") -> WorkerStuck:
-    return WorkerStuck(worker=worker, incarnation=1, node="w2", state=state)
+def stuck(state: str, worker: str = "w2-0") -> ProcessStateChanged:
+    return ProcessStateChanged(worker=worker, incarnation=1, node="w2", state=state)
 
 
 def test_alert_number_increments_per_incident() -> None:

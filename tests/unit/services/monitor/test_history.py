@@ -17,9 +17,9 @@ from reknit.events import (
     JobSubmitted,
     RingLinked,
     RingRecovered,
+    RunConfiguration,
     ShardsPlanned,
     StepsCommitted,
-    Terms,
     WorkerDying,
     WorkerExited,
     WorldChanged,
@@ -39,7 +39,7 @@ from reknit.services.monitor.time_series import (
 )
 from support.services.history import member, registered, world
 
-TERMS = Terms(slots=4, micro_batch=5, samples=100, epochs=200, seed=1)
+TERMS = RunConfiguration(slots=4, micro_batch=5, samples=100, epochs=200, seed=1)
 
 
 def curve_of(values: list[float], every: float = 1.0) -> Series:

@@ -17,12 +17,12 @@ from reknit.events import (
     CheckpointRequested,
     JobFinished,
     NodeQuarantined,
+    ProcessStateChanged,
     WorkerCaughtUp,
     WorkerExited,
     WorkerFailed,
     WorkerLeaving,
     WorkerStarted,
-    WorkerStuck,
 )
 from support.services.history import member, registered
 from support.services.watched import TERMS, MonitoredJob
@@ -200,16 +200,20 @@ def test_worker_stuck_is_raised_once_and_clears_when_process_resumes() -> None:
     job = MonitoredJob("w1-0", "w2-0")
     job.advance(6)
     job.publish(
-        WorkerStuck(worker="w2-0", incarnation=1, node="w2", state="T stopped", seconds=0.6)
+        ProcessStateChanged(worker="w2-0", incarnation=1, node="w2", state="T stopped", seconds=0.6)
     )
     assert job.alert_log("warning") == [("worker-stuck", "w2-0", "raised")]
     assert "is not running: T stopped" in job.alert("worker-stuck").reason
     for _ in range(10):
         job.publish(
-            WorkerStuck(worker="w2-0", incarnation=1, node="w2", state="T stopped", seconds=60)
+            ProcessStateChanged(
+                worker="w2-0", incarnation=1, node="w2", state="T stopped", seconds=60
+            )
         )
         job.advance(1)
-    job.publish(WorkerStuck(worker="w2-0", incarnation=1, node="w2", state="R running", seconds=70))
+    job.publish(
+        ProcessStateChanged(worker="w2-0", incarnation=1, node="w2", state="R running", seconds=70)
+    )
     assert job.alert_log("warning") == [
         ("worker-stuck", "w2-0", "raised"),
         ("worker-stuck", "w2-0", "cleared"),
@@ -370,7 +374,9 @@ def test_restarted_worker_does_not_inherit_alert_state() -> None:
     job = MonitoredJob("w1-0", "w2-0", stuck_after=20.0)
     job.advance(15)
     job.publish(
-        WorkerStuck(worker="w2-0", incarnation=1, node="w2", state="D uninterruptible", seconds=1)
+        ProcessStateChanged(
+            worker="w2-0", incarnation=1, node="w2", state="D uninterruptible", seconds=1
+        )
     )
     job.publish(CheckpointRequested(at_step=1))
     job.publish(exited("w2-0", code=-9))

@@ -18,6 +18,8 @@ from reknit.events import (
     JobFinished,
     JobSubmitted,
     LeaseGranted,
+    LeaseLoopChanged,
+    ProcessStateChanged,
     ResultsPublished,
     RunEndRequested,
     ShardResult,
@@ -27,9 +29,7 @@ from reknit.events import (
     WorkerDying,
     WorkerExited,
     WorkerFailed,
-    WorkerLeasing,
     WorkerStarted,
-    WorkerStuck,
 )
 from reknit.job.leases import ranges
 from reknit.job.leases.lease import LeaseState
@@ -47,9 +47,9 @@ def make_harness(run: str = "r1") -> ReducerHarness[ShardsState]:
 
 def opens(
     worker: str, incarnation: int = 1, *, shards: int = 10, run: str = "r1", **more: object
-) -> WorkerLeasing:
+) -> LeaseLoopChanged:
     terms = {"lease": "l", "shards": shards, "items": shards, **more}
-    return WorkerLeasing(
+    return LeaseLoopChanged(
         worker=worker, incarnation=incarnation, node=f"n{worker}", run=run, **terms
     )
 
@@ -169,10 +169,10 @@ def test_late_acknowledgment_is_rejected_and_duplicate_counts_once() -> None:
 
 def test_frozen_worker_keeps_shards_until_others_request_them() -> None:
     log = two_busy_workers()
-    log.publish(WorkerStuck(worker="a", incarnation=1, node="na", state="T stopped"))
+    log.publish(ProcessStateChanged(worker="a", incarnation=1, node="na", state="T stopped"))
     log.publish(report("a", done=done(1, 0)))
     assert lease(log).completed_shards == ((0, 1),)
-    log.publish(WorkerStuck(worker="a", incarnation=1, node="na", state="T stopped"))
+    log.publish(ProcessStateChanged(worker="a", incarnation=1, node="na", state="T stopped"))
     while lease(log).new_shards:
         log.publish(report("b", want=9))
     log.publish(report("b", want=9))
@@ -437,7 +437,7 @@ def _random_action(
             )
         case "stop":
             log.publish(
-                WorkerStuck(
+                ProcessStateChanged(
                     worker=name, incarnation=incarnation, node=f"n{name}", state=rng.choice("TR")
                 )
             )

@@ -14,8 +14,8 @@ from reknit.events import (
     JobFinished,
     JobSubmitted,
     NodeHeartbeat,
+    RunConfiguration,
     ShardsPlanned,
-    Terms,
     WorkerCaughtUp,
     WorkerLeaving,
 )
@@ -25,11 +25,11 @@ from reknit.services.shards.state import ShardsState
 from support.services.history import member, random_history, registered, world
 from support.services.reducer_harness import ReducerHarness
 
-TERMS = Terms(slots=8, micro_batch=2, samples=100, epochs=2, seed=1)
+TERMS = RunConfiguration(slots=8, micro_batch=2, samples=100, epochs=2, seed=1)
 
 
 def make_harness(*workers: str, slots: int = 8, run: str = "r1") -> ReducerHarness[ShardsState]:
-    terms = Terms(slots=slots, micro_batch=2, samples=100, epochs=2, seed=1)
+    terms = RunConfiguration(slots=slots, micro_batch=2, samples=100, epochs=2, seed=1)
     log: ReducerHarness[ShardsState] = ReducerHarness(decide, ShardsState("j"))
     log.publish(JobSubmitted(run=run, script="t.py"), *(registered(w, terms, run) for w in workers))
     return log
@@ -291,7 +291,9 @@ def test_synced_spare_computes_when_all_active_workers_are_syncing() -> None:
 
 def test_slot_count_comes_from_members_and_not_rejected_worker() -> None:
     log = make_harness()
-    log.publish(registered("x", Terms(slots=3, micro_batch=1, samples=1, epochs=1, seed=0)))
+    log.publish(
+        registered("x", RunConfiguration(slots=3, micro_batch=1, samples=1, epochs=1, seed=0))
+    )
     log.publish(registered("a", TERMS), world(1, member("a")))
     assert plans(log)[-1].slots == 8
 

@@ -13,8 +13,8 @@ from reknit.events import (
     AgentJoined,
     JobFinished,
     JobSubmitted,
+    RunConfiguration,
     ShardsPlanned,
-    Terms,
     WorkerCaughtUp,
     WorkerHeartbeat,
 )
@@ -38,7 +38,7 @@ class Cluster(ReducerHarness[ShardsState]):
 
     def __init__(self, slots: int = 12) -> None:
         super().__init__(decide, ShardsState("j"))
-        self.terms = Terms(slots=slots, micro_batch=4, samples=10_000, epochs=9, seed=1)
+        self.terms = RunConfiguration(slots=slots, micro_batch=4, samples=10_000, epochs=9, seed=1)
         self.generation = self.runs = 0
         self.incarnations: dict[str, int] = {}
         self.seconds: dict[str, float] = {}

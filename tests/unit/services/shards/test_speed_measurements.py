@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from reknit.events import JobSubmitted, ShardsPlanned, Terms, WorkerHeartbeat
+from reknit.events import JobSubmitted, RunConfiguration, ShardsPlanned, WorkerHeartbeat
 from reknit.job.sampling.micro_batch_assignment import optimal_step_seconds, shares, split
 from reknit.services.shards.decide import decide
 from reknit.services.shards.speed import assign_by_speed, predict_compute_time, predicted_gain
@@ -19,7 +19,7 @@ from reknit.services.shards.state import ShardsState
 from support.services.history import member, registered, world
 from support.services.reducer_harness import ReducerHarness
 
-TERMS = Terms(slots=8, micro_batch=2, samples=100, epochs=2, seed=1)
+TERMS = RunConfiguration(slots=8, micro_batch=2, samples=100, epochs=2, seed=1)
 
 
 def make_harness(*workers: str) -> ReducerHarness[ShardsState]:

@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
-from reknit.events import WorkerCaughtUp, WorkerStuck, WorldChanged
+from reknit.events import ProcessStateChanged, WorkerCaughtUp, WorldChanged
 from support.membership.fake_cluster import FakeCluster, FakeService
 
 
@@ -112,7 +112,7 @@ def test_slow_syncing_worker_delays_others_by_at_most_one_second() -> None:
 def test_evicted_worker_must_catch_up_again(incarnation: int) -> None:
     cluster = ring_of("a-0", "b-0", "c-0")
     cluster.workers["b-0"].sends_heartbeats = False
-    frozen = WorkerStuck(worker="b-0", incarnation=1, node="b", state="T stopped")
+    frozen = ProcessStateChanged(worker="b-0", incarnation=1, node="b", state="T stopped")
     cluster.later(0.5, lambda: cluster.publish(frozen) and None)
     cluster.until(lambda: "b-0" not in cluster.members)
     cluster.workers["b-0"].sends_heartbeats = True
@@ -161,11 +161,11 @@ def test_frozen_worker_is_not_admitted_until_it_resumes() -> None:
     cluster.run(3.0)
     cluster.caught_up("c-0")
     cluster.workers["c-0"].sends_heartbeats = False
-    cluster.publish(WorkerStuck(worker="c-0", incarnation=1, node="c", state="T stopped"))
+    cluster.publish(ProcessStateChanged(worker="c-0", incarnation=1, node="c", state="T stopped"))
     cluster.kill("b-0")
     cluster.run(10.0)
     assert cluster.members == ["a-0"]
-    cluster.publish(WorkerStuck(worker="c-0", incarnation=1, node="c", state="R running"))
+    cluster.publish(ProcessStateChanged(worker="c-0", incarnation=1, node="c", state="R running"))
     cluster.workers["c-0"].sends_heartbeats = True
     cluster.run(1.0)
     assert cluster.members == ["a-0", "c-0"]

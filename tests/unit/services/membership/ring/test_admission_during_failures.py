@@ -6,7 +6,7 @@ from __future__ import annotations
 
 import pytest
 
-from reknit.events import WorkerStuck
+from reknit.events import ProcessStateChanged
 from support.membership.fake_cluster import FakeCluster
 
 
@@ -105,7 +105,7 @@ def test_frozen_synced_worker_does_not_continue_run() -> None:
     cluster.run(3.0)
     cluster.caught_up("c-0")
     cluster.workers["c-0"].sends_heartbeats = False
-    cluster.publish(WorkerStuck(worker="c-0", incarnation=1, node="c", state="T stopped"))
+    cluster.publish(ProcessStateChanged(worker="c-0", incarnation=1, node="c", state="T stopped"))
     cluster.kill("a-0")
     cluster.run(0.3)
     assert cluster.world.status == "paused"

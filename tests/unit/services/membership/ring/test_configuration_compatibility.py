@@ -9,14 +9,14 @@ from typing import Any
 import msgspec
 import pytest
 
-from reknit.events import Terms
+from reknit.events import RunConfiguration
 from reknit.services.membership.ring.compatibility import (
     configuration_difference,
     forbidden_numerics_difference,
     numerics_difference,
 )
 
-JOB = Terms(
+JOB = RunConfiguration(
     slots=8,
     micro_batch=4,
     samples=100,

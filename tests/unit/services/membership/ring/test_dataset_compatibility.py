@@ -9,7 +9,7 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from reknit.events import DatasetFingerprint, JobInexact, Terms, WorkerRefused
+from reknit.events import DatasetFingerprint, JobInexact, RunConfiguration, WorkerRefused
 from reknit.job.sampling.dataset_content import combine
 from reknit.services.membership.participants import Worker
 from reknit.services.membership.ring.compatibility import minority_datasets
@@ -43,11 +43,11 @@ def test_minority_dataset_is_rejected(data: list[dict[int, int]], out: list[str]
     assert all("samples 7, 31 of the dataset" in why for why in found.values())
 
 
-def terms(rows: dict[int, int], **code: str) -> Terms:
+def terms(rows: dict[int, int], **code: str) -> RunConfiguration:
     return msgspec.structs.replace(TERMS, dataset_fingerprint=content_of(rows), source_digests=code)
 
 
-def cluster_with(**kept: Terms) -> FakeCluster:
+def cluster_with(**kept: RunConfiguration) -> FakeCluster:
     cluster = FakeCluster(min_nodes=1, max_nodes=len(kept), last_call=0.5)
     for name, worker_terms in kept.items():
         cluster.register(f"{name}-0", terms=worker_terms)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from reknit.events import AgentLeft, WorkerLeasing
+from reknit.events import AgentLeft, LeaseLoopChanged
 from support.membership.fake_cluster import FakeCluster
 
 
@@ -227,7 +227,7 @@ def leasing(
 ) -> None:
     node = worker.rpartition("-")[0]
     cluster.publish(
-        WorkerLeasing(
+        LeaseLoopChanged(
             worker=worker,
             incarnation=incarnation,
             node=node,

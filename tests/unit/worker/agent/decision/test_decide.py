@@ -7,15 +7,15 @@ from reknit.events import (
     AgentLeft,
     DrainRequested,
     JobFinished,
+    LeaseLoopChanged,
+    ProcessStateChanged,
     WorkerDying,
     WorkerExited,
     WorkerFinished,
-    WorkerLeasing,
     WorkerLeaving,
     WorkerRefused,
     WorkerRegistered,
     WorkerStarted,
-    WorkerStuck,
     WorldChanged,
 )
 from reknit.worker.agent.decision.actions import (
@@ -401,7 +401,7 @@ def test_stuck_is_published_and_cleared() -> None:
     for _ in range(4):
         node.tick(letter="T")
     node.tick()
-    assert [e.state for e in node.all(WorkerStuck)] == ["T stopped", "R running"]
+    assert [e.state for e in node.all(ProcessStateChanged)] == ["T stopped", "R running"]
 
 
 def test_exits_of_unknown_processes_are_ignored() -> None:
@@ -416,13 +416,13 @@ def test_failed_worker_is_restarted_only_while_leasing() -> None:
     me = {"worker": "w0-0", "node": "w0", "run": "run", "lease": "l"}
     for _ in range(7):
         assert Watch("w0-0") in node.receive(
-            WorkerLeasing(incarnation=node.record().incarnation, **me)
+            LeaseLoopChanged(incarnation=node.record().incarnation, **me)
         )
         node.exit(0, 1)
         assert node.record().phase in {"waiting", "forking"}
         node.tick(60.0)
         node.fork()
-    node.receive(WorkerLeasing(incarnation=node.record().incarnation, **me))
-    node.receive(WorkerLeasing(incarnation=node.record().incarnation, has_ended=True, **me))
+    node.receive(LeaseLoopChanged(incarnation=node.record().incarnation, **me))
+    node.receive(LeaseLoopChanged(incarnation=node.record().incarnation, has_ended=True, **me))
     node.exit(0, 1)
     assert (node.record().phase, node.record().result) == ("empty", "failed")

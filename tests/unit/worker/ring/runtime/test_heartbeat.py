@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from reknit.events import Terms
+from reknit.events import RunConfiguration
 from reknit.job.sampling.sample_order import schedule_of
 from reknit.worker.ring.runtime import heartbeat
 from reknit.worker.ring.runtime.heartbeat import HeartbeatMeter
@@ -14,7 +14,7 @@ from support.ring.exchange import exchange
 
 
 def test_first_slot_is_excluded_from_compute_time() -> None:
-    schedule = schedule_of(Terms(slots=4, micro_batch=2, samples=100, epochs=1, seed=0))
+    schedule = schedule_of(RunConfiguration(slots=4, micro_batch=2, samples=100, epochs=1, seed=0))
     meter = HeartbeatMeter(exchange("w", slots=4), schedule, lambda: None)
 
     def after(*slots: float) -> float:
@@ -28,7 +28,7 @@ def test_first_slot_is_excluded_from_compute_time() -> None:
 
 
 def test_heartbeat_reports_the_store_error() -> None:
-    schedule = schedule_of(Terms(slots=4, micro_batch=2, samples=100, epochs=1, seed=0))
+    schedule = schedule_of(RunConfiguration(slots=4, micro_batch=2, samples=100, epochs=1, seed=0))
     meter = HeartbeatMeter(exchange("w", slots=4), schedule, lambda: "no reply")
     assert meter.heartbeat().store_error == "no reply"
 
@@ -43,7 +43,7 @@ def test_heartbeat_reports_the_store_error() -> None:
     ],
 )
 def test_throughput(monkeypatch, step_ends, now, rate, step_seconds) -> None:
-    schedule = schedule_of(Terms(slots=4, micro_batch=2, samples=100, epochs=1, seed=0))
+    schedule = schedule_of(RunConfiguration(slots=4, micro_batch=2, samples=100, epochs=1, seed=0))
     meter = HeartbeatMeter(exchange("w", slots=4), schedule, lambda: None)
     times = iter([*step_ends, now])
     clock = SimpleNamespace(monotonic=lambda: next(times), process_time=lambda: 0.0)
