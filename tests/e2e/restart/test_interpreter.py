@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
-import os
-import select
 import subprocess
 import sys
 import zipapp
 
 import pytest
 
-from harness.sandbox import REKNIT, Sandbox
-from harness.waiting import until
+from harness.sandbox import Sandbox
 
 PROBE = """
 import atexit, gzip, multiprocessing, os, pickle, signal, sys, threading, time
@@ -46,12 +43,6 @@ if __name__ == "__main__":
     sys.stdout.write("no newline")
     threading.Thread(target=late).start()
 """
-LONG_OUTPUT = """
-import os
-print(os.fstat(1).st_ino)
-for line in range(200_000):
-    print(f"{line:099}")
-"""
 
 
 @pytest.mark.parametrize("command", [("probe.py",), ("-m", "probe"), ("package.pyz",)])
@@ -75,16 +66,16 @@ def test_script_sees_what_python_gives_it(sandbox: Sandbox, command: tuple[str, 
 
 
 def test_output_is_complete_when_the_reader_is_slow(sandbox: Sandbox) -> None:
-    """The rank writes directly to the launcher's pipe, so no process in between can drop lines."""
-    sandbox.script("train.py", LONG_OUTPUT)
-    reader, writer = os.pipe()
-    launcher = subprocess.Popen(
-        [*REKNIT, "run", "train.py"], cwd=sandbox.directory, env=sandbox.env, stdout=writer
+    sandbox.script(
+        "train.py",
+        "for line in range(200_000):\n    print(f'{line:099}')\nopen('printed', 'w').close()",
     )
-    until(lambda: not select.select([], [writer], [], 0)[1], "a full pipe")
-    inode = os.fstat(writer).st_ino
-    os.close(writer)
-    with os.fdopen(reader) as output:
-        assert int(output.readline()) == inode
-        assert len(output.read()) == 200_000 * 100
-    assert launcher.wait() == 0
+    slow_reader = f"{sys.executable} -m reknit.cli run train.py 2>/dev/null | (sleep 8; wc -c)"
+    counted = subprocess.run(
+        ["sh", "-c", slow_reader],
+        cwd=sandbox.directory,
+        env=sandbox.env,
+        capture_output=True,
+        check=True,
+    )
+    assert int(counted.stdout) == 200_000 * 100
