@@ -79,7 +79,7 @@ class NodeSection(Section):
     host: str
     up: bool
     load: float | None = None
-    standbys: int | None = None
+    standbys: str | None = None
     restarts: int = 0
     # How often the node has joined again.
     flaps: int = 0
