@@ -36,7 +36,7 @@ from reknit.config.home import Home
 from .chunks import verify_file
 from .listing import Listed, highest_number, list_manifests, readable_manifests, recency_key
 from .manifest import MANIFEST, MIN_CHUNK_BYTES, Manifest, StoredFile, read_manifest, write_manifest
-from .naming import parse_directory, run_of
+from .naming import generation_of, parse_directory, run_of
 from .object_store import RETRY_TIMEOUT, ObjectPath, storage_path
 from .storage import StoragePath, is_address
 
@@ -221,7 +221,8 @@ def _is_complete(local: Path, manifest: Manifest) -> bool:
 def prune_cache(job_directory: Path, keep: int) -> None:
     """Remove all but the latest `keep` checkpoints of a job from the local cache.
 
-    A checkpoint that was never uploaded is kept until its own run has `keep` newer ones.
+    A checkpoint that was never uploaded is kept until its own run has `keep` newer ones, and for
+    as long as it is the latest complete one of that run.
     """
     per_run: Counter[str] = Counter()
     # Another worker on this node is cleaning up concurrently.
@@ -232,14 +233,27 @@ def prune_cache(job_directory: Path, keep: int) -> None:
             if name is not None:
                 cached.append((path.stat().st_mtime, path, run_of(name.checkpoint)))
 
+        # A recently modified directory may be an aborted save or the download of an old checkpoint.
+        latest_complete = _latest_complete_by_run(job_directory)
         for position, (_, path, run) in enumerate(sorted(cached, reverse=True)):
             per_run[run] += 1
             if position < keep:
                 continue
-            if per_run[run] > keep or not (path / NOT_UPLOADED).exists():
+            is_superseded = per_run[run] > keep and path != latest_complete.get(run)
+            if is_superseded or not (path / NOT_UPLOADED).exists():
                 # First, so that a partial copy is never loaded.
                 (path / MANIFEST).unlink(missing_ok=True)
                 shutil.rmtree(path, ignore_errors=True)
+
+
+def _latest_complete_by_run(job_directory: Path) -> dict[str, Path]:
+    complete = []
+    for path in job_directory.iterdir():
+        name = parse_directory(path.name)
+        if name is not None and (path / MANIFEST).exists():
+            progress = (generation_of(name.checkpoint), name.step)
+            complete.append((progress, run_of(name.checkpoint), path))
+    return {run: path for _, run, path in sorted(complete)}
 
 
 def describe_location(listed: Listed) -> str:

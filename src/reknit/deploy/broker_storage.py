@@ -179,7 +179,11 @@ class BrokerStorage:
         return None
 
     def _is_complete(self, working: Path) -> bool:
-        """Return False if a cleanup of TMPDIR has deleted a part of the working directory."""
+        """Return False if a cleanup of TMPDIR has deleted a part of the working directory.
+
+        A block that the server has purged since the last copy looks the same. The store is then
+        used too, which loses the events since that copy instead of risking a gap in the log.
+        """
         return working.is_dir() and set(log_files(self._store)) <= set(log_files(working))
 
     def _create_working_directory(self) -> Path | None:

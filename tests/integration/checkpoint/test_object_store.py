@@ -4,6 +4,7 @@ listings.
 
 from __future__ import annotations
 
+import os
 import shutil
 import threading
 from collections.abc import Iterator
@@ -317,6 +318,16 @@ def test_local_only_checkpoint_is_used_until_later_generation_commits(server: Ob
     assert read_latest(ADDRESS, JOB, verify)[0].step == 15  # type: ignore[union-attr]
     mark_uploaded(ADDRESS, latest)
     assert describe_location(list_checkpoints(ADDRESS, JOB)[0]) == "uploaded and cached"
+
+
+def test_downloads_and_aborted_saves_do_not_evict_the_latest_checkpoint(tmp_path: Path) -> None:
+    save(tmp_path, 10)
+    latest = save(tmp_path, 20)
+    (latest / "not-uploaded").touch()
+    os.utime(latest, (0, 0))
+    (tmp_path / JOB / f"step-00000030-{RUN}-30").mkdir()
+    prune_cache(tmp_path / JOB, 2)
+    assert read_manifest(latest).step == 20
 
 
 def test_cache_pruning_keeps_checkpoints_that_were_never_uploaded(server: ObjectServer) -> None:

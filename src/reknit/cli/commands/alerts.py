@@ -56,7 +56,7 @@ def alerts(
         asyncio.run(for_each_event(settings, show, areas=["monitor"], follow=True))
         return
 
-    status, log = read_job(settings, _read)
+    status, log, broker_time = read_job(settings, _read)
     # The status keeps the event object of each active alert. Comparing by identity excludes equal
     # events from earlier occurrences of the same alert.
     raised = [
@@ -68,7 +68,9 @@ def alerts(
     if as_json:
         output.document([row_of(received) for received, _ in shown])
     elif shown:
-        rows = [_row(received, alert, status) for received, alert in shown]
+        rows = [
+            _row(received, alert, _state(alert, status, broker_time)) for received, alert in shown
+        ]
         output.table(("time", "state", "severity", "alert", "about", "reason", "suggestion"), rows)
     else:
         output.note("no active alerts")
@@ -122,8 +124,8 @@ def silence(
         asyncio.run(_silence(settings, name, about, duration, reason))
         return
 
-    status, _ = read_job(settings, _read)
-    rows = [entry for _, entry in sorted(status.silences.items()) if entry.until > time.time()]
+    status, _, broker_time = read_job(settings, _read)
+    rows = [entry for _, entry in sorted(status.silences.items()) if entry.until > broker_time]
     if as_json:
         output.document(rows)
     elif rows:
@@ -153,8 +155,8 @@ async def _silence(settings: Settings, name: str, about: str, seconds: float, re
         output.note(f"removed the silence for {target}")
 
 
-async def _read(reader: JobReader) -> tuple[Status, list[tuple[Received, Alert]]]:
-    """Return the job's status and all alert events in its event log."""
+async def _read(reader: JobReader) -> tuple[Status, list[tuple[Received, Alert]], float]:
+    """Return the job's status, all alert events in its event log, and the broker's Unix time."""
     status = Status(reader.job)
     log = []
     events: list[Received] = []
@@ -163,7 +165,7 @@ async def _read(reader: JobReader) -> tuple[Status, list[tuple[Received, Alert]]
         status = apply_event(status, received.event, now=0.0, wall=received.time, seq=received.seq)
         if isinstance(received.event, Alert):
             log.append((received, received.event))
-    return status, log
+    return status, log, time.monotonic() + reader.bus.clock_offset
 
 
 def _show(received: Received, *, as_json: bool) -> None:
@@ -172,17 +174,20 @@ def _show(received: Received, *, as_json: bool) -> None:
     if as_json:
         output.line(row_of(received))
         return
-    clock, state, severity, name, subject, reason, suggestion = _row(received, received.event)
+    alert = received.event
+    clock, state, severity, name, subject, reason, suggestion = _row(received, alert, alert.state)
     hint = f" ({suggestion})" if suggestion else ""
     output.data(f"{clock}  {state:<7} {severity:<8} {name} ({subject}): {reason}{hint}")
 
 
-def _row(received: Received, alert: Alert, status: Status | None = None) -> tuple[Any, ...]:
-    state: str = alert.state
-    if status is not None and alert.state == "raised":
-        until = silenced_until(status, alert.alert, alert.subject)
-        if until > time.time():
-            state = f"silenced until {_format_expiry(until)}"
+def _state(alert: Alert, status: Status, broker_time: float) -> str:
+    until = silenced_until(status, alert.alert, alert.subject)
+    if alert.state == "raised" and until > broker_time:
+        return f"silenced until {_format_expiry(until)}"
+    return alert.state
+
+
+def _row(received: Received, alert: Alert, state: str) -> tuple[Any, ...]:
     return (
         _format_time(received.time),
         state,

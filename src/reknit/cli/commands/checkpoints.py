@@ -363,7 +363,12 @@ def verify(
 def _manifest_fields(manifest: Manifest) -> dict[str, Any]:
     files = [{**msgspec.structs.asdict(stored), "file": stored.file} for stored in manifest.files]
     index, *chunks = files
-    return {**msgspec.structs.asdict(manifest), "index": index, "chunks": chunks}
+    # The output uses the stored names of the fields, and includes their defaults.
+    fields = {
+        field.encode_name: getattr(manifest, field.name)
+        for field in msgspec.structs.fields(manifest)
+    }
+    return {**fields, "index": index, "chunks": chunks}
 
 
 @group.command()
