@@ -137,6 +137,7 @@ class SavedState:
 
         Raises:
             CheckpointError: If no intact copy of a tensor can be read.
+            StateError: If a resize would lose a DTensor that only some ranks have saved.
         """
         templates = functools.cache(templates)
 
@@ -147,6 +148,8 @@ class SavedState:
             return dtensors.own_block(dtensors.placeholder(stored, template))
 
         needed = self.needed_tensors(own_block)
+        if self.resized and self.is_reshardable:
+            self._reject_partly_saved_tensors()
         cached = _select_for_cache(needed)
 
         def check(stored: StoredTensor) -> None:
@@ -196,6 +199,24 @@ class SavedState:
         self._cache.clear()
         self._shard_tables.clear()
         self._source.close()
+
+    def _reject_partly_saved_tensors(self) -> None:
+        """Raise ``StateError`` if another rank has saved a DTensor that the description lacks.
+
+        ``HeldModules`` saves no shards on a rank on which none has changed. To keep the cost
+        independent of the world size, this compares only the ranks whose shards this rank loads, or
+        the first rank with shards if it loads none.
+        """
+        ranks = list(self._shard_tables)
+        if not ranks:
+            ranks = [part.rank for part in self._source.parts if part.shard_table_size][:1]
+        paths = {stored.path for stored in self.description.tensors}.union(self.description.aliases)
+        for rank in ranks:
+            if missing := self._shard_table(rank).keys() - paths:
+                raise StateError(
+                    f"{min(missing)} cannot be resharded, because only some ranks have saved it",
+                    hint=f"run with {self.world_size} ranks",
+                )
 
     def _add_to_cache(self, stored: StoredTensor) -> None:
         pieces: dict[Block, torch.Tensor] = {}

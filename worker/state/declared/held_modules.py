@@ -172,7 +172,7 @@ class HeldModules:
         sharded = {name for name, tensor in tensors.items() if is_dtensor(tensor)}
         if changed & sharded:
             # A resize needs the shards of all ranks, including empty ones. Each rank decides alone,
-            # which assumes that an update of the module changes at least one shard on every rank.
+            # so `SavedState` rejects a resize if it finds that only some ranks have saved them.
             changed |= sharded
 
         self._unchanged_checksums[path] = {

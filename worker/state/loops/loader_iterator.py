@@ -18,11 +18,18 @@ import numpy as np
 import torch
 from torch.utils.data import DataLoader, get_worker_info
 
+from reknit.worker.process.script_misuse import warn_once
 from reknit.worker.state.declared import random_state
 from reknit.worker.state.declared.random_state import RandomState
 
 from . import skipping
 from .skipping import Observe, unobserved
+
+_FAILED_BATCH = (
+    "warning: a loop over a DataLoader may not resume exactly: a persistent worker raised an "
+    "exception while it loaded or prefetched a batch, so its RNG state was not recorded; fix the "
+    "failing sample, or set persistent_workers=False"
+)
 
 _PackedIndex = tuple[bool, Any]
 """Whether an index is encoded with msgpack, and the index or its encoding."""
@@ -81,6 +88,7 @@ class LoaderIterator:
         self._states_before_round = list(saved["workers"])
         self._seed_source = saved["seed_source"]
         self._is_first_epoch = is_first_epoch(saved)
+        self._has_failed_batch = False
 
         generator = loader.generator or torch.default_generator
         self._sampler = _RecordingSampler(skipping.index_sampler(loader), generator)
@@ -126,7 +134,13 @@ class LoaderIterator:
         A batch that raises is not counted. That is safe, because the error ends the loop, and the
         next epoch counts from zero again.
         """
-        batch, worker, generators = next(self._batches)
+        try:
+            batch, worker, generators = next(self._batches)
+        except StopIteration:
+            raise
+        except Exception:
+            self._has_failed_batch = True
+            raise
         starts_round = self.position - self._round_start == self._num_workers
         if starts_round:
             self._round_start = self.position
@@ -161,6 +175,9 @@ class LoaderIterator:
             with suppress(Exception):  # A DataLoader also discards the errors of these batches.
                 next(self)
         self._sampler.keep_oldest(self.position - self._round_start)
+        if self._has_failed_batch:
+            # Any rank prints this warning, because rank 0 may never load the failing sample.
+            warn_once(_FAILED_BATCH, _FAILED_BATCH)
 
     def state_dict(self) -> LoaderState:
         """Return the state at the start of the round that contains the latest batch.

@@ -9,7 +9,7 @@ import pytest
 import torch
 from torch import nn
 
-from reknit._utils.errors import CheckpointError
+from reknit._utils.errors import CheckpointError, StateError
 from reknit.checkpoint.description import Description, ShardGrid, StoredTensor
 from reknit.checkpoint.part_layout import Slice
 from reknit.worker.state import saved as saved_module
@@ -73,6 +73,21 @@ def test_weights_are_read_in_pieces_into_the_tensors_of_their_module() -> None:
     assert sum(sizes) == 2 * model.weight.nbytes + model.bias.nbytes
     assert received["weight"].data_ptr() == model.weight.data_ptr()
     assert torch.equal(model.weight, original.weight)
+
+
+def test_resize_rejects_a_tensor_that_only_another_rank_has_saved() -> None:
+    shard = StoredTensor("teacher", "uint8", (0,), "cpu", 0, sharded_like="teacher")
+    parts = [
+        append_metadata(
+            Part(step=1, rank=rank, world_size=2),
+            [Slice(rank, 0, 0, 0)],
+            Description(tensors=tensors, items={}),
+        )
+        for rank, tensors in enumerate([(), (shard,)])
+    ]
+    SavedState(Buffers(parts), 0, 2).verify(dict)
+    with pytest.raises(StateError, match="teacher cannot be resharded"):
+        SavedState(Buffers(parts), 0, 1).verify(dict)
 
 
 class Average:

@@ -20,7 +20,7 @@ from torchdata.stateful_dataloader import StatefulDataLoader
 
 from reknit._compat.torch_internals import stop_loader_processes
 from reknit.worker.state.declared import random_state
-from reknit.worker.state.loops import skipping
+from reknit.worker.state.loops import loader_iterator, skipping
 from reknit.worker.state.loops.loader_iterator import LoaderIterator, fresh_state
 from reknit.worker.state.loops.worker_loaders import WorkerLoaders
 from support.augmented_data import Augmented, EagerSampler, LazyBatches, draw_offset
@@ -187,6 +187,20 @@ def test_error_reaches_the_script_unless_its_batch_was_only_prefetched() -> None
         return first + last
 
     assert run(Attempt().epoch) == run(iter)
+
+
+@pytest.mark.parametrize(("broken", "warns"), [(-1, False), (10, True)])
+def test_failed_prefetch_causes_a_warning(
+    monkeypatch: pytest.MonkeyPatch, broken: int, warns: bool
+) -> None:
+    warnings: list[str] = []
+    monkeypatch.setattr(loader_iterator, "warn_once", lambda _, text: warnings.append(text))
+    loader = build(0, Augmented(broken=broken), batch_size=2, persistent_workers=True)
+    attempt = Attempt()
+    steps(attempt.epoch(loader), 2)
+    attempt.loaders.drain_and_save_idle_workers(active=())
+    stop_loader_processes(loader, iter(loader))
+    assert bool(warnings) == warns
 
 
 def test_rest_of_epoch_resumes_after_a_resize() -> None:
