@@ -121,9 +121,8 @@ def _on_event(
     """
     log_state = apply_event(state.log_state, event, input_.seq, input_.broker_time)
     log_state = restart_events.apply(log_state, event, input_.seq)
-    broker_time = max(
-        input_.broker_time, log_state.clock
-    )  # The broker's clock may have been set back.
+    # The broker's clock may have been set back.
+    broker_time = max(input_.broker_time, log_state.clock)
     log_state = growth.apply(state.log_state, log_state, event, broker_time)
     requests = runs.apply(state.runs, log_state, event, input_.seq, input_.broker_time)
     if requests is not state.runs:

@@ -48,9 +48,8 @@ class Notification:
 # recipients do not keep a stale alert.
 
 
-Muted = Mapping[
-    AlertKey, Notification
-]  # Active alerts whose notification was suppressed by a silence.
+# Active alerts whose notification was suppressed by a silence.
+Muted = Mapping[AlertKey, Notification]
 
 
 def apply_silences(

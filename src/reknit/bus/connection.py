@@ -554,10 +554,12 @@ class Subscriber:
         """Activate this subscription on a nats-py client.
 
         This is repeated whenever the client is replaced. A subscriber that is created while a new
-        client connects is activated on it twice, and the second call has no effect.
+        client connects is activated on it twice, and the second subscription replaces the first.
         """
-        if client is self._client:
-            return
+        # The first one cannot be kept, because nats-py discards it if a handshake fails.
+        if client is self._client and self._subscription is not None:
+            with contextlib.suppress(nats.errors.Error):
+                await self._subscription.unsubscribe()
         # nats-py treats 0 as no limit.
         max_messages = PENDING_MESSAGES if self._bounded else 0
         max_bytes = PENDING_BYTES if self._bounded else 0

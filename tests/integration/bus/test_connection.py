@@ -34,6 +34,24 @@ async def opened(endpoint: Endpoint, timeout: float = 10.0) -> AsyncIterator[Con
         await connection.close()
 
 
+@pytest.mark.parametrize("is_discarded", [False, True])
+async def test_second_activation_leaves_one_subscription(
+    endpoint: Endpoint, is_discarded: bool
+) -> None:
+    received: list[bytes] = []
+    async with opened(endpoint) as connection:
+        subject = connection.new_inbox()
+        subscriber = await connection.subscribe(subject, lambda msg: received.append(msg.data))
+        if is_discarded:  # nats-py does this after a failed handshake.
+            connection._client._subs.popitem()
+        await subscriber.activate(connection._client)
+        for data in (b"first", b"last"):
+            await connection.publish(subject, data)
+            await connection.round_trip(60.0)
+        await until(lambda: b"last" in received, "the last message")
+    assert received == [b"first", b"last"]
+
+
 async def test_wrong_password_fails_without_retry(broker: Broker) -> None:
     wrong = Endpoint(url=broker.endpoint.url, user="reknit", password="wrong")
     start_time = time.monotonic()

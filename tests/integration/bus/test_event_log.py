@@ -275,3 +275,15 @@ async def test_live_message_carries_previous_sequence_of_its_subject(endpoint: E
         await direct._connection.publish("live.reknit.j.world.changed", b"forged")
         await until(lambda: len(received) == 5, "the fifth message")
         assert live(received[4]) is None
+
+
+async def test_read_fails_if_the_log_is_replaced_meanwhile(endpoint: Endpoint) -> None:
+    async with Proxy(port_of(endpoint)) as proxy, event_logs(endpoint, proxy) as (event_log, _):
+        for name in ("w1", "w2"):
+            await event_log.append(WORLD, b"", {MSG_ID: name}, expect_last=None, deadline=soon())
+
+        def adopt_another_log(_stored: StoredMessage) -> None:
+            event_log._verifier.name = "another"
+
+        with pytest.raises(LogReplaced):
+            await event_log.read([WORLD], adopt_another_log, soon())

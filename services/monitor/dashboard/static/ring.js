@@ -8,7 +8,7 @@ const SIZE = 320, MIDDLE = SIZE / 2;
 const spokes = new Map(); // The SVG line of each worker in a large ring, which is reused across updates.
 let drawn = "", warned = new Set();
 
-export const isUnhealthy = worker => Boolean(worker.stuck_reason || worker.silent || ["dead", "lost", "refused", "unresponsive"].includes(worker.state));
+export const isUnhealthy = worker => Boolean(worker.stuck || worker.silent || ["dead", "lost", "refused", "unresponsive"].includes(worker.state));
 
 export function statusOf(worker, name) {
   if (isUnhealthy(worker)) return "unhealthy";
@@ -18,7 +18,7 @@ export function statusOf(worker, name) {
 
 function describe(name, worker) {
   const slots = worker.slots ? `, ${count(worker.slots, "slot")} at ${seconds(worker.slot_seconds)} each` : "";
-  return `${name}: ${worker.stuck_reason || worker.state}${slots}${worker.note ? `, ${worker.note}` : ""}`;
+  return `${name}: ${worker.stuck || worker.state}${slots}${worker.note ? `, ${worker.note}` : ""}`;
 }
 
 const position = (i, n, radius) => {

@@ -362,7 +362,7 @@ class Link:
         return fallback
 
     def release(self) -> None:
-        """Release the shared-memory buffer that `payload` returned, for the sender to reuse."""
+        """Release the shared-memory buffer from `borrow_payload`, for the sender to reuse."""
         if self._incoming is not None and self._payload_is_shared:
             self._payload_is_shared = False
             self._incoming.release()

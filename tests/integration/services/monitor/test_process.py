@@ -11,6 +11,7 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import httpx
 import pytest
@@ -245,3 +246,13 @@ async def test_port_in_use_is_logged_once_and_bound_when_free(
             holder.close()
             await until(lambda: bound_ports == [port], "the dashboard to start")
             assert port_file.read_text() == f"{port}\n"
+
+
+async def test_crash_of_the_dashboard_is_logged(monkeypatch: pytest.MonkeyPatch) -> None:
+    log = Mock()
+    error = RuntimeError("unexpected")
+    monkeypatch.setattr(server, "_log", log)
+    monkeypatch.setattr(server, "listen", Mock(side_effect=error))
+    async with server.serving(Starlette(), MonitorSettings(), Mock()):
+        await until(lambda: log.error.called, "the log message")
+    assert log.error.call_args.kwargs["exc_info"] is error
