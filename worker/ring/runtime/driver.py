@@ -201,6 +201,7 @@ class RingDriver:
 
                 if not self._handoff.is_lent or not self.state.is_ready_to_reduce:
                     # This thread sleeps now, so the ring thread takes over the loan, if any.
+                    self._handoff.revoke()
                     self.lock.wait()
                     continue
                 operation = self._handoff.borrow()
