@@ -210,7 +210,6 @@ class _InfiniteEpochs:
         self._iterators = []
         for rank in range(ranks):
             sampler = template if distributed is None else _copy_for_rank(template, rank)
-            self._sampling.seed_sampler(sampler, epoch=0)
             self._iterators.append(iter(sampler))
         self._iterator_epoch = 0
 

@@ -238,16 +238,14 @@ def test_infinite_batch_sampler_covers_all_ranks_of_its_sampler() -> None:
     assert batches[:2] == [list(itertools.islice(Endless(2, rank), 5)) for rank in range(2)]
 
 
-def test_generator_of_infinite_sampler_is_seeded() -> None:
-    class Unseeded(Sampler[int]):
+def test_infinite_sampler_keeps_the_seed_of_its_generator() -> None:
+    class Seeded(Sampler[int]):
         def __init__(self) -> None:
-            self.rng = random.Random()
+            self.rng = random.Random(3)
 
         def __iter__(self) -> Iterator[int]:
             while True:
                 yield self.rng.choice(ROWS)
 
-    first, second = (
-        SamplerOrder(DataLoader(ROWS, sampler=Unseeded()), len(ROWS), seed=0) for _ in range(2)
-    )
-    assert first.draw(1).batches == second.draw(1).batches
+    order = SamplerOrder(DataLoader(ROWS, sampler=Seeded()), len(ROWS), seed=0)
+    assert order.draw(0).batches == [[index] for index in itertools.islice(Seeded(), len(ROWS))]
