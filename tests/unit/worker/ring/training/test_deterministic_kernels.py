@@ -58,3 +58,9 @@ def test_contract_separates_the_device_type_from_its_model(monkeypatch: pytest.M
     monkeypatch.setattr(torch, "get_device_module", lambda _device: Backend)
     contract = numeric_contract([torch.empty(1), torch.empty(1, device="meta")])
     assert (contract["device"], contract["device_model"]) == ("cpu+meta", "Model 7")
+
+
+@pytest.mark.skipif(not hasattr(torch.backends.mkldnn, "matmul"), reason="needs fp32_precision")
+def test_contract_accepts_a_precision_for_one_backend(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("torch.backends.mkldnn.matmul.fp32_precision", "bf16")
+    assert "bf16" in numeric_contract()["mkldnn_fp32"]

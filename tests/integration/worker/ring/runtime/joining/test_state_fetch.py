@@ -259,3 +259,14 @@ def test_received_state_is_freed_after_loading(fake_run, syncing, monkeypatch):
     gc.collect()
     assert len(made) == 1
     wait_until(lambda: made[0]() is None)
+
+
+def test_next_source_gets_more_time_after_a_slow_copy():
+    fetcher = StateFetcher(exchange("w", slots=4))
+    waited = 1.5 * state_transfer._SOURCE_TIMEOUT
+    with pytest.raises(peer_connection.Broken, match="did not copy its state"):
+        fetcher._check_progress(3, 3, waited)
+
+    fetcher._check_progress(3, 3, waited)
+    with pytest.raises(peer_connection.Broken, match="is at step 2"):
+        fetcher._check_progress(2, 3, waited)
