@@ -175,7 +175,8 @@ class Forkserver:
                 )
             self._start(process, shared)
         except BaseException as error:
-            if isinstance(error, EOFError | ConnectionError):
+            # A standby is retried without a recovery, and the workers may still be running.
+            if spec.standby is None and isinstance(error, EOFError | ConnectionError):
                 self._lost = True
             out.close()
             err.close()

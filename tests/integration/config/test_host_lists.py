@@ -177,9 +177,10 @@ def test_unusable_source_is_reported(tmp_path: Path) -> None:
         asyncio.run(read(HostSource("file", str(tmp_path))))
 
 
-def test_hanging_script_is_killed_with_its_children(tmp_path: Path) -> None:
+@pytest.mark.parametrize("last_command", ["wait", "exit"])
+def test_hanging_script_is_killed_with_its_children(tmp_path: Path, last_command: str) -> None:
     pid_file = tmp_path / "pid"
-    hangs = script(tmp_path, f"sleep 1000 & echo $! > {pid_file}; wait")
+    hangs = script(tmp_path, f"sleep 1000 & echo $! > {pid_file}; {last_command}")
     with pytest.raises(UsageError, match=r"timed out after 0\.5 s"):
         asyncio.run(read(hangs, timeout=0.5))
     pid = int(pid_file.read_text())
