@@ -83,3 +83,9 @@ def test_show_counts_a_sharded_tensor_once_and_gradients_separately(checkpoint: 
 
 def test_show_omits_the_epoch_that_restart_mode_does_not_record(checkpoint: Path) -> None:
     assert "1 step completed" in show(checkpoint).splitlines()
+
+
+def test_json_uses_the_stored_name_of_the_term(checkpoint: Path) -> None:
+    document = json.loads(show(checkpoint, "--json"))
+    assert "term" in document
+    assert "ownership_term" not in document

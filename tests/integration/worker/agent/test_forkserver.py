@@ -35,13 +35,51 @@ if __name__ == "__main__":
         forkserver.stop(10.0)
 """
 
+REFUSED_FORKS = """
+import socket
+import pytest
+from reknit._compat import stdlib_internals
+from reknit.worker.agent.forkserver import Forkserver
+from reknit.worker.process.script_runner import WorkerSpec
 
-def test_forkserver_is_not_considered_dead_if_a_worker_exits_while_another_is_forked(
-    tmp_path: Path,
-) -> None:
+def fail_to_fork(standby):
+    spec = WorkerSpec(
+        "n-0", context="{}", script="unused.py", args=(), module=False, threads=1, standby=standby
+    )
+    with pytest.raises(ConnectionRefusedError):
+        forkserver.fork(spec)
+
+if __name__ == "__main__":
+    forkserver = Forkserver(mode="restart")
+    forkserver.ensure_running()
+    not_listening = socket.socket(socket.AF_UNIX)
+    not_listening.bind("")
+    address = stdlib_internals.switch_forkserver(not_listening.getsockname())
+    try:
+        fail_to_fork(standby="unused plan")
+        assert not forkserver.lost
+        fail_to_fork(standby=None)
+        assert forkserver.lost
+    finally:
+        stdlib_internals.switch_forkserver(address)
+        forkserver.stop(10.0)
+"""
+
+
+def run_script(tmp_path: Path, source: str) -> None:
     script = tmp_path / "agent.py"
-    script.write_text(EXIT_DURING_FORK)
+    script.write_text(source)
     result = subprocess.run(
         [sys.executable, script], capture_output=True, text=True, timeout=TIMEOUT, check=False
     )
     assert result.returncode == 0, result.stderr
+
+
+def test_forkserver_is_not_considered_dead_if_a_worker_exits_while_another_is_forked(
+    tmp_path: Path,
+) -> None:
+    run_script(tmp_path, EXIT_DURING_FORK)
+
+
+def test_failed_fork_of_a_standby_does_not_mark_the_forkserver_as_lost(tmp_path: Path) -> None:
+    run_script(tmp_path, REFUSED_FORKS)

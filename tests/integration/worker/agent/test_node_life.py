@@ -237,3 +237,20 @@ def test_agent_exits_when_context_variable_is_missing(tmp_path: Path) -> None:
     assert done.returncode == 2
     assert "REKNIT_AGENT is not set" in done.stderr
     assert json.dumps(done.stdout) == '""'
+
+
+FAILING_SAMPLES = """
+from reknit.worker.agent import procfs
+
+def fail(pids):
+    raise RuntimeError("sampling has failed")
+
+procfs.sample_all = fail
+"""
+
+
+def test_agent_exits_if_its_periodic_task_fails(make_agent: Make, tmp_path: Path) -> None:
+    (tmp_path / "sitecustomize.py").write_text(FAILING_SAMPLES)
+    agent = make_agent(FOREVER).submit().start({"PYTHONPATH": str(tmp_path)})
+    assert agent.wait() == 1
+    assert "sampling has failed" in agent.output()

@@ -5,6 +5,7 @@ started.
 from __future__ import annotations
 
 import importlib
+from contextlib import suppress
 from types import SimpleNamespace
 from typing import Any
 
@@ -131,3 +132,16 @@ def test_accumulation_of_one_prevents_growth_unless_declared(training: Training)
     )
     training.prepare(accumulate_grad_batches=1)
     assert training.usable.sizes == (1, 2, 4)
+
+
+def test_validation_interval_is_restored_if_the_loader_fails(training: Training) -> None:
+    training.prepare(val_check_interval=4)
+    handle: Any = SimpleNamespace(
+        batch_planner=BatchPlanner(Group(), lambda _: None), resizable=False
+    )
+    settings = BatchSettings(training.trainer, handle, declared_world_size=2)
+    with suppress(OSError), settings.creating_loader():
+        settings.adapt_to(training.loader)
+        assert training.trainer.val_check_interval == 1
+        raise OSError
+    assert training.trainer.val_check_interval == 4

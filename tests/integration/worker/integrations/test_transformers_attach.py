@@ -6,6 +6,7 @@ from __future__ import annotations
 
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 import torch
@@ -123,3 +124,26 @@ def test_size_is_fixed_when_the_sampler_depends_on_the_accumulation(
     trainer = create_trainer(tmp_path, train_sampling_strategy=sampling)
     reason = fixed_size_reason(trainer, trainer.get_train_dataloader(), BatchPlan(1, 8, 1))
     assert (reason is not None) == (sampling == "group_by_length")
+
+
+def test_eval_on_start_is_restored_if_a_resume_fails_before_its_first_epoch(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    import transformers
+
+    from reknit.worker.integrations.transformers import attachment
+
+    class Failing(transformers.TrainerCallback):
+        def on_train_begin(self, args: Any, *_: Any, **__: Any) -> None:
+            assert not args.eval_on_start
+            raise OSError("the callback has failed")
+
+    # Only a job can provide a saved state.
+    monkeypatch.setattr(attachment, "Training", lambda *_, **__: mock.Mock(resumes=True))
+    monkeypatch.setattr(attachment.resizing, "keep_global_batch", lambda _, loader, __: loader)
+    trainer = create_trainer(tmp_path, eval_on_start=True)
+    trainer.add_callback(attachment._Attachment(trainer, mock.Mock(), replay=False))
+    trainer.add_callback(Failing)
+    with pytest.raises(OSError, match="the callback has failed"):
+        trainer.train()
+    assert trainer.args.eval_on_start

@@ -260,12 +260,14 @@ def test_deliberately_dropped_gradient_is_allowed(capsys: pytest.CaptureFixture[
     assert capsys.readouterr().err == ""
 
 
-def two_optimizers(after: Callable[[Any, Any, Any], None], **more: Any) -> None:
+def two_optimizers(
+    after: Callable[[Any, Any, Any], None], optimizer: Any = torch.optim.SGD, **more: Any
+) -> None:
     """Train with a separate optimizer for the last layer, calling `after` at the end of each
     step.
     """
     model = net()
-    first, second = (torch.optim.SGD(model[n].parameters(), lr=0.1) for n in (0, 2))  # type: ignore[index]
+    first, second = (optimizer(model[n].parameters(), lr=0.1) for n in (0, 2))  # type: ignore[index]
     state = reknit.State(model=model, first=first, second=second)
     with reknit.join(state) as ring:
         for step in ring.steps(ROWS, micro_batch=8, slots=4, **more):
@@ -309,6 +311,24 @@ def test_accumulating_gradients_across_steps_is_rejected(after: Any) -> None:
         UsageError, match=r"second did not step in step 0, .* not included in step 1"
     ):
         two_optimizers(after)
+
+
+class WrappedSGD(torch.optim.Optimizer):
+    """A wrapper whose step hooks receive the inner optimizer."""
+
+    def __init__(self, parameters: Any, lr: float) -> None:
+        self.inner = torch.optim.SGD(parameters, lr=lr)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self.inner, name)
+
+    def step(self, closure: Any = None) -> Any:
+        return self.inner.step(closure)
+
+
+def test_lost_gradient_of_a_wrapped_optimizer_is_rejected() -> None:
+    with pytest.raises(UsageError, match="second did not step in step 0"):
+        two_optimizers(zeroes_after_its_step, WrappedSGD)
 
 
 @pytest.mark.parametrize("after", [zeroes_before_its_turn, never_zeroes])
