@@ -42,7 +42,7 @@ def test_run_completes_when_an_outdated_survivor_reconnects_first(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     assert [node.code for node in lose_log_twice().nodes] == [0, 0]
-    monkeypatch.setattr(terms, "registration", lambda _record, _spec: "now")
+    monkeypatch.setattr(terms, "decide_registration", lambda _record, _spec: "now")
     with pytest.raises(Violation, match="without a competitor"):
         lose_log_twice()
 

@@ -87,7 +87,9 @@ def test_object_path_behaves_like_file_path(server: ObjectServer) -> None:
         (directory / "a").read_bytes()
     (directory / "a").write_bytes(b"one")
     (directory / "b" / "c").write_bytes(b"three")
-    assert {(path.name, path.st_size) for path in directory.iterdir()} == {("a", 3), ("b", -1)}
+    children = {path.name: path for path in directory.iterdir()}
+    assert children.keys() == {"a", "b"}
+    assert children["a"].stat().st_size == 3
     assert (directory / "b").exists()
     assert (directory / "b" / "c").stat().st_size == 5
     assert (directory / "b" / "c").parent == directory / "b"

@@ -46,7 +46,7 @@ def test_alert_number_increments_per_incident() -> None:
 
 @pytest.mark.slow
 def test_persistent_condition_is_raised_and_cleared_once() -> None:
-    job = MonitoredJob("w1-0", "w2-0")
+    job = MonitoredJob("w1-0", "w2-0", checkpoint_every_seconds=86400.0)
     job.advance(5)
     job.publish(stuck("T stopped"))
     job.advance(600, steps=1)
@@ -155,7 +155,12 @@ def test_random_histories_give_paired_alerts_and_replay_to_same_status(seed: int
     # The run completed, so no alert other than job-failed may remain open.
     assert {alert for alert, _ in open_now} <= {"job-failed"}, open_now
     replayed = job.replayed(fresh()).status
-    times = {"world_changed_at": 0.0, "heartbeat_progress": (0, 0)}
+    times = {
+        "progressed_at": None,
+        "running_since": 0.0,
+        "world_changed_at": 0.0,
+        "heartbeat_progress": (0, 0),
+    }
     assert _plain(replayed, times) == _plain(job.state.status, times)
 
 

@@ -197,7 +197,7 @@ def test_no_predictive_alerts_under_normal_noise() -> None:
     fluctuate.
     """
     rng = random.Random(1)
-    job = MonitoredJob("w1-0", "w2-0", "w3-0", "w4-0")
+    job = MonitoredJob("w1-0", "w2-0", "w3-0", "w4-0", checkpoint_every_seconds=86400.0)
     for _ in range(600):
         job.free = (4000 + rng.randrange(400)) * MIB
         job.disks = {node: (5000 - rng.randrange(300)) * MIB for node in ("w1", "w2", "w3", "w4")}

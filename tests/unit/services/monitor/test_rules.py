@@ -304,7 +304,7 @@ def test_checkpoint_overdue_is_not_raised_while_checkpoints_are_committed() -> N
 
 @pytest.mark.slow
 def test_missed_heartbeats_of_a_worker_raise_one_alert() -> None:
-    job = MonitoredJob("w1-0", "w2-0")
+    job = MonitoredJob("w1-0", "w2-0", checkpoint_every_seconds=86400.0)
     job.advance(5)
     job.advance(9.5, silent=("w2-0",))  # A slow save can block heartbeats for this long.
     assert job.alert_log() == []

@@ -14,17 +14,22 @@ from reknit.events import WorkerFailed
 from reknit.worker.process.failure import Interrupted, is_script_error, one_line
 from reknit.worker.ring.training.ring_api import Ring
 from reknit.worker.ring.training.session import Session
+from reknit.worker.ring.training.step_loop import StepLoop
 
 
 class FakeLoop:
     """A fake step loop that records when it is left and closed."""
 
+    describe_failure = StepLoop.describe_failure
+
     def __init__(self, calls: list[Any]) -> None:
         self.driver = types.SimpleNamespace(
-            state=types.SimpleNamespace(incarnation=77, stopping=False)
+            worker="w", state=types.SimpleNamespace(incarnation=77, stopping=False)
         )
         self.index = 4
-        self.slots = types.SimpleNamespace(failed=1, samples=(8, 9))
+        self.slots = types.SimpleNamespace(
+            lifecycle=types.SimpleNamespace(failed_slot=1, samples=(8, 9))
+        )
         self._calls = calls
 
     def leave_loop(self, _reason: str) -> None:
@@ -42,7 +47,7 @@ def calls() -> list[Any]:
 @pytest.fixture
 def session(calls: list[Any]) -> Session:
     session = Session(None)
-    session._sink = types.SimpleNamespace(post=calls.append)
+    session._sink = types.SimpleNamespace(post=calls.append, close=lambda: None)
     session.loop = FakeLoop(calls)
     return session
 

@@ -36,7 +36,7 @@ def content_of(rows: dict[int, int]) -> DatasetFingerprint:
 )
 def test_minority_dataset_is_rejected(data: list[dict[int, int]], out: list[str]) -> None:
     workers = [
-        Worker(f"w{n}", 1, "a", n, "", content=content_of(rows)) for n, rows in enumerate(data)
+        Worker(f"w{n}", 1, "a", n, "", dataset=content_of(rows)) for n, rows in enumerate(data)
     ]
     found = minority_datasets(workers)
     assert [worker for worker, _ in found] == out

@@ -233,7 +233,7 @@ def test_workers_agree_on_start_of_initial_checks() -> None:
     memberships = [*["a b"] * 9, *["a b c"] * 6, *["a b"] * 5, *["a b c"] * 9]
     start_steps: dict[str, list[int | None]] = {}
     for worker, first in (("a", 0), ("c", 5)):
-        auditing = exchange(worker, slots=8, total=100).protocol.audit
+        auditing = exchange(worker, slots=8, total=100)._protocol.audit
         for step in range(first, len(memberships) - 1):
             here, then = (owned(*memberships[at].split()) for at in (step, step + 1))
             # After an abrupt membership change, the new worker first appears in the step itself.
@@ -260,7 +260,7 @@ def test_last_verified_step_is_not_before_worker_started() -> None:
     """The run resumes from a checkpoint at step 1000, and c joins in step 1005, whose slots are
     compared.
     """
-    auditing = exchange("a", slots=8, total=2000).protocol.audit
+    auditing = exchange("a", slots=8, total=2000)._protocol.audit
     assert auditing.last_verified_step(["a"], 1000) == 999
     for step in range(1000, 1005):
         auditing.advance_schedule(
@@ -279,7 +279,7 @@ def test_joining_worker_is_unproven_until_its_slot_is_compared() -> None:
         assert auditing.unproven
         driver._protocol.log.step = step
         if mine:
-            auditing.record(step, 0, 1, 1)
+            auditing.record_attempt(0, 1, 1, skipped=False)
         auditing.advance_schedule(
             Committed(
                 step,

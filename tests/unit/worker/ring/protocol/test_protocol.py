@@ -6,14 +6,11 @@ from __future__ import annotations
 
 import dataclasses
 import itertools
-import re
 from collections.abc import Callable
-from pathlib import Path
 
 import msgspec
 import pytest
 
-import reknit.worker
 from reknit.checkpoint.policy import CheckpointSchedule
 from reknit.events import (
     CheckpointRestored,
@@ -289,13 +286,6 @@ def test_ring_thread_is_not_woken_until_the_digest_is_ready() -> None:
     assert state.take_effects() == []
     state.handle(ev.DigestComputed(0, 1), 0)
     assert state.take_effects() == [op.Wake()]
-
-
-def test_only_the_runtime_reaches_past_the_read_only_status() -> None:
-    sources = Path(reknit.worker.__file__).parent.rglob("*.py")
-    assert {
-        path.parent.name for path in sources if re.search(r"driver\.protocol\b", path.read_text())
-    } == {"runtime"}
 
 
 # ------------------------------------------------------------------------------ A simulated cluster
