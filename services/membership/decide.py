@@ -18,7 +18,7 @@ from reknit.events import Event, JobFinished, NodeHeartbeat, ServerHeartbeat, Wo
 
 from . import runs, tracing
 from .event_handlers import apply_event
-from .local_state import Liveness, LocalObservations
+from .local_state import LivenessEvidence, LocalObservations
 from .observations import apply_heartbeats, has_new_report, note_event, record_disconnect
 from .probes import probe_workers
 from .publications import finished_event, publish, world_event
@@ -133,7 +133,7 @@ def _on_event(
     local = note_event(log_state, state.local, event, input_.now)
     local = tracing.record_trace_cause(log_state, local, event, input_.trace, input_.publisher_time)
     if log_state.run != state.log_state.run:
-        local = LocalObservations(Liveness(last_heartbeat=local.liveness.last_heartbeat))
+        local = LocalObservations(LivenessEvidence(last_heartbeat=local.liveness.last_heartbeat))
     return Decision(dataclasses.replace(state, log_state=log_state, local=local), wake=BATCH_DELAY)
 
 

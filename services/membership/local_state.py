@@ -54,7 +54,7 @@ class PendingProbe:
 
 
 @dataclasses.dataclass(frozen=True)  # With slots, `frozen.replace` would be slow.
-class Liveness:
+class LivenessEvidence:
     """The signs of life and of failure from which the failure detectors draw their evidence.
 
     Attributes:
@@ -164,7 +164,7 @@ class LocalObservations:
         clock_offset: The broker's clock minus the local monotonic clock, in seconds.
     """
 
-    liveness: Liveness = Liveness()
+    liveness: LivenessEvidence = LivenessEvidence()
     ring: RingTimers = RingTimers()
     restart: RestartObservations = RestartObservations()
     traces: PendingTraces = PendingTraces()
@@ -182,10 +182,10 @@ class LocalObservations:
 
 
 def node_key(node: str) -> str:
-    """Return the key of a node's agent in `Liveness`. Worker IDs cannot start with `@`."""
+    """Return the key of a node's agent in `LivenessEvidence`. Worker IDs cannot start with `@`."""
     return f"@{node}"
 
 
 def is_node_key(key: str) -> bool:
-    """Return whether a key in `Liveness` belongs to an agent."""
+    """Return whether a key in `LivenessEvidence` belongs to an agent."""
     return key.startswith("@")

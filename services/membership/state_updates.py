@@ -52,12 +52,12 @@ def update_local(state: MembershipState, **changes: Any) -> MembershipState:
 
 
 def with_liveness(local: LocalObservations, **changes: Any) -> LocalObservations:
-    """Return a copy of the observations with the given fields of `Liveness` replaced."""
+    """Return a copy of the observations with the given fields of `LivenessEvidence` replaced."""
     return frozen.replace(local, liveness=frozen.replace(local.liveness, **changes))
 
 
 def update_liveness(state: MembershipState, **changes: Any) -> MembershipState:
-    """Return a copy of the state with the given fields of `Liveness` replaced."""
+    """Return a copy of the state with the given fields of `LivenessEvidence` replaced."""
     return dataclasses.replace(state, local=with_liveness(state.local, **changes))
 
 

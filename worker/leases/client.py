@@ -12,7 +12,7 @@ import msgspec
 
 from reknit._utils.errors import ControlPlaneUnreachable, ShardsFailed, UsageError
 from reknit._utils.formatting import format_count
-from reknit.bus.bus import Received, Start
+from reknit.bus.bus import FollowFrom, Received
 from reknit.bus.bus_thread import BusThread
 from reknit.bus.follow import LogSubscription
 from reknit.config.child_process_env import WorkerContext
@@ -84,7 +84,7 @@ class LeaseClient:
         while True:
             try:
                 return self._bus.follow(
-                    self._on_event, job=self._context.job, areas=("lease",), from_seq=Start.NEW
+                    self._on_event, job=self._context.job, areas=("lease",), from_seq=FollowFrom.NEW
                 )
             except ControlPlaneUnreachable:
                 if self._session.leave_reason is not None:

@@ -167,7 +167,7 @@ class ServerTransfer:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class _Agreement:
+class _OfferAgreement:
     """The result of one exchange of offers within a group of workers."""
 
     slots: range  # This worker's slots.
@@ -192,11 +192,11 @@ class _Bandwidths:
         self, start_probe: Callable[[str, Sequence[BufferChunk], Buffer], ServerTransfer]
     ) -> None:
         self._start_probe = start_probe
-        self.results = plan.Measurements(links=None, servers={})
+        self.results = plan.ProbeResults(links=None, servers={})
 
     def merge(self, offers: Sequence[WorkerOffer]) -> None:
         """Adopt the results of all workers that are still valid."""
-        self.results = plan.Measurements.decode(plan.merge_measurements(offers))
+        self.results = plan.ProbeResults.decode(plan.merge_measurements(offers))
 
     def measure_links(self, peers: PeerCollectives, offers: Sequence[WorkerOffer]) -> float:
         """Return the bytes per second of the slowest link between the workers."""
@@ -268,7 +268,9 @@ class ServerExchange:
         self._report = report
         self._automatic = context.reduction == "auto"
         self._current_group: _WorkerGroup | None = None  # Set by `use`.
-        self._current_agreement: _Agreement | None = None  # Set by `agree`, and reset by `use`.
+        self._current_agreement: _OfferAgreement | None = (
+            None  # Set by `agree`, and reset by `use`.
+        )
         # Whether an agreement is due regardless of the connections.
         self._needs_agreement = not self._automatic
         self._bandwidths = _Bandwidths(self._start_probe)
@@ -297,7 +299,7 @@ class ServerExchange:
         return self._current_group
 
     @property
-    def _agreement(self) -> _Agreement:
+    def _agreement(self) -> _OfferAgreement:
         assert self._current_agreement is not None
         return self._current_agreement
 
@@ -374,7 +376,7 @@ class ServerExchange:
 
         common = {name: connections[name] for name in plan.common_servers(offers)}
         # The probes that determine the shares already need the agreed connections.
-        self._current_agreement = _Agreement(slots, workload, offers, common, shares={})
+        self._current_agreement = _OfferAgreement(slots, workload, offers, common, shares={})
         self._needs_agreement = False
         self._bandwidths.merge(offers)
         choice = self._choose(list(common))

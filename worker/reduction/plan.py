@@ -61,14 +61,14 @@ class ProbeResult(msgspec.Struct, frozen=True, array_like=True):
 
 
 @dataclasses.dataclass(slots=True)
-class Measurements:
+class ProbeResults:
     """The probe results that a worker has, which it sends as `WorkerOffer.measured`."""
 
     links: ProbeResult | None  # The slowest link between the workers, if it was measured.
     servers: dict[str, ProbeResult]
 
     @classmethod
-    def decode(cls, measured: Mapping[str, ProbeResult]) -> Measurements:
+    def decode(cls, measured: Mapping[str, ProbeResult]) -> ProbeResults:
         """Convert from the wire format."""
         servers = dict(measured)
         links = servers.pop(_LINKS, None)

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Any
+from typing import Any, TypedDict
 
 from . import restorable_sizes
 from .accumulation import declared_batch
@@ -32,6 +31,13 @@ _COUNTER_HINT = (
 )
 
 
+class SavedBatches(TypedDict, total=False):
+    """The part of a snapshot that belongs to :class:`BatchWatcher`. It is empty if not saved."""
+
+    update: list[Any] | None  # The fields of the usual `Update`, if it is known.
+    steps_at_epoch_end: bool  # Whether an epoch has ended with a shortened accumulation.
+
+
 class BatchWatcher:
     """Acts on the findings of a :class:`BatchMeter` for one training.
 
@@ -54,13 +60,13 @@ class BatchWatcher:
         # Whether a resumed epoch has ended inside an accumulation.
         self._has_missed_epoch_end = False
 
-    def state_dict(self) -> dict[str, Any]:
+    def state_dict(self) -> SavedBatches:
         """Return the measurements with which a later attempt compares its own."""
         update = self.meter.usual_update
         fields = None if update is None else list(update)
         return {"update": fields, "steps_at_epoch_end": self._has_short_last_update}
 
-    def resume(self, saved: SavedState, measured: Mapping[str, Any]) -> None:
+    def resume(self, saved: SavedState, measured: SavedBatches) -> None:
         """Continue from a saved state. ``measured`` is the saved result of :meth:`state_dict`."""
         self._saved_world_size = saved.world_size
         self._has_short_last_update = measured.get("steps_at_epoch_end", False)

@@ -6,16 +6,26 @@ There they all-reduce their ``Measurements``, from which each rank derives the s
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from reknit._utils.errors import UsageError
 
 from . import schedule
-from .live_state import Locate
+from .ddp.reduction_servers import RankServers
+from .declared.items import Items
+from .epoch_restriction import EpochRestriction
+from .final_save import FinalSave
+from .keep_best import KeepBest
+from .live_state import LiveState, Locate
 from .measurements import Measurements
-from .rank_components import RankComponents
+from .numerics.guard import NumericalGuard
 from .save_planner import SavePlanner
-from .snapshot_procedure import SnapshotKind
+from .snapshot_procedure import SnapshotKind, SnapshotProcedure
+from .snapshotter import RankSnapshotter
+from .step_tracker import StepTracker
 from .stop_sequence import StopSequence
-from .verification.resume_check import Conclusion
+from .verification.resume_check import Conclusion, ResumeCheck
+from .verification.step_recorder import StepRecorder
 
 
 class CoordinationPoints:
@@ -27,20 +37,37 @@ class CoordinationPoints:
         next_step: The step after which the next regular coordination point follows.
     """
 
-    def __init__(self, components: RankComponents) -> None:
-        self._components = components
-        self._resume_check = components.resume_check
-        self._snapshotter = components.snapshotter
-        self._steps = components.steps
-        self._guard = components.guard
-        self._planner = SavePlanner(self._snapshotter, self._guard)
-        self._stop = StopSequence(
-            group=components.group,
-            snapshotter=self._snapshotter,
-            step_recorder=components.step_recorder,
-            final_save=components.final_save,
-            stop_handshake=components.stop_handshake,
-        )
+    def __init__(
+        self,
+        *,
+        steps: StepTracker,
+        keep_best: KeepBest,
+        snapshotter: RankSnapshotter,
+        resume_check: ResumeCheck,
+        step_recorder: StepRecorder,
+        guard: NumericalGuard,
+        live_state: LiveState,
+        epoch_restriction: EpochRestriction,
+        final_save: FinalSave,
+        snapshot_procedure: SnapshotProcedure,
+        stop: StopSequence,
+        get_items: Callable[[], Items],
+        get_servers: Callable[[], RankServers | None],
+    ) -> None:
+        self._steps = steps
+        self._keep_best = keep_best
+        self._snapshotter = snapshotter
+        self._resume_check = resume_check
+        self._step_recorder = step_recorder
+        self._guard = guard
+        self._live_state = live_state
+        self._epoch_restriction = epoch_restriction
+        self._final_save = final_save
+        self._snapshot_procedure = snapshot_procedure
+        self._stop = stop
+        self._get_items = get_items
+        self._get_servers = get_servers
+        self._planner = SavePlanner(snapshotter, guard)
         self.next_step = 0
 
     @property
@@ -77,7 +104,7 @@ class CoordinationPoints:
         is_test_due = self._resume_check.is_test_due(self._step)
         postpone = self._planner.advance_wait(measured, is_test_due=is_test_due)
         plan = self._planner.plan(measured, postpone=postpone)
-        self._components.step_recorder.configure(
+        self._step_recorder.configure(
             plan.digest_interval, has_accelerator=measured.has_accelerator
         )
 
@@ -92,7 +119,7 @@ class CoordinationPoints:
         This is collective. If a resume test needs a replay first, this does not return.
         """
         if self._resume_check.conclude() is Conclusion.NEEDS_REPLAY:
-            self._components.final_save.wait()
+            self._final_save.wait()
             self._resume_check.restart()
 
     def _handle_events(self, reduced: Measurements) -> Measurements:
@@ -101,12 +128,12 @@ class CoordinationPoints:
         Returns:
             A copy in which ``stop_requested`` and ``writing`` reflect the last two.
         """
-        components = self._components
         if reduced.resume_mismatch:
             self.conclude_resume_check()
-        if reduced.servers_changed and components.servers is not None:
-            components.servers.agree()
-        after_resize = components.epoch_restriction.advance(reduced)
+        servers = self._get_servers()
+        if reduced.servers_changed and servers is not None:
+            servers.agree()
+        after_resize = self._epoch_restriction.advance(reduced)
         with self._steps.counter.saving():
             return self._snapshotter.advance_checkpoints(after_resize)
 
@@ -114,7 +141,6 @@ class CoordinationPoints:
         self, plan: schedule.SavePlan, locate: Locate, measured: Measurements, *, starts_test: bool
     ) -> None:
         """Take the snapshot that the plan or a resume test needs, and carry out a planned stop."""
-        components = self._components
         takes_snapshot = plan.snapshot or starts_test
         if takes_snapshot:
             # This wait is training time. If it hangs, the agent must remain free to save the
@@ -126,12 +152,12 @@ class CoordinationPoints:
                 self.conclude_resume_check()
             self._stop.prepare(plan, measured)
         if takes_snapshot:
-            evaluation = components.keep_best.take() if measured.evaluated else {}
+            evaluation = self._keep_best.take() if measured.evaluated else {}
             is_planned = plan.stop or starts_test
             with self._steps.counter.saving():
-                components.snapshot_procedure.take_snapshot(
-                    components.items,
-                    lambda: components.live_state.capture_and_validate(locate),
+                self._snapshot_procedure.take_snapshot(
+                    self._get_items(),
+                    lambda: self._live_state.capture_and_validate(locate),
                     checkpoint=plan.checkpoint,
                     evaluation=evaluation,
                     kind=SnapshotKind.PLANNED if is_planned else SnapshotKind.PERIODIC,

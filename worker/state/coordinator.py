@@ -10,22 +10,20 @@ import enum
 import socket
 import sys
 from collections.abc import Callable
-from contextlib import nullcontext, suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 
 from reknit.events import StepRanges, Workload
 from reknit.worker.process import agent_channel, rank_exit
+from reknit.worker.state.snapshots.parts import StepDigests
 
 from . import prepared_schedulers, schedule
 from .batch_watcher import BatchWatcher
-from .coordination_points import CoordinationPoints
 from .ddp.ordered_reduction import OrderedHooks
 from .declared.items import Items
 from .live_state import Locate
-from .measurement_collector import MeasurementCollector
 from .measurements import ResizeWindow
 from .options import Options
 from .rank_components import RankComponents
-from .result_saver import ResultSaver
 from .saved import SavedState
 from .trainings import label_candidates
 from .verification.verdict import Condition
@@ -43,9 +41,8 @@ class _Phase(enum.Enum):
 class Coordinator:
     """Schedules the snapshots and checkpoints of a ``reknit.State``, and resumes from them.
 
-    It is used only under ``reknit run``. All ranks must make the calls below in the same order,
-    because most of them can run collectives. :meth:`set_looping`, :meth:`report_difference` and the
-    ``note_*`` methods affect only this rank.
+    It is used only under ``reknit run``. All ranks must call the constructor and the methods that
+    are marked "Collective" in the same order. The other methods are rank-local.
 
     A *training* is an outermost ``state.loop()``, or one call of a Trainer. For example, a script
     that pretrains and then fine-tunes can have two. If it restarts during the second, the first is
@@ -72,24 +69,23 @@ class Coordinator:
     def __init__(self, agent: socket.socket, hooks: OrderedHooks, *, is_trainer: bool) -> None:
         components = RankComponents(agent, is_trainer=is_trainer)
         self._components = components
-        self._points = CoordinationPoints(components)
-        self._collector = MeasurementCollector(components)
-        self._results = ResultSaver(components, self._collector, self._points)
+        self._points = components.points
+        self._collector = components.collector
+        self._results = components.results
+        self._trainings = components.trainings
+        self._keep_best = components.keep_best
+        self._milestones = components.milestones
         self._hooks = hooks
         self._has_started = False
         rank_exit.add_handler(self._before_exit)
 
-        # The components that the loops use directly.
+        # The loops and Trainers drive these themselves, at points that only they can identify.
         self.group = components.group
-        self.trainings = components.trainings
         self.optimizer_steps = components.optimizer_steps
         self.bucket_orders = components.bucket_orders
-        self.keep_best = components.keep_best
-        self.milestones = components.milestones
         self.batch_planner = components.batch_planner
         self.guard = components.guard
         self.epoch_restriction = components.epoch_restriction
-        self.sigterm = components.stop_handshake.sigterm
 
     @property
     def _phase(self) -> _Phase:
@@ -97,19 +93,36 @@ class Coordinator:
             return _Phase.STOPPED
         if not self._has_started:
             return _Phase.BEFORE_FIRST_TRAINING
-        return _Phase.SKIPPING if self.trainings.is_skipped else _Phase.TRAINING
+        return _Phase.SKIPPING if self._trainings.is_skipped else _Phase.TRAINING
 
     @property
     def batches(self) -> BatchWatcher:
         """The watcher of the current training's global batch size."""
         return self._components.batches
 
+    @property
+    def is_training_skipped(self) -> bool:
+        """Whether the current training had finished before the restart."""
+        return self._trainings.is_skipped
+
+    @property
+    def num_earlier_trainings(self) -> int:
+        """The number of recorded trainings before the current one."""
+        return len(self._trainings.earlier)
+
+    def protecting_workers(self, loader: object) -> AbstractContextManager[None]:
+        """Make the ``DataLoader`` workers that start in this context ignore a deferred SIGTERM."""
+        return self._components.stop_handshake.sigterm.protecting_workers(loader)
+
     def set_resize_window(self, window: Callable[[], ResizeWindow]) -> None:
         """Register the function that returns when this rank's open loops allow a resize."""
         self._collector.set_resize_window(window)
 
     def start_training(self, items: Items, options: Options) -> SavedState | None:
-        """Start the next training, and return the state to restore, if any."""
+        """Start the next training, and return the state to restore, if any.
+
+        Collective.
+        """
         components = self._components
         components.switch_items(items)
         previous_phase = self._phase
@@ -121,13 +134,13 @@ class Coordinator:
         if previous_phase is not _Phase.BEFORE_FIRST_TRAINING:
             self.group.renew()
             self._results.save_held()
-            self.trainings.start_next(options.max_trainings)
+            self._trainings.start_next(options.max_trainings)
             components.losses.start_training(self.step)
         else:  # A Trainer creates the coordinator before it has wrapped its model.
             components.connect_servers(self._hooks)
         self._has_started = True
 
-        self.trainings.labels.start(label_candidates(items))
+        self._trainings.labels.start(label_candidates(items))
         self.guard.start_training(items)
         components.snapshotter.start_training(options.snapshot_every)
         self._points.start_training()
@@ -144,7 +157,7 @@ class Coordinator:
     def hold_final_state(self, locate: Locate, *, on_all_ranks: bool) -> None:
         """Copy the state of a training that ends without a checkpoint.
 
-        This is collective only if ``on_all_ranks``.
+        Collective, if ``on_all_ranks``.
         """
         is_exiting = self._components.inbox.is_terminating or sys.is_finalizing()
         if is_exiting or self._phase in (_Phase.SKIPPING, _Phase.STOPPED):
@@ -152,15 +165,18 @@ class Coordinator:
         self._results.hold(locate, on_all_ranks=on_all_ranks)
 
     def end_training(self) -> None:
-        """Release the items, so that the script can free their memory. This is not collective."""
+        """Release the items, so that the script can free their memory."""
         self._components.switch_items(Items({}))
         self.guard.end_training()
 
     def prepare_trainer(self) -> bool:
-        """Read the batch plan of the next training, and return whether it has a saved state."""
+        """Read the batch plan of the next training, and return whether it has a saved state.
+
+        Collective.
+        """
         if self._has_started:
-            number = self.trainings.number + 1
-            has_saved_state = self.trainings.is_skipped
+            number = self._trainings.number + 1
+            has_saved_state = self._trainings.is_skipped
             if has_saved_state:
                 self.group.renew()
         else:
@@ -174,8 +190,8 @@ class Coordinator:
 
         Only the first call has an effect.
         """
-        if not self.trainings.is_skipped:
-            self.milestones.restored(self.step)
+        if not self._trainings.is_skipped:
+            self._milestones.restored(self.step)
 
     def report_difference(self, reason: str) -> None:
         """Report that the resume differs on this rank.
@@ -229,14 +245,17 @@ class Coordinator:
     @property
     def has_workload(self) -> bool:
         """Whether :meth:`set_workload` has been called."""
-        return self.milestones.workload is not None
+        return self._milestones.workload is not None
 
     def set_workload(self, workload: Workload) -> None:
-        """Set the workload that this rank's milestones report. This is not collective."""
-        self.milestones.workload = workload
+        """Set the workload that this rank's milestones report."""
+        self._milestones.workload = workload
 
     def offer_resize(self, locate: Locate, *, resumable: bool) -> None:
-        """Save and stop before an epoch's first batch if a resize is waiting for that point."""
+        """Save and stop before an epoch's first batch if a resize is waiting for that point.
+
+        Collective.
+        """
         if self._phase is _Phase.STOPPED or not self.epoch_restriction.is_active:
             return
         if schedule.allows_deferred_resize(
@@ -247,7 +266,10 @@ class Coordinator:
             )
 
     def inner_loop_starts(self, locate: Locate, *, resumable: bool) -> None:
-        """Perform a waiting save before an epoch, since an accumulation may end with an epoch."""
+        """Perform a waiting save before an epoch, since an accumulation may end with an epoch.
+
+        Collective.
+        """
         if self._points.awaits_optimizer_step and self._phase is not _Phase.STOPPED:
             self._points.coordinate(
                 locate, self._collector.measure_at_boundary(resumable=resumable)
@@ -255,7 +277,7 @@ class Coordinator:
 
     def discard_evaluation(self) -> None:
         """Discard an unsaved value of the ``--keep-best`` metric, before the weights change."""
-        self.keep_best.discard()
+        self._keep_best.discard()
 
     def iteration_starts(self, item: object) -> None:
         """Record the item that a loop is about to yield. The innermost loop yields the batch."""
@@ -273,6 +295,8 @@ class Coordinator:
     ) -> None:
         """Record a step that the host has launched, and save the state if that is due.
 
+        Collective.
+
         Args:
             locate: Returns the current position of the loops.
             irregular: Whether earlier steps do not predict the duration of this one, as at the
@@ -285,6 +309,16 @@ class Coordinator:
         if components.stop_handshake.has_stopped:
             return
 
+        step = self._count_step(irregular=irregular)
+        # The resume check compares the digests, so they are recorded first.
+        digests = components.step_recorder.record_step(step)
+        self._verify_step(step, is_later_epoch=is_later_epoch)
+        # Saving is last, because the verification can schedule a resume test or restart the ranks.
+        self._coordinate_if_due(locate, step, digests, irregular=irregular, resumable=resumable)
+
+    def _count_step(self, *, irregular: bool) -> int:
+        """Advance the step counter, and return the number of the launched step."""
+        components = self._components
         components.final_save.mark_needed()
         if irregular:
             components.steps.use_device(components.items.device())
@@ -293,23 +327,37 @@ class Coordinator:
         self.guard.step_completed(step)
         if irregular:
             components.steps.wait_for_device()
+        return step
 
-        digests = components.step_recorder.record_step(step)
+    def _verify_step(self, step: int, *, is_later_epoch: bool) -> None:
+        """Advance the resume check, and conclude it after its last step. Collective."""
+        components = self._components
         components.resume_check.step_completed(step, is_later_epoch=is_later_epoch)
         if step == components.resume_check.last_step:
             self._points.conclude_resume_check()
 
-        evaluated = resumable and self.keep_best.is_pending
+    def _coordinate_if_due(
+        self,
+        locate: Locate,
+        step: int,
+        digests: StepDigests | None,
+        *,
+        irregular: bool,
+        resumable: bool,
+    ) -> None:
+        """Run a coordination point if one must follow this step. Collective."""
+        components = self._components
+        evaluated = resumable and self._keep_best.is_pending
         confirms_digests = components.step_recorder.needs_confirmation(step)
         is_scheduled = step >= self._points.next_step or components.resume_check.is_test_due(step)
         if not (irregular or evaluated or confirms_digests or is_scheduled):
             return
 
-        delay_warning = self.keep_best.explaining_delay() if evaluated else nullcontext()
+        delay_warning = self._keep_best.explaining_delay() if evaluated else nullcontext()
         with delay_warning:
             measured = self._collector.measure_at_boundary(resumable=resumable)
         if resumable and measured.evaluated and not measured.evaluated_on_all:
-            raise self.keep_best.missing_on_some_ranks()
+            raise self._keep_best.missing_on_some_ranks()
         if confirms_digests and digests is not None:
             components.step_recorder.store_confirmed(step, digests)
         self._points.coordinate(locate, measured)
@@ -317,15 +365,19 @@ class Coordinator:
     def outer_iteration_completed(self, locate: Locate, *, resumable: bool) -> None:
         """Write a checkpoint after an epoch, if a rank has logged the metric of ``--keep-best``.
 
+        Collective.
+
         The arguments are those of :meth:`step_completed`.
         """
-        if self._phase is _Phase.STOPPED or not resumable or not self.keep_best.metric:
+        if self._phase is _Phase.STOPPED or not resumable or not self._keep_best.metric:
             return
-        if self.group.is_true_on_any(self.keep_best.is_pending):
+        if self.group.is_true_on_any(self._keep_best.is_pending):
             self._points.coordinate(locate, self._collector.measure_at_boundary(resumable=True))
 
     def loop_ended(self, locate: Locate, *, resumable: bool) -> None:
         """Write and commit a checkpoint after an outermost ``state.loop()`` has finished.
+
+        Collective.
 
         Args:
             locate: Returns the current position of the loops.
@@ -338,7 +390,10 @@ class Coordinator:
         self._results.save(locate, resumable=resumable)
 
     def finish_saving(self) -> None:
-        """Complete the saves that are in progress, because the script is leaving its loop."""
+        """Complete the saves that are in progress, because the script is leaving its loop.
+
+        Collective.
+        """
         if self._phase is _Phase.STOPPED:
             return
         if self._components.resume_check.awaits_verdict:
@@ -359,9 +414,9 @@ class Coordinator:
                 "the training loop was left early, so reknit's latest checkpoint may be older "
                 "than the final weights"
             )
-        if self.trainings.is_skipped:
+        if self._trainings.is_skipped:
             error = (
-                f"the script ended after training {self.trainings.number}, but the saved run had "
+                f"the script ended after training {self._trainings.number}, but the saved run had "
                 "started another one; after a restart, a script must start the same trainings, "
                 "including the finished ones; if it has omitted one, the files that it wrote "
                 "since the restart may contain the weights of another training"

@@ -12,6 +12,7 @@ from .agent_inbox import AgentInbox
 from .batch_planner import BatchPlanner
 from .batch_watcher import BatchWatcher
 from .checkpoints.rank_checkpoints import Checkpoints
+from .coordination_points import CoordinationPoints
 from .ddp.bucket_order import BucketOrders
 from .ddp.ordered_reduction import OrderedHooks
 from .ddp.reduction_servers import RankServers
@@ -25,14 +26,17 @@ from .history_requests import HistoryRequests
 from .keep_best import KeepBest
 from .live_state import LiveState
 from .loss_watcher import LossWatcher
+from .measurement_collector import MeasurementCollector
 from .milestones import Milestones
 from .numerics.guard import NumericalGuard
+from .result_saver import ResultSaver
 from .snapshot_procedure import SnapshotProcedure
 from .snapshots.replicated import ReplicatedSnapshots
 from .snapshotter import RankSnapshotter
 from .state_search import StateSearch
 from .step_tracker import StepTracker
 from .stop_handshake import StopHandshake
+from .stop_sequence import StopSequence
 from .training_starter import TrainingStarter
 from .trainings import Trainings
 from .verification.resume_check import ResumeCheck
@@ -40,11 +44,11 @@ from .verification.step_recorder import StepRecorder
 
 
 class RankComponents:
-    """The long-lived objects that ``Coordinator`` and ``CoordinationPoints`` operate.
+    """The long-lived objects that ``Coordinator`` operates.
 
     The constructor is collective. It creates the objects in layers, each of which uses only the
-    earlier ones: the counters, the storage, the checks, the stop handling, and finally the objects
-    that start a training and take its snapshots.
+    earlier ones: the counters, the storage, the checks, the stop handling, the objects that start a
+    training and take its snapshots, and finally those that run the coordination points.
 
     Args:
         agent: The socket to the agent.
@@ -70,6 +74,7 @@ class RankComponents:
         self._init_checks()
         self._init_stopping()
         self._init_start_and_snapshots()
+        self._init_coordination()
 
     def switch_items(self, items: Items) -> None:
         """Continue with the items of another training. This is not collective.
@@ -208,6 +213,73 @@ class RankComponents:
             inbox=self.inbox,
             keep_best=self.keep_best,
             batch_planner=self.batch_planner,
+        )
+
+    def _init_coordination(self) -> None:
+        """Create the components that run the coordination points and save a training's result.
+
+        They receive getters for the attributes that are replaced when a training starts.
+        """
+        stop = StopSequence(
+            group=self.group,
+            snapshotter=self.snapshotter,
+            step_recorder=self.step_recorder,
+            final_save=self.final_save,
+            stop_handshake=self.stop_handshake,
+        )
+        self.points = CoordinationPoints(
+            steps=self.steps,
+            keep_best=self.keep_best,
+            snapshotter=self.snapshotter,
+            resume_check=self.resume_check,
+            step_recorder=self.step_recorder,
+            guard=self.guard,
+            live_state=self.live_state,
+            epoch_restriction=self.epoch_restriction,
+            final_save=self.final_save,
+            snapshot_procedure=self.snapshot_procedure,
+            stop=stop,
+            get_items=lambda: self.items,
+            get_servers=lambda: self.servers,
+        )
+        self.collector = MeasurementCollector(
+            group=self.group,
+            steps=self.steps,
+            optimizer_steps=self.optimizer_steps,
+            bucket_orders=self.bucket_orders,
+            keep_best=self.keep_best,
+            memory=self.memory,
+            checkpoints=self.checkpoints,
+            snapshotter=self.snapshotter,
+            losses=self.losses,
+            resume_check=self.resume_check,
+            step_recorder=self.step_recorder,
+            guard=self.guard,
+            live_state=self.live_state,
+            inbox=self.inbox,
+            stop_handshake=self.stop_handshake,
+            context=self.context,
+            get_items=lambda: self.items,
+            get_batches=lambda: self.batches,
+            get_servers=lambda: self.servers,
+        )
+        self.results = ResultSaver(
+            group=self.group,
+            steps=self.steps,
+            trainings=self.trainings,
+            keep_best=self.keep_best,
+            memory=self.memory,
+            checkpoints=self.checkpoints,
+            snapshotter=self.snapshotter,
+            resume_check=self.resume_check,
+            guard=self.guard,
+            live_state=self.live_state,
+            final_save=self.final_save,
+            snapshot_procedure=self.snapshot_procedure,
+            context=self.context,
+            collector=self.collector,
+            points=self.points,
+            get_items=lambda: self.items,
         )
 
     def _on_step_completed(self, step: int) -> None:

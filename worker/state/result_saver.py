@@ -5,15 +5,25 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from reknit._utils.errors import CheckpointError
+from reknit.config.child_process_env import WorkerContext
 
 from .checkpoints.job_result import ResultOutcome
+from .checkpoints.rank_checkpoints import Checkpoints
 from .coordination_points import CoordinationPoints
-from .live_state import Locate
+from .declared.items import Items
+from .final_save import FinalSave
+from .group import Group
+from .keep_best import KeepBest
+from .live_state import LiveState, Locate
 from .measurement_collector import MeasurementCollector
 from .measurements import Measurements
-from .rank_components import RankComponents
-from .snapshot_procedure import SnapshotKind
-from .trainings import RankState, fits_in_memory
+from .numerics.guard import NumericalGuard
+from .snapshot_procedure import SnapshotKind, SnapshotProcedure
+from .snapshots.replicated import ReplicatedSnapshots
+from .snapshotter import RankSnapshotter
+from .step_tracker import StepTracker
+from .trainings import RankState, Trainings, fits_in_memory
+from .verification.resume_check import ResumeCheck
 
 
 class ResultSaver:
@@ -26,18 +36,40 @@ class ResultSaver:
 
     def __init__(
         self,
-        components: RankComponents,
+        *,
+        group: Group,
+        steps: StepTracker,
+        trainings: Trainings,
+        keep_best: KeepBest,
+        memory: ReplicatedSnapshots,
+        checkpoints: Checkpoints,
+        snapshotter: RankSnapshotter,
+        resume_check: ResumeCheck,
+        guard: NumericalGuard,
+        live_state: LiveState,
+        final_save: FinalSave,
+        snapshot_procedure: SnapshotProcedure,
+        context: WorkerContext,
         collector: MeasurementCollector,
         points: CoordinationPoints,
+        get_items: Callable[[], Items],
     ) -> None:
-        self._components = components
+        self._group = group
+        self._steps = steps
+        self._trainings = trainings
+        self._keep_best = keep_best
+        self._memory = memory
+        self._checkpoints = checkpoints
+        self._snapshotter = snapshotter
+        self._resume_check = resume_check
+        self._guard = guard
+        self._live_state = live_state
+        self._final_save = final_save
+        self._snapshot_procedure = snapshot_procedure
+        self._context = context
         self._collector = collector
         self._points = points
-        self._group = components.group
-        self._trainings = components.trainings
-        self._guard = components.guard
-        self._keep_best = components.keep_best
-        self._steps = components.steps
+        self._get_items = get_items
 
     def save(self, locate: Locate, *, resumable: bool) -> None:
         """Save the live state. :meth:`Coordinator.loop_ended` describes the arguments."""
@@ -46,7 +78,7 @@ class ResultSaver:
         evaluation = self._keep_best.take() if measured.evaluated else {}
         self._keep_best.warn_if_unused()
         self._save_result(
-            lambda: self._components.live_state.capture_and_validate(locate),
+            lambda: self._live_state.capture_and_validate(locate),
             measured,
             evaluation=evaluation,
             kind=SnapshotKind.RESULT if resumable else SnapshotKind.RESULT_NEEDING_LAST_STEP,
@@ -55,9 +87,7 @@ class ResultSaver:
 
     def hold(self, locate: Locate, *, on_all_ranks: bool) -> None:
         """Copy the live state. With ``on_all_ranks``, this is collective and may roll back."""
-        self._trainings.hold(
-            lambda: self._components.live_state.copy(locate, on_all_ranks=on_all_ranks)
-        )
+        self._trainings.hold(lambda: self._live_state.copy(locate, on_all_ranks=on_all_ranks))
         if on_all_ranks:
             self._roll_back_if_faulty()
 
@@ -79,25 +109,18 @@ class ResultSaver:
                 lambda: final_state, measured, evaluation={}, kind=SnapshotKind.RESULT
             )
 
-        if self._group.is_true_on_all(
-            fits_in_memory(self._components.checkpoints.unsaved_final_bytes)
-        ):
+        if self._group.is_true_on_all(fits_in_memory(self._checkpoints.unsaved_final_bytes)):
             return
-        if not self._components.final_save.wait():
+        if not self._final_save.wait():
             raise CheckpointError(
                 f"failed to save the final state of training {self._trainings.number}, which "
                 "cannot remain in memory",
-                hint=(
-                    f"check that {self._components.context.checkpoint_dir} is available and has "
-                    "free space"
-                ),
+                hint=(f"check that {self._context.checkpoint_dir} is available and has free space"),
             )
 
     def _conclude_resume_check_if_due(self, measured: Measurements) -> None:
         """Publish a verdict at the end of a training. A resume test may restart the ranks here."""
-        if measured.resume_mismatch or self._components.resume_check.ends_with_loop(
-            self._steps.launched
-        ):
+        if measured.resume_mismatch or self._resume_check.ends_with_loop(self._steps.launched):
             self._points.conclude_resume_check()
 
     def _save_result(
@@ -109,20 +132,17 @@ class ResultSaver:
         kind: SnapshotKind,
     ) -> None:
         """Save the final state of a training. See :meth:`SnapshotProcedure.take_snapshot`."""
-        components = self._components
-        components.final_save.start(
-            measured, checkpoint_step=components.snapshotter.last_checkpoint.step
-        )
+        self._final_save.start(measured, checkpoint_step=self._snapshotter.last_checkpoint.step)
         with self._steps.counter.saving():
-            components.snapshot_procedure.take_snapshot(
-                components.items,
+            self._snapshot_procedure.take_snapshot(
+                self._get_items(),
                 read,
                 checkpoint=True,
                 evaluation=evaluation,
                 kind=kind,
             )
-            self._trainings.record_final_checkpoint(components.checkpoints.newest_directory)
-            components.memory.wait_for_replication()
-            outcome = components.checkpoints.finish_result()
-            components.final_save.end(is_saved=outcome is not ResultOutcome.RETRYING)
+            self._trainings.record_final_checkpoint(self._checkpoints.newest_directory)
+            self._memory.wait_for_replication()
+            outcome = self._checkpoints.finish_result()
+            self._final_save.end(is_saved=outcome is not ResultOutcome.RETRYING)
             self._group.exit_barrier()

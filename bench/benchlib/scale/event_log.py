@@ -34,7 +34,7 @@ from benchlib.scale.long_run import (
 from harness.sandbox import Sandbox
 from reknit import events as ev
 from reknit._utils.errors import ControlPlaneUnreachable
-from reknit.bus.bus import Bus, Start
+from reknit.bus.bus import Bus, FollowFrom
 from reknit.config.child_process_env import ENDPOINT, to_env
 from reknit.deploy.job_reader import ACTIVE_RUN, run_service
 from reknit.deploy.service_health import SERVICES
@@ -177,7 +177,9 @@ class _Starts:
             await bus.serve(run_service(JOB), endpoint, reply_with_run)
         await bus.serve("membership", "ping", reply_with_run)
         events: asyncio.Queue[ev.Event] = asyncio.Queue()
-        await bus.follow(lambda received: events.put_nowait(received.event), from_seq=Start.NEW)
+        await bus.follow(
+            lambda received: events.put_nowait(received.event), from_seq=FollowFrom.NEW
+        )
         (self._directory / spec.script).write_text(_SCRIPT)
         (self._directory / "endpoint.json").write_text(to_env(bus.endpoint))
         flags = [

@@ -54,7 +54,7 @@ REGISTRATION_GRACE_SECONDS = 60.0
 ANNOUNCE_INTERVAL = 1.0
 
 
-class _Change(NamedTuple):
+class _MemberChange(NamedTuple):
     """The next members of a ring, and the explanation of the change."""
 
     members: tuple[Member, ...]
@@ -133,7 +133,7 @@ def _announce_retry(
     if log_state.world is not None and log_state.world.retry_at == retry_at:
         return None
     return msgspec.structs.replace(
-        _make_world_event(state, verdict, _Change(log_state.members), paused=True),
+        _make_world_event(state, verdict, _MemberChange(log_state.members), paused=True),
         reason=(
             "the script failed again without progress, so training pauses for "
             f"{log_state.ring_attempt.pause:.0f} s"
@@ -166,7 +166,7 @@ def _propose_change(state: MembershipState, verdict: Verdict, now: float) -> Wor
         quarantined = {}
         members = next_members(log_state, verdict.gone, joiners=admitted)
 
-    change = _Change(members, descriptions.describe_departures(log_state, verdict))
+    change = _MemberChange(members, descriptions.describe_departures(log_state, verdict))
     if not verdict.gone and is_ring_rebuild_due(log_state, local, verdict, now):
         change = _rebuild(log_state, admitted)
 
@@ -200,7 +200,7 @@ def _must_resume_to_save(log_state: LogState, verdict: Verdict) -> bool:
     return needs_final_checkpoint(log_state, log_state.members_except(verdict.gone))
 
 
-def _rebuild(log_state: LogState, admitted: Sequence[Worker]) -> _Change:
+def _rebuild(log_state: LogState, admitted: Sequence[Worker]) -> _MemberChange:
     """Return the change that repairs a ring in which a link broke, although no worker died."""
     link_history = log_state.links.history.after(log_state.members, log_state.breaks)
     partitioned = _partitioned_members(log_state, link_history)
@@ -213,7 +213,7 @@ def _rebuild(log_state: LogState, admitted: Sequence[Worker]) -> _Change:
         evidence = partition_evidence(
             partitioned, {member.worker for member in members}, link_history
         )
-        return _Change(members, clauses, evidence, partitioned)
+        return _MemberChange(members, clauses, evidence, partitioned)
 
     if rerouting is not None:
         clauses.append(rerouting)
@@ -221,7 +221,7 @@ def _rebuild(log_state: LogState, admitted: Sequence[Worker]) -> _Change:
         make_evidence("ring", report.peer, report.worker, report.error)
         for report in log_state.breaks
     )
-    return _Change(members, clauses, evidence)
+    return _MemberChange(members, clauses, evidence)
 
 
 def _partitioned_members(log_state: LogState, link_history: LinkHistory) -> tuple[str, ...]:
@@ -277,7 +277,7 @@ def _propose_new_ring(
     clauses = descriptions.describe_departures(log_state, verdict)
     clauses.append(f"{started}: {len(present)} of {expected} workers registered")
     clauses += descriptions.describe_state_holders(state_holders)
-    return _make_world_event(state, verdict, _Change(members, clauses))
+    return _make_world_event(state, verdict, _MemberChange(members, clauses))
 
 
 def _propose_pause(
@@ -296,7 +296,7 @@ def _propose_pause(
     if not is_due:
         return None
 
-    change = _Change(members, descriptions.describe_departures(log_state, verdict))
+    change = _MemberChange(members, descriptions.describe_departures(log_state, verdict))
     return _make_world_event(state, verdict, change, paused=True)
 
 
@@ -348,7 +348,7 @@ def final_membership(state: MembershipState) -> WorldChanged | None:
 
 
 def _make_world_event(
-    state: MembershipState, verdict: Verdict, change: _Change, *, paused: bool = False
+    state: MembershipState, verdict: Verdict, change: _MemberChange, *, paused: bool = False
 ) -> WorldChanged:
     """Return the event for a change. With `paused`, the job pauses even if it has a quorum."""
     log_state = state.log_state

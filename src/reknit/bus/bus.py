@@ -68,14 +68,14 @@ from .request_reply import RequestServer, request, request_once
 from .server_advisories import ServerAdvisories
 from .streams import LEDGER, LOG_NAME, LOG_SEQUENCE
 
-__all__ = ["Bus", "Received", "Start"]
+__all__ = ["Bus", "FollowFrom", "Received"]
 
 _SELECTORS = {*AREAS, *map(kind_of, Event.__subclasses__())} - {"heartbeat"}
 
 _log = log.get("bus")
 
 
-class Start(enum.IntEnum):
+class FollowFrom(enum.IntEnum):
     """The special starting points of `Bus.follow`. Sequence numbers start at 1."""
 
     NEW = 0  # Only the messages that are published from now on.
@@ -375,7 +375,7 @@ class Bus:
         *,
         job: str = "*",
         areas: Sequence[str] | None = None,
-        from_seq: Start | int = Start.BEGINNING,
+        from_seq: FollowFrom | int = FollowFrom.BEGINNING,
         abridged: bool = False,
         timeout: float = 10.0,
     ) -> LogSubscription:
@@ -390,11 +390,11 @@ class Bus:
             areas: Event categories from `events.AREAS`, or single event types such as
                 `worker.failed`. None selects all categories except `results`, whose events are
                 large.
-            from_seq: A `Start`, or a later sequence number of the event log. Only
-                `Start.BEGINNING` delivers stored ledger records.
-            abridged: Whether `Start.BEGINNING` omits old ledger records, old periodic events and
-                the settled attempts of restart mode. See the `backlog` module.
-            timeout: Timeout in seconds for finding the end of the event log with `Start.NEW`.
+            from_seq: A `FollowFrom`, or a later sequence number of the event log. Only
+                `FollowFrom.BEGINNING` delivers stored ledger records.
+            abridged: Whether `FollowFrom.BEGINNING` omits old ledger records, old periodic events
+                and the settled attempts of restart mode. See the `backlog` module.
+            timeout: Timeout in seconds for finding the end of the event log with `FollowFrom.NEW`.
         """
         filters = self._filters(job, areas)
 
@@ -411,7 +411,7 @@ class Bus:
                         exc_info=error,
                     )
 
-        deadline = time.monotonic() + timeout if from_seq == Start.NEW else math.inf
+        deadline = time.monotonic() + timeout if from_seq == FollowFrom.NEW else math.inf
         backlog = Backlog(self._event_log, self._ledger, filters, deadline)
         first_seq = await self._deliver_backlog(backlog, sink, from_seq, abridged=abridged)
 
@@ -437,7 +437,7 @@ class Bus:
         self,
         backlog: Backlog,
         sink: Callable[[StoredMessage], None],
-        from_seq: Start | int,
+        from_seq: FollowFrom | int,
         *,
         abridged: bool,
     ) -> int:
@@ -447,13 +447,13 @@ class Bus:
             The sequence number of the event log at which the subscription takes over.
         """
         match from_seq:
-            case Start.BEGINNING:
+            case FollowFrom.BEGINNING:
                 if backlog.selects_records or abridged:
                     # If the log is replaced, the subscription delivers the new one from its start.
                     with contextlib.suppress(LogReplaced):
                         await backlog.read(sink, abridged=abridged)
                 return backlog.log_end.next_in(self._event_log)
-            case Start.NEW:
+            case FollowFrom.NEW:
                 await backlog.find_end()
                 return backlog.log_end.next_in(self._event_log)
             case _:

@@ -30,7 +30,7 @@ from reknit._utils.periodic import until_next_period
 from reknit.config.child_process_env import Endpoint
 from reknit.events import Event, Heartbeat
 
-from .bus import Bus, Received, Start
+from .bus import Bus, FollowFrom, Received
 from .follow import LogSubscription
 
 # Extra seconds to wait beyond a call's own timeout before the bus thread is considered hung.
@@ -150,7 +150,7 @@ class BusThread:
         *,
         job: str = "*",
         areas: Sequence[str] | None = None,
-        from_seq: Start | int = Start.BEGINNING,
+        from_seq: FollowFrom | int = FollowFrom.BEGINNING,
     ) -> LogSubscription:
         """Subscribe to events, and return once `callback` has received all stored events.
 

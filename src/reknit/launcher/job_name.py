@@ -14,9 +14,7 @@ from pathlib import Path
 import msgspec
 
 from reknit._utils import output
-from reknit._utils.errors import ReknitError, RunFailed
-from reknit.checkpoint.deadline import call_with_retries, call_within
-from reknit.checkpoint.local_cache import list_checkpoints
+from reknit.checkpoint.deadline import call_with_retries
 from reknit.checkpoint.object_store import storage_path
 from reknit.config.home import Home, JobDirectory
 from reknit.config.settings import Settings
@@ -28,7 +26,6 @@ from .claim_files import AcquiredClaim, acquire_claim, current_invocation
 from .requeue import (
     find_allocation,
 )
-from .run_spec import LaunchSpec
 from .user_script import Script
 
 
@@ -62,18 +59,10 @@ class ReservedName:
 
 
 class JobNamer:
-    """Names the job of a command, and leaves records by which a repeated command finds that job.
+    """Chooses and reserves the name of a command's job.
 
-    Call `reserve`, `apply_to`, `record_start` and `record_exit` in this order. A node that receives
-    the name from a rendezvous host skips `reserve`. There are two kinds of records:
-
-    * A marker file in the job's directory exists until the command succeeds. It lets a later
-      identical command suggest resuming that job.
-    * Under Slurm, a claim file assigns this invocation to a job, so that the command resumes
-      automatically after a requeue. `requeue.choose_claim` has the rules.
-
-    Attributes:
-        reserved: The result of `reserve`, or None if it has not been called.
+    Under Slurm, a claim file assigns this invocation to a job, so that the command receives the
+    same name after a requeue. `requeue.choose_claim` has the rules.
     """
 
     def __init__(
@@ -84,75 +73,19 @@ class JobNamer:
         home: Home,
         locks: contextlib.ExitStack,
     ) -> None:
-        self.reserved: ReservedName | None = None
         self._settings = settings
         self._rdzv_id = flags.job
         self._rendezvous = flags.rendezvous
         self._script = script
         self._home = home
         self._locks = locks
-        self._command = _encode_command(settings, script)
-        self._marker = f"unfinished-{hashlib.sha256(self._command).hexdigest()[:16]}"
-
-    @property
-    def _slurm_claim(self) -> AcquiredClaim | None:
-        return self.reserved.slurm_claim if self.reserved else None
+        self._command = encode_command(settings, script)
 
     def reserve(self) -> ReservedName:
-        """Choose the job's name, which may write a claim file, or create and lock a directory.
-
-        Prints a notice if the command could resume an unfinished job instead.
-        """
+        """Choose the job's name, which may write a claim file, or create and lock a directory."""
         if explicit_name := self._settings.job.job:
-            reserved = ReservedName(explicit_name, resumes=True)
-        else:
-            reserved = self._reserve_in_allocation() or self._reserve_default_name()
-        self.reserved = reserved
-
-        if not reserved.resumes and self._settings.checkpoint.resume == "auto":
-            # The notice must not keep a job from starting.
-            with contextlib.suppress(ReknitError, OSError):
-                notice = call_within(
-                    lambda: self._describe_unfinished_run(reserved.name), self._home.root
-                )
-                if notice is not None:
-                    output.note(notice)
-        return reserved
-
-    def has_created(self, directory: JobDirectory) -> bool:
-        """Return whether `reserve` has created a job's directory."""
-        return self.reserved is not None and self.reserved.created_directory == directory
-
-    def apply_to(self, launch: LaunchSpec, *, host_resumes: bool) -> LaunchSpec:
-        """Return the command's configuration with the resume behavior that its name implies.
-
-        `host_resumes` is True if the host of the rendezvous resumes the job.
-        """
-        resumes = self.reserved.resumes if self.reserved else bool(self._settings.job.job)
-        # A claim replaces Slurm's ID as the run's identity. With that ID, a command would be
-        # skipped if an identical one has completed.
-        identity = self._settings.job.run_id if self._slurm_claim else launch.identity
-        return dataclasses.replace(launch, auto_resume=resumes or host_resumes, identity=identity)
-
-    def record_start(self, directory: JobDirectory) -> None:
-        """Mark the job as an unfinished job of this command."""
-        with contextlib.suppress(OSError):
-            (directory.path / self._marker).touch()
-
-    def record_exit(self, directory: JobDirectory, code: int) -> None:
-        """Record that the run has completed or failed, if the launcher's exit code shows that."""
-
-        def record() -> None:
-            if self._slurm_claim is not None:
-                self._slurm_claim.mark_ended()
-            if code == 0:
-                for marker in directory.path.glob("unfinished-*"):
-                    marker.unlink(missing_ok=True)
-
-        if code in (0, RunFailed.exit_code):
-            # A failure to write the records must not change the run's exit code.
-            with contextlib.suppress(ReknitError, OSError):
-                call_within(record, directory.path)
+            return ReservedName(explicit_name, resumes=True)
+        return self._reserve_in_allocation() or self._reserve_default_name()
 
     def _reserve_default_name(self) -> ReservedName:
         """Return the name of a job without `--job` or a Slurm claim.
@@ -215,24 +148,8 @@ class JobNamer:
         name = name_from(f"{self._script.stem}-{allocation.job_id}", suffix)
         return ReservedName(name, resumes=acquired.claim.resumes, slurm_claim=acquired)
 
-    def _describe_unfinished_run(self, own_name: str) -> str | None:
-        """Return a notice about the latest other job of this command that can be resumed."""
-        markers = (self._home.root / "jobs").glob(f"*/{self._marker}")
-        jobs = [JobDirectory(marker.parent) for marker in markers]
-        for job in sorted(jobs, key=lambda job: job.last_used_at, reverse=True):
-            if job.name == own_name or job.claimed():
-                continue
-            for listed in list_checkpoints(job.checkpoint_dir(), job.name, timeout=0.0):
-                if listed.manifest is not None:
-                    return (
-                        "starting at step 0, but an unfinished run of this command has a "
-                        f"checkpoint at step {listed.manifest.step}; to resume that run, add "
-                        f"--job {job.name}"
-                    )
-        return None
 
-
-def _encode_command(settings: Settings, script: Script) -> bytes:
+def encode_command(settings: Settings, script: Script) -> bytes:
     """Serialize what determines the training.
 
     Sizes and addresses are omitted, because a requeue can change them.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import dataclasses
 import os
 import shutil
 import uuid
@@ -17,9 +18,10 @@ from reknit.config.settings import Settings
 from reknit.deploy import rendezvous
 
 from . import accelerate_config
-from .job_name import JobNamer
+from .command_records import CommandRecords
+from .job_name import JobNamer, ReservedName
 from .launcher import Launcher
-from .run_spec import build_launch_spec, key_for, locate_control_plane, take_secret
+from .run_spec import LaunchSpec, build_launch_spec, key_for, locate_control_plane, take_secret
 from .user_script import find
 
 
@@ -33,14 +35,19 @@ def run_node(settings: Settings, script_name: str, args: tuple[str, ...]) -> int
 
     with contextlib.ExitStack() as stack:
         namer = JobNamer(settings, flags, script, home, stack)
+        records = CommandRecords(settings, script, home)
+        # This remains None on a node that receives the name from the rendezvous host.
+        reserved: ReservedName | None = None
 
         def reserve_name() -> tuple[str, bool]:
+            nonlocal reserved
             reserved = namer.reserve()
+            records.suggest_resume(reserved)
             return reserved.name, reserved.resumes
 
         if flags.rendezvous is None:
             rendezvous_role = None
-            directory = home.job(namer.reserve().name)
+            name, _resumes = reserve_name()
         else:
             rendezvous_role = rendezvous.locate(
                 flags.rendezvous,
@@ -50,9 +57,11 @@ def run_node(settings: Settings, script_name: str, args: tuple[str, ...]) -> int
                 home=home,
                 host=settings.node.host,
             )
-            directory = home.job(rendezvous_role.job)
+            name = rendezvous_role.job
+        directory = home.job(name)
+        job = reserved or ReservedName(name, resumes=bool(settings.job.job))
 
-        is_new_job = not directory.path.exists() or namer.has_created(directory)
+        is_new_job = not directory.path.exists() or job.created_directory == directory
         location = locate_control_plane(settings, home, directory, rendezvous_role)
         key = key_for(home, location, directory.name)
         if key is not None:
@@ -73,11 +82,11 @@ def run_node(settings: Settings, script_name: str, args: tuple[str, ...]) -> int
                 rendezvous_role=rendezvous_role,
             )
             host_resumes = rendezvous_role is not None and rendezvous_role.resumes
-            launch = namer.apply_to(launch, host_resumes=host_resumes)
+            launch = _with_resume_behavior(launch, settings, job, host_resumes=host_resumes)
             launcher = Launcher(launch, directory, location, screen)
-            namer.record_start(directory)
+            records.record_start(directory)
             code = asyncio.run(launcher.run())
-            namer.record_exit(directory, code)
+            records.record_exit(directory, code, job.slurm_claim)
             return code
         finally:
             screen.close()
@@ -86,6 +95,16 @@ def run_node(settings: Settings, script_name: str, args: tuple[str, ...]) -> int
             has_joined_run = launcher is not None and launcher.has_joined_run
             if is_new_job and not has_joined_run and not directory.is_broker_locked:
                 shutil.rmtree(directory.path, ignore_errors=True)
+
+
+def _with_resume_behavior(
+    launch: LaunchSpec, settings: Settings, job: ReservedName, *, host_resumes: bool
+) -> LaunchSpec:
+    """Return `launch` with the resume behavior of the job's name and of the rendezvous host."""
+    # A claim replaces Slurm's ID as the run's identity. With that ID, a command would be skipped
+    # if an identical one has completed.
+    identity = settings.job.run_id if job.slurm_claim else launch.identity
+    return dataclasses.replace(launch, auto_resume=job.resumes or host_resumes, identity=identity)
 
 
 def _interpret_settings(settings: Settings) -> tuple[Settings, torchrun_flags.TorchrunConfig]:

@@ -60,7 +60,7 @@ _STORAGE_LIMITS = dict.fromkeys(("mem_storage", "disk_storage", "streams", "cons
 _STATE_FILE = "authority.json"
 
 
-class Holder(msgspec.Struct, kw_only=True):
+class CredentialsHolder(msgspec.Struct, kw_only=True):
     """A machine or user to which a credentials file is issued. See `Key` for the fields."""
 
     role: Role
@@ -96,7 +96,7 @@ class Authority(msgspec.Struct, kw_only=True):
     seed: str
     # One issuer, or the old and the new one during a rotation.
     issuers: list[Issuer]
-    holders: dict[str, Holder] = {}
+    holders: dict[str, CredentialsHolder] = {}
 
     def add(
         self,
@@ -129,7 +129,7 @@ class Authority(msgspec.Struct, kw_only=True):
                 ),
             )
 
-        self.holders[name] = Holder(
+        self.holders[name] = CredentialsHolder(
             role=role, job=job, url=url, days=days, expires=int(time.time()) + days * DAY
         )
 

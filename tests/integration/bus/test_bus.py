@@ -11,7 +11,7 @@ import pytest
 from reknit._utils import msgpack_codec
 from reknit._utils.errors import ControlPlaneUnreachable, ReknitError, StaleWorld, UsageError
 from reknit.bus import outbox
-from reknit.bus.bus import Bus, Received, Start
+from reknit.bus.bus import Bus, FollowFrom, Received
 from reknit.config.child_process_env import Endpoint
 from reknit.events import (
     Alert,
@@ -400,9 +400,9 @@ async def test_reads_wait_for_broker_restart(broker: Broker) -> None:
         with pytest.raises(ControlPlaneUnreachable):
             await bus.backlog(timeout=0.2)
         with pytest.raises(ControlPlaneUnreachable):
-            await bus.follow(lambda _received: None, from_seq=Start.NEW, timeout=0.0)
+            await bus.follow(lambda _received: None, from_seq=FollowFrom.NEW, timeout=0.0)
         following = asyncio.create_task(
-            bus.follow(lambda _received: None, from_seq=Start.NEW, timeout=30.0)
+            bus.follow(lambda _received: None, from_seq=FollowFrom.NEW, timeout=30.0)
         )
         reading = asyncio.create_task(bus.backlog(timeout=30.0))
         lookup = asyncio.create_task(bus.last("j", WorldChanged, timeout=30.0))

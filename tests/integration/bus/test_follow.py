@@ -20,7 +20,7 @@ from nats.aio.msg import Msg
 from reknit._utils import msgpack_codec
 from reknit.bus import connection as connection_module
 from reknit.bus import follow as follow_module
-from reknit.bus.bus import Bus, Received, Start
+from reknit.bus.bus import Bus, FollowFrom, Received
 from reknit.bus.connection import choose_server
 from reknit.config.child_process_env import Endpoint
 from reknit.events import Event, RingBroken, WorkerStarted, WorldChanged
@@ -72,7 +72,7 @@ async def test_follower_starts_at_given_sequence_or_at_end(endpoint: Endpoint) -
         late: list[Received] = []
         await bus.follow(late.append, from_seq=4)
         new: list[Received] = []
-        await bus.follow(new.append, from_seq=Start.NEW)
+        await bus.follow(new.append, from_seq=FollowFrom.NEW)
         future: list[Received] = []
         await bus.follow(future.append, from_seq=7)
         assert numbers(late) == [4, 5]

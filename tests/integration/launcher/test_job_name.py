@@ -14,6 +14,7 @@ from reknit.checkpoint.manifest import Manifest, StoredFile, write_manifest
 from reknit.config.home import Home
 from reknit.config.resolve import resolve
 from reknit.config.torchrun_flags import interpret
+from reknit.launcher.command_records import CommandRecords
 from reknit.launcher.job_name import JobNamer
 from reknit.launcher.user_script import Script
 
@@ -91,12 +92,16 @@ def test_concurrent_commands_receive_different_names(tmp_path: Path) -> None:
 def test_unfinished_run_is_reported_until_it_completes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
+    def records(*args: str) -> CommandRecords:
+        script = Script(Path("/train.py"), "", args, "train.py")
+        return CommandRecords(resolve({}, {}, tmp_path), script, Home(tmp_path))
+
     def notice(*args: str) -> str:
-        namer(tmp_path, *args).reserve()
+        records(*args).suggest_resume(namer(tmp_path, *args).reserve())
         return capfd.readouterr().err
 
     monkeypatch.delenv("SLURM_JOB_ID")
-    first = namer(tmp_path)
+    first = records()
     job = Home(tmp_path).job("earlier")
     job.make()
     first.record_start(job)
@@ -108,8 +113,8 @@ def test_unfinished_run_is_reported_until_it_completes(
     write_manifest(path, manifest)
     with job.lock_node_name("node"):
         assert not notice(), "the job is running"
-    first.record_exit(job, 143)
+    first.record_exit(job, 143, slurm_claim=None)
     assert "step 134; to resume that run, add --job earlier" in notice()
     assert not notice("--other")
-    first.record_exit(job, 0)
+    first.record_exit(job, 0, slurm_claim=None)
     assert not notice()

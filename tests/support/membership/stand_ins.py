@@ -20,7 +20,7 @@ import sys
 from pathlib import Path
 from typing import Any, Self
 
-from reknit.bus.bus import Bus, Received, Start
+from reknit.bus.bus import Bus, FollowFrom, Received
 from reknit.config.child_process_env import Endpoint
 from reknit.events import (
     AgentJoined,
@@ -88,7 +88,7 @@ async def worker(options: dict[str, Any]) -> None:
             generation = world.generation
 
     latest: WorldChanged | None = None
-    await bus.follow(on_event, job=options["job"], areas=["world"], from_seq=Start.NEW)
+    await bus.follow(on_event, job=options["job"], areas=["world"], from_seq=FollowFrom.NEW)
     register()
     while True:
         inside = latest is not None and latest.generation == generation

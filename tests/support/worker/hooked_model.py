@@ -125,7 +125,7 @@ def collect(
     sums.set_trailer(
         slot,
         flat.make_trailer(
-            values, has_gradients, slot=slot, buffer_scale=weight, loss=1.5, loss_weight=4
+            values, has_gradients, slot=slot, buffer_scale=weight, loss=1.5, slot_weight=4
         ),
     )
     (total,) = sums.finish(Blocks(), flat.shape)

@@ -15,7 +15,7 @@ from reknit.job.status.exit_status import describe_exit_code, signal_name
 
 from .actions import Post, PrintMessage
 from .inputs import Dying, Exited, ForkFailed
-from .state import AgentDecision, AgentState, Participation, WorkerRecord
+from .state import AgentDecision, AgentState, ProcessParticipation, WorkerRecord
 
 # --- Restart backoff ---
 
@@ -312,4 +312,4 @@ def _apply_restart_policy(
 
 def _reset_record(record: WorkerRecord) -> WorkerRecord:
     """Return the record without the flags that describe the process that has exited."""
-    return replace(record, participation=Participation(), stop_reason=None, respawn=False)
+    return replace(record, participation=ProcessParticipation(), stop_reason=None, respawn=False)

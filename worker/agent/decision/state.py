@@ -43,7 +43,7 @@ and scripts may run to their end. `failing`: the run failed.
 
 
 @dataclass(frozen=True, slots=True)
-class Participation:
+class ProcessParticipation:
     """The part that a worker's current process has in the job. A restart resets all fields.
 
     A ring worker registers, and then receives a role. An eviction clears the role and sets
@@ -129,7 +129,7 @@ class WorkerRecord:
     pid: int = 0
     device: int = 0
     forked_at: float = 0.0
-    participation: Participation = Participation()
+    participation: ProcessParticipation = ProcessParticipation()
     stall: StallState = field(default_factory=StallState)
     error: str | None = None
     stop_reason: str | None = None

@@ -50,7 +50,7 @@ _LOSS_STATS_BYTES = 24
 class _LossStats(NamedTuple):
     """The loss statistics of a trailer, which the all-reduce sums over the slots."""
 
-    weight: float = 0.0  # Of the slots that produced a loss or a gradient.
+    contributed_weight: float = 0.0  # Of the slots that produced a loss or a gradient.
     loss_sum: float = 0.0  # The losses, each multiplied by its weight.
     loss_weight: float = 0.0  # Of the slots that reported a loss.
 
@@ -187,8 +187,9 @@ class FlatPacker:
         gradient_dtype: The precision of the main gradient section.
 
     Attributes:
-        parameters: The trained parameters, in the order of their registration.
-        gradient_layout: The positions of their gradients. It is replaced when the layout changes.
+        parameters_in_model_order: The trained parameters, in the order of their registration.
+        gradient_layout: The positions of their gradients, in the reverse order. It is replaced
+            when the layout changes.
         buffers: The buffers of the tracked modules.
         shape: The description of a whole flat buffer that the workers exchange and compare.
     """
@@ -202,7 +203,7 @@ class FlatPacker:
         self._versions_at_slot_start: list[int] = []
         self._selection = _TrainedParameters(tracked)
         self.buffers = ModuleBuffers(tracked, slots)
-        self.parameters: list[torch.nn.Parameter] = []
+        self.parameters_in_model_order: list[torch.nn.Parameter] = []
         self._build_layout(tracked.trained())
 
     def _build_layout(self, trained: list[tuple[str, torch.nn.Parameter]]) -> None:
@@ -211,7 +212,7 @@ class FlatPacker:
         This always assigns a new ``shape`` object, by which `LayoutFollower` detects the change.
         """
         kept = {id(parameter) for _, parameter in trained}
-        for parameter in self.parameters:
+        for parameter in self.parameters_in_model_order:
             if id(parameter) not in kept:
                 # Otherwise an optimizer would apply the stale gradient again.
                 parameter.grad = None
@@ -219,13 +220,13 @@ class FlatPacker:
         self._trained = trained
         self._selection.set_layout(kept)
         self._buffers_version = self.buffers.version
-        self.parameters = [parameter for _, parameter in trained]
+        self.parameters_in_model_order = [parameter for _, parameter in trained]
         # Backward reaches the last layers first, so in this order the first chunks are complete
         # early.
         self._in_buffer_order = trained[::-1]
         layout = GradientLayout([p for _, p in self._in_buffer_order], self._gradient_dtype)
         self.gradient_layout = layout
-        self._trailer = _Trailer(self.buffers, len(self.parameters), layout.nbytes)
+        self._trailer = _Trailer(self.buffers, len(self.parameters_in_model_order), layout.nbytes)
 
         sections = [*layout.sections, *self._trailer.sections]
         specs = [
@@ -295,7 +296,7 @@ class FlatPacker:
 
     def drop_gradients(self) -> None:
         """Set the gradients of all trained parameters to None."""
-        for parameter in self.gradient_layout.parameters:
+        for parameter in self.gradient_layout.parameters_in_buffer_order:
             parameter.grad = None
 
     def check_unchanged(self) -> None:
@@ -327,7 +328,10 @@ class FlatPacker:
 
     def has_gradients(self) -> list[bool]:
         """Return whether each parameter has a gradient, in the order of the layout."""
-        return [parameter.grad is not None for parameter in self.gradient_layout.parameters]
+        return [
+            parameter.grad is not None
+            for parameter in self.gradient_layout.parameters_in_buffer_order
+        ]
 
     def make_trailer(
         self,
@@ -337,7 +341,7 @@ class FlatPacker:
         slot: int,
         buffer_scale: float,
         loss: float | None,
-        loss_weight: float,
+        slot_weight: float,
     ) -> Buffer:
         """Return the trailer of a micro-batch's flat buffer.
 
@@ -347,7 +351,7 @@ class FlatPacker:
             slot: The index of the slot.
             buffer_scale: The slot's samples divided by the micro-batch size.
             loss: The slot's mean loss, or None if the script reported none.
-            loss_weight: The number of items that the loss is a mean over.
+            slot_weight: The number of items that the loss and the gradients are a mean over.
         """
         trailer = self._trailer
         trailer.counts[:] = [*has_gradients, *self.buffers.write(values, trailer.buffers)]
@@ -358,10 +362,10 @@ class FlatPacker:
 
         if loss is not None:
             trailer.loss_stats[:] = _LossStats(
-                weight=loss_weight, loss_sum=loss * loss_weight, loss_weight=loss_weight
+                contributed_weight=slot_weight, loss_sum=loss * slot_weight, loss_weight=slot_weight
             )
         elif any(has_gradients):
-            trailer.loss_stats[:] = _LossStats(weight=loss_weight)
+            trailer.loss_stats[:] = _LossStats(contributed_weight=slot_weight)
         else:
             trailer.loss_stats[:] = 0.0
         return trailer.memory.copy()
@@ -374,7 +378,7 @@ class FlatPacker:
         samples: int,
         micro_batch: int,
         used_slots: int,
-        rounds: GradientSum | None = None,
+        accumulator: GradientSum | None = None,
     ) -> StepSummary:
         """Set ``.grad`` to the mean gradient in a reduced buffer, and update the module buffers.
 
@@ -389,28 +393,58 @@ class FlatPacker:
             samples: The number of samples in the step.
             micro_batch: The number of samples in a full micro-batch.
             used_slots: The number of slots that contained samples.
-            rounds: With gradient accumulation, the sum of the step's earlier rounds. The result is
-                added to it.
+            accumulator: With gradient accumulation, the sum of the step's earlier rounds. The
+                result is added to it.
         """
         self.drop_gradients()
-        layout = self.gradient_layout
         trailer = self._trailer
         trailer.memory[:] = result[self.shape.gradient_bytes :]
         counts = trailer.counts.tolist()
-        gradient_counts = counts[: len(layout.parameters)]
-        buffer_counts = counts[len(layout.parameters) :]
-        loss_stats = trailer.loss_stats.tolist()
+        num_parameters = len(self.parameters_in_model_order)
+        gradient_counts = counts[:num_parameters]
+        buffer_counts = counts[num_parameters:]
 
+        summary = self._average_gradients(
+            result,
+            on_device,
+            gradient_counts,
+            trailer.loss_stats.tolist(),
+            samples=samples,
+            micro_batch=micro_batch,
+            accumulator=accumulator,
+        )
+        self.buffers.apply(trailer.buffers, buffer_counts, used_slots, samples / micro_batch)
+        if self.buffers.version != self._buffers_version:
+            self._build_layout(self._trained)
+        return summary
+
+    def _average_gradients(
+        self,
+        result: Buffer,
+        on_device: torch.Tensor | None,
+        gradient_counts: list[float],
+        loss_stats: list[float],
+        *,
+        samples: int,
+        micro_batch: int,
+        accumulator: GradientSum | None,
+    ) -> StepSummary:
+        """Divide the summed gradients by their total weight, and assign them to ``.grad``.
+
+        ``gradient_counts`` and ``loss_stats`` are from the trailer of ``result``. :meth:`apply`
+        describes the other arguments.
+        """
+        layout = self.gradient_layout
         is_on_host = on_device is None and layout.device == HOST
-        if is_on_host and rounds is None and layout.main_dtype == torch.float32:
+        if is_on_host and accumulator is None and layout.main_dtype == torch.float32:
             views = layout.host_views(result)
             sections = views.sections
             totals = views.parameters
         else:
             sections = _sections_on_device(layout, result, on_device)
-            if rounds is not None:
+            if accumulator is not None:
                 names = [name for name, _ in self._trained]
-                sections, gradient_counts, loss_stats = rounds.add(
+                sections, gradient_counts, loss_stats = accumulator.add(
                     names, sections, gradient_counts, loss_stats
                 )
             totals = layout.parameter_views(sections)
@@ -423,15 +457,13 @@ class FlatPacker:
         # CUDA divides by a Python number by multiplying with its reciprocal, which rounds
         # differently.
         divisors = {values.dtype: values.new_full((), weight / micro_batch) for values in sections}
-        if rounds is not None:
-            rounds.record_norm(values / divisors[values.dtype] for values in sections)
-        for parameter, total, count in zip(layout.parameters, totals, gradient_counts, strict=True):
+        if accumulator is not None:
+            accumulator.record_norm(values / divisors[values.dtype] for values in sections)
+        for parameter, total, count in zip(
+            layout.parameters_in_buffer_order, totals, gradient_counts, strict=True
+        ):
             if count:
                 parameter.grad = _mean(parameter, total, divisors.get(total.dtype))
-
-        self.buffers.apply(trailer.buffers, buffer_counts, used_slots, samples / micro_batch)
-        if self.buffers.version != self._buffers_version:
-            self._build_layout(self._trained)
         return summary
 
     def commit_buffers(self) -> None:

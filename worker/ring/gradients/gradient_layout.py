@@ -53,7 +53,7 @@ class GradientLayout:
     def __init__(
         self, parameters: Sequence[torch.nn.Parameter], gradient_dtype: GradientDtype
     ) -> None:
-        self.parameters = parameters
+        self.parameters_in_buffer_order = parameters
         self.device = accelerator.common_device(parameters)
         self.main_dtype = torch.bfloat16 if gradient_dtype == "bf16" else torch.float32
         # By the ID of the buffer, which the views keep alive.

@@ -117,7 +117,7 @@ class BackwardOverlap:
         self._stable_slots = 0
         # For each parameter, the number of hook calls in the previous slot and in the current one.
         self._expected_calls: list[int] = []
-        self._calls = [0] * len(flat.parameters)
+        self._calls = [0] * len(flat.parameters_in_model_order)
 
     @property
     def enabled(self) -> bool:
@@ -253,7 +253,7 @@ class BackwardOverlap:
             self._hooks.pop().remove()
 
     def _register_hooks(self) -> None:
-        if not all(parameter.requires_grad for parameter in self._flat.parameters):
+        if not all(parameter.requires_grad for parameter in self._flat.parameters_in_model_order):
             return  # A parameter is temporarily frozen.
         weak_callback = weakref.WeakMethod(self._on_gradient)  # The model can outlive this object.
 
@@ -267,7 +267,9 @@ class BackwardOverlap:
 
         self._hooks = [
             parameter.register_post_accumulate_grad_hook(hook(position))
-            for position, parameter in enumerate(self._flat.gradient_layout.parameters)
+            for position, parameter in enumerate(
+                self._flat.gradient_layout.parameters_in_buffer_order
+            )
         ]
 
     def _on_gradient(self, position: int, parameter: torch.Tensor) -> None:
@@ -304,7 +306,8 @@ class BackwardOverlap:
 
         differs = [
             _differs(
-                self._flat.gradient_layout.parameters[position].grad, copy.buffer.views[position]
+                self._flat.gradient_layout.parameters_in_buffer_order[position].grad,
+                copy.buffer.views[position],
             )
             for position in positions
         ]

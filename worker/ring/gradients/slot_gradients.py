@@ -19,7 +19,9 @@ from .gradient_layout import GradientLayout, needs_fp64, real_shape
 
 def scaled_gradients(layout: GradientLayout, scale: float) -> Iterator[torch.Tensor]:
     """Yield each existing gradient in fp32 or fp64, multiplied by ``scale``."""
-    for parameter, grad in zip(layout.parameters, _current_gradients(layout), strict=True):
+    for parameter, grad in zip(
+        layout.parameters_in_buffer_order, _current_gradients(layout), strict=True
+    ):
         if grad is not None:
             yield _scaled(grad, _full_precision(parameter), scale)
 
@@ -30,10 +32,11 @@ def gradient_digest(layout: GradientLayout, scale: float) -> int:
     It waits for the device, which only sends their checksums.
     """
     missing = torch.tensor(
-        [p.grad is None for p in layout.parameters], dtype=torch.uint8, device=HOST
+        [p.grad is None for p in layout.parameters_in_buffer_order], dtype=torch.uint8, device=HOST
     )
     total_bytes = sum(
-        _full_precision(p).itemsize * math.prod(real_shape(p)) for p in layout.parameters
+        _full_precision(p).itemsize * math.prod(real_shape(p))
+        for p in layout.parameters_in_buffer_order
     )
 
     def summarize(grad: torch.Tensor) -> torch.Tensor:
@@ -106,7 +109,7 @@ def add_gradients(layout: GradientLayout, views: Sequence[torch.Tensor], scale: 
 
 
 def _current_gradients(layout: GradientLayout) -> list[torch.Tensor | None]:
-    return [_dense_gradient(parameter) for parameter in layout.parameters]
+    return [_dense_gradient(parameter) for parameter in layout.parameters_in_buffer_order]
 
 
 def _full_precision(parameter: torch.Tensor) -> torch.dtype:

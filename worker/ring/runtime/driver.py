@@ -53,7 +53,7 @@ from reknit.worker.ring.protocol.tasks import Result, SendProgress, StateCopy, T
 from .buffer_pool import BufferPool
 from .event_sink import EventSink
 from .handoff import OperationHandoff
-from .ledger_queue import LedgerQueue, Record
+from .ledger_queue import LedgerQueue, QueuedCommit
 from .partial_slot import PartialSlot
 
 _T = TypeVar("_T")
@@ -380,7 +380,9 @@ class RingDriver:
                     note_step(result.commit.step + 1)
                     self._network.stream_result(result)
                     self.ledger.mark_stored(result.commit.decision.ledger_stored)
-                    self.ledger.add(Record(result.commit, self._loss_of(result)), publish=publish)
+                    self.ledger.add(
+                        QueuedCommit(result.commit, self._loss_of(result)), publish=publish
+                    )
                 case op.Publish(event, trace):
                     self.sink.post(event, trace=trace)
                 case op.RecordSpan(name, start, end, trace, attributes, error):

@@ -28,7 +28,7 @@ _MAX_RECORDS = 500
 _MAX_METRICS = 32  # The monitor keeps a curve of each metric for the whole run.
 
 
-class Record(msgspec.Struct, frozen=True):
+class QueuedCommit(msgspec.Struct, frozen=True):
     """A committed step and its global mean loss."""
 
     commit: Committed
@@ -60,7 +60,7 @@ class LedgerQueue:
         self._slots = slots
         self._sink = sink
         self._on_stored = on_stored
-        self._records: list[Record] = []
+        self._records: list[QueuedCommit] = []
         # The key is the step whose record includes the order.
         self._orders: dict[int, OrderDrawn] = {}
         # The latest step whose record was published.
@@ -71,16 +71,16 @@ class LedgerQueue:
         self._rewinds = 0
 
         self._last_flush = time.monotonic()
-        self._previous: Record | None = None
+        self._previous: QueuedCommit | None = None
         self._lock = threading.RLock()
 
-    def add(self, record: Record, *, publish: bool) -> None:
+    def add(self, record: QueuedCommit, *, publish: bool) -> None:
         """Queue the record of a committed step.
 
         With `publish`, also publish the queue if a flush is due.
         """
         now = time.monotonic()
-        record = Record(record.commit, record.loss, self._step_seconds(record, now), at=now)
+        record = QueuedCommit(record.commit, record.loss, self._step_seconds(record, now), at=now)
         self._previous = record
         with self._lock:
             self._records.append(record)
@@ -91,7 +91,7 @@ class LedgerQueue:
         if publish and is_due:
             self.flush()
 
-    def _step_seconds(self, record: Record, now: float) -> float:
+    def _step_seconds(self, record: QueuedCommit, now: float) -> float:
         """Return the duration of a step, which is measured if this worker saw the step start."""
         previous = self._previous
         if previous is None or previous.at is None:
@@ -148,7 +148,7 @@ class LedgerQueue:
         """Add step records that another worker serialized with `export` to this queue."""
         stored, records, *orders = msgpack_codec.unpack(exported)
         received = [
-            Record(msgpack_codec.decode(commit, Committed), loss) for commit, loss in records
+            QueuedCommit(msgpack_codec.decode(commit, Committed), loss) for commit, loss in records
         ]
         with self._lock:
             self._orders |= {
@@ -178,7 +178,7 @@ class LedgerQueue:
             orders = dict(self._orders)
             rewinds = self._rewinds
 
-        batch: list[Record] = []
+        batch: list[QueuedCommit] = []
         for record in due:
             if batch and not _can_merge(batch[-1].commit, record.commit):
                 self._publish(batch, orders, rewinds)
@@ -206,7 +206,9 @@ class LedgerQueue:
             unstored = range(max(first, self.last_stored_step + 1), end)
             return valid.issuperset(unstored)
 
-    def _publish(self, batch: list[Record], orders: dict[int, OrderDrawn], rewinds: int) -> None:
+    def _publish(
+        self, batch: list[QueuedCommit], orders: dict[int, OrderDrawn], rewinds: int
+    ) -> None:
         """Publish records that were taken from the queue after `rewinds` calls of `rewind`."""
         last = batch[-1]
         times = [record.seconds for record in batch if record.seconds > 0]

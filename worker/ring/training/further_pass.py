@@ -37,7 +37,7 @@ def further_pass(step: Step, slots: SlotRunner, flat: FlatPacker) -> Generator[A
     index = step.index
     used = slots.batches.schedule.used_slots(step.index)
     step.broken = False
-    previous = [(parameter, parameter.grad) for parameter in flat.parameters]
+    previous = [(parameter, parameter.grad) for parameter in flat.parameters_in_model_order]
     flat.commit_buffers()
 
     contributed = False
@@ -59,7 +59,7 @@ def further_pass(step: Step, slots: SlotRunner, flat: FlatPacker) -> Generator[A
             slots.sums.add(index, recorder, SlotNote(slot), samples=slots.lifecycle.samples)
     except BaseException:
         slots.sums.discard()
-        step.broken = contributed or any(p.grad is not None for p in flat.parameters)
+        step.broken = contributed or any(p.grad is not None for p in flat.parameters_in_model_order)
         flat.set_gradients(previous)
         raise
     finally:

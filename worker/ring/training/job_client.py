@@ -6,7 +6,7 @@ import itertools
 import os
 
 from reknit._utils.errors import RefusedByJob
-from reknit.bus.bus import Bus, Received, Start
+from reknit.bus.bus import Bus, FollowFrom, Received
 from reknit.bus.bus_thread import BusThread
 from reknit.events import (
     AgentJoined,
@@ -201,7 +201,7 @@ class JobClient:
                 self._events.on_event,
                 job=context.job,
                 areas=_SUBSCRIBED_AREAS,
-                from_seq=Start.NEW,
+                from_seq=FollowFrom.NEW,
                 timeout=BROKER_TIMEOUT,
             )
         )

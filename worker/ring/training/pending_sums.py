@@ -1,6 +1,6 @@
 """Holds the results of a worker's micro-batches until they are passed to the ring.
 
-A *slot* is the index of a micro-batch within its step, and ``index`` is the ring's step number.
+A *slot* is the index of a micro-batch within its step.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import math
 import time
 from collections.abc import Sequence
 
-from reknit.network.reduction.block_sum import Blocks
+from reknit.network.reduction.block_sum import Blocks, SlotSum
 from reknit.worker.process.accelerator import Downloads
 from reknit.worker.ring.collective.step_agreement import SlotNote
 from reknit.worker.ring.data.batches import Batches
@@ -58,7 +58,7 @@ class PendingSums:
 
     def add(
         self,
-        index: int,
+        step: int,
         recorder: SlotRecorder,
         note: SlotNote,
         *,
@@ -72,7 +72,7 @@ class PendingSums:
         and the module's buffers, are completed after the downloads from the device.
 
         Args:
-            index: The step.
+            step: The ring's step number.
             recorder: The slot's losses and metrics.
             note: The slot's note, to which the metrics are added.
             samples: The IDs of the slot's samples.
@@ -84,9 +84,10 @@ class PendingSums:
         has_gradients = flat.has_gradients()
         scale = recorder.scale / self._micro_batch
         shape = self._driver.state.slot_shape
-        self._sums_step = index
-        is_finite = self._sums.add(
-            slot, self._blocks(index), shape, scale, into=buffer, copied=copied
+        self._sums_step = step
+        # The result of this function is available only after the downloads.
+        read_is_finite = self._sums.add(
+            slot, self._blocks(step), shape, scale, into=buffer, copied=copied
         )
         values = flat.buffers.download(self.downloads)
 
@@ -98,12 +99,12 @@ class PendingSums:
                 slot=slot,
                 buffer_scale=len(samples) / self._micro_batch,
                 loss=report.loss,
-                loss_weight=report.weight,
+                slot_weight=report.weight,
             )
             self._sums.set_trailer(slot, trailer)
 
             has_finite_loss = report.loss is None or math.isfinite(report.loss)
-            all_finite = has_finite_loss and is_finite()
+            all_finite = has_finite_loss and read_is_finite()
             nonfinite = () if all_finite else samples
             metrics = {**report.metrics, **note.metrics}
             self._notes[slot] = dataclasses.replace(note, metrics=metrics, nonfinite=nonfinite)
@@ -118,11 +119,12 @@ class PendingSums:
         """Discard the slots that were added but not submitted."""
         self._sums.discard()
         self._notes.clear()
+        self._slot_seconds.clear()
 
-    def submit_empty(self, index: int, slot: int) -> None:
+    def submit_empty(self, step: int, slot: int) -> None:
         """Pass a zero gradient to the ring in place of a micro-batch."""
         zeros = self._sums.zeros(slot, self._driver.state.slot_shape)
-        self._driver.handle_event(ev.SlotsComputed(index, zeros))
+        self._driver.handle_event(ev.SlotsComputed(step, zeros))
 
     def submit(self, *, digest_follows: bool) -> None:
         """Wait for the device, and pass the computed sums and their notes to the ring thread.
@@ -137,27 +139,24 @@ class PendingSums:
         assert self._sums_step is not None
         started = time.monotonic()
         shape = self._driver.state.slot_shape
-        sums = self._sums.finish(self._blocks(self._sums_step), shape)
-        durations = self._slot_seconds
-        self._slot_seconds = []
+        sums, durations = self._take(self._sums_step)
         # Until now, the device may have been computing any of these micro-batches, so each gets an
         # equal share of the wait.
         for seconds in durations:
             self._meter.record_slot(seconds + (time.monotonic() - started) / len(durations))
 
         urgent = shape.nbytes > _WAKE_BYTES or not digest_follows
-        for partial_sum in sums:
-            notes = [self._notes.pop(slot) for slot in partial_sum.slots]
+        for partial_sum, notes in sums:
             nonempty = tuple(note for note in notes if not _is_empty(note))
             self._driver.handle_event(
                 ev.SlotsComputed(self._sums_step, partial_sum, nonempty, urgent=urgent)
             )
 
-    def apply_locally(self, index: int, used: int) -> tuple[StepSummary, list[SlotNote]]:
+    def apply_locally(self, step: int, used: int) -> tuple[StepSummary, list[SlotNote]]:
         """Write the mean gradient of this worker's slots to ``.grad``, without an all-reduce."""
-        (total,) = self._sums.finish(self._blocks(index), self._driver.state.slot_shape)
-        notes = [self._notes.pop(slot) for slot in total.slots]
-        samples = self._batches.count(index)
+        sums, _durations = self._take(step)
+        ((total, notes),) = sums
+        samples = self._batches.count(step)
         summary = self._flat.apply(
             total.buffer,
             total.on_device,
@@ -168,9 +167,18 @@ class PendingSums:
         self._driver.pool.give(total.buffer)
         return summary, notes
 
-    def _blocks(self, index: int) -> Blocks:
+    def _take(self, step: int) -> tuple[list[tuple[SlotSum, list[SlotNote]]], list[float]]:
+        """Remove and return each sum with its notes, and the durations of the slots."""
+        # `finish` waits for the downloads, which runs the callbacks of `add` that fill `_notes`.
+        sums = self._sums.finish(self._blocks(step), self._driver.state.slot_shape)
+        with_notes = [(total, [self._notes.pop(slot) for slot in total.slots]) for total in sums]
+        durations = self._slot_seconds
+        self._slot_seconds = []
+        return with_notes, durations
+
+    def _blocks(self, step: int) -> Blocks:
         state = self._driver.state
-        return Blocks(state.config.block_size, state.used_slots(index))
+        return Blocks(state.config.block_size, state.used_slots(step))
 
 
 def _is_empty(note: SlotNote) -> bool:

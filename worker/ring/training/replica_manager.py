@@ -149,7 +149,7 @@ class ReplicaManager:
             samples=self._batches.count(step),
             micro_batch=schedule.micro_batch,
             used_slots=schedule.used_slots(step),
-            rounds=rounds,
+            accumulator=rounds,
         )
 
         decision = result.commit.decision

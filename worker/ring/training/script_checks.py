@@ -191,7 +191,7 @@ class MicroBatchCheck(StepHook):
         return [_middle_element(parameter.detach()) for _, parameter in self._named_parameters]
 
     def _grad_versions(self) -> list[int | None]:
-        return [_version(p.grad) for p in self._flat.parameters]
+        return [_version(p.grad) for p in self._flat.parameters_in_model_order]
 
 
 class GradientUseCheck(StepHook):
@@ -223,7 +223,7 @@ class GradientUseCheck(StepHook):
         self._has_stepped = True
 
     def _parameter_versions(self) -> list[int]:
-        return [torch_internals.tensor_version(p) for p in self._flat.parameters]
+        return [torch_internals.tensor_version(p) for p in self._flat.parameters_in_model_order]
 
     def after_micro_batches(self, complete_step: Step, summary: StepSummary) -> None:
         """Report a script error if a step has a loss but no tracked parameter has a gradient."""
@@ -240,7 +240,7 @@ class GradientUseCheck(StepHook):
 
         if not is_early or summary.loss is None:
             return
-        if all(p.grad is None for p in self._flat.parameters):
+        if all(p.grad is None for p in self._flat.parameters_in_model_order):
             script_misuse.refuse(
                 step,
                 "no gradient",
@@ -287,7 +287,7 @@ class GradientUseCheck(StepHook):
         if not can_detect_manual_update and not self._optimizer_ever_stepped:
             return False  # The script may be updating the weights by hand.
 
-        gradients = [p.grad for p in self._flat.parameters if p.grad is not None]
+        gradients = [p.grad for p in self._flat.parameters_in_model_order if p.grad is not None]
         if not any(gradient.any() for gradient in gradients):
             return False
         return all(gradient.isfinite().all() for gradient in gradients)

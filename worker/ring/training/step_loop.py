@@ -431,7 +431,7 @@ class StepLoop:
                 hint="clip after the loop over the micro-batches, before optimizer.step()",
             )
         if parameters is None:
-            parameters = self._flat.parameters
+            parameters = self._flat.parameters_in_model_order
         return [parameter for parameter in parameters if parameter.grad is not None]
 
     def position(self) -> ScriptPosition:

@@ -57,7 +57,7 @@ class _GradientVersion(NamedTuple):
 
 
 @dataclasses.dataclass(slots=True)
-class _Observed:
+class _ObservedStep:
     """What is known about the latest step of one optimizer."""
 
     hook: _StepHook
@@ -82,7 +82,7 @@ class OptimizerSteps:
     def __init__(self) -> None:
         # A hook remains for the lifetime of its optimizer, because a change would recompile a
         # compiled step.
-        self._observed: weakref.WeakKeyDictionary[Optimizer, _Observed] = (
+        self._observed: weakref.WeakKeyDictionary[Optimizer, _ObservedStep] = (
             weakref.WeakKeyDictionary()
         )
         # The optimizers inside other items, or None if a search is due. They are cached, because
@@ -176,19 +176,19 @@ class OptimizerSteps:
         unwrapped = map(unwrap_optimizer, (*declared, *held))
         return [optimizer for optimizer in unwrapped if optimizer is not None]
 
-    def _register(self, optimizer: Optimizer) -> _Observed | None:
+    def _register(self, optimizer: Optimizer) -> _ObservedStep | None:
         """Add the hook to a new optimizer, and return its record, or None if it cannot have one."""
         try:
             if optimizer not in self._observed:
                 hook = _StepHook()
                 optimizer.register_step_post_hook(hook)
-                self._observed[optimizer] = _Observed(hook, _first_gradient(optimizer))
+                self._observed[optimizer] = _ObservedStep(hook, _first_gradient(optimizer))
         except (AttributeError, TypeError):
             # A wrapper may be unhashable, or may not have called `Optimizer.__init__`.
             return None
         return self._observed[optimizer]
 
-    def _registered(self, items: Items) -> Iterator[tuple[Optimizer, _Observed]]:
+    def _registered(self, items: Items) -> Iterator[tuple[Optimizer, _ObservedStep]]:
         """Yield the current optimizers that have a hook."""
         for optimizer in self._find_optimizers(items):
             try:

@@ -235,7 +235,7 @@ class DataOrder:
         distinct = {id(loader): loader for loader in self.wrapped_loaders.values()}
         with ExitStack() as stack:
             for loader in distinct.values():
-                stack.enter_context(self._context.coordinator.sigterm.protecting_workers(loader))
+                stack.enter_context(self._context.coordinator.protecting_workers(loader))
             yield
 
     def check_exhausted(self, count: int, total: int | None) -> None:

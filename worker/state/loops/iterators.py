@@ -205,7 +205,7 @@ class LoopIterators:
             # A source that skips nothing must yield its first batch, for example for a replay.
             # The saved state would move it past that batch.
             state = saved if skipped else _SavedIterator()
-            with self._coordinator.sigterm.protecting_workers(source):
+            with self._coordinator.protecting_workers(source):
                 iterator, loop.loader_iterator = self._open_source(loop, source, state, skipped)
             return iterator
 
@@ -219,7 +219,7 @@ class LoopIterators:
 
     def _open_dispatched(self, loop: OpenLoop, inner_loader: Any) -> Iterator[Any]:
         """Start the loader from which rank 0 reads the batches of all ranks."""
-        with self._coordinator.sigterm.protecting_workers(inner_loader):
+        with self._coordinator.protecting_workers(inner_loader):
             return loop.order.digest.observe_items(iter(inner_loader))
 
     def _open_source(

@@ -81,7 +81,7 @@ class LoopStarter:
     def start_resume(self, resume: LoopResume, skipped_steps: SkippedSteps) -> None:
         """Make the following loops return to a saved position. This is collective."""
         self._resume = resume
-        if not self._coordinator.trainings.is_skipped:
+        if not self._coordinator.is_training_skipped:
             self._changes.compare_sources(resume.values.get("script"))
             skipped_steps.resume(resume.values.get("skips"))
             self._coordinator.batches.resume(resume.saved, resume.values.get("batches", {}))
@@ -160,7 +160,7 @@ class LoopStarter:
         saved.close()
 
         on_resize = resume.options.on_resize if saved.resized else None
-        if not self._coordinator.trainings.is_skipped:
+        if not self._coordinator.is_training_skipped:
             if saved.resized:
                 items = {name: resume.items.values.get(name) for name in not_iterated}
                 self._position_transfer.warn_about_items(items)

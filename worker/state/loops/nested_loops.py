@@ -99,7 +99,7 @@ class Loops:
     @property
     def is_skipped(self) -> bool:
         """Whether the saved run is in a later training, so that this one only restores its end."""
-        return self.coordinator.trainings.is_skipped
+        return self.coordinator.is_training_skipped
 
     def start_training(self, items: Items, options: Options) -> None:
         """Look for the saved state of the next training, before its outermost loop starts.
@@ -211,7 +211,7 @@ class Loops:
             if is_outermost:
                 self.coordinator.set_looping(looping=True)
             self._iterators.check_iterable(loop)
-            with self.coordinator.sigterm.protecting_workers(iterable), order.protecting_workers():
+            with self.coordinator.protecting_workers(iterable), order.protecting_workers():
                 self.starter.open(loop, depth)
             if wrapped is not None:
                 loop.frame.length = wrapped.length  # `enumerate` has no length.
@@ -267,7 +267,7 @@ class Loops:
             earlier_epochs = self._stack.loops[-2].frame.started - 1
         else:
             # Without an enclosing `state.loop()`, each epoch is a further outermost loop.
-            earlier_epochs = len(self.coordinator.trainings.earlier)
+            earlier_epochs = self.coordinator.num_earlier_trainings
         self.coordinator.step_completed(
             self._drain_and_capture,
             irregular=irregular,

@@ -161,7 +161,7 @@ class LoopResume:
             self.items, inside_accumulation=self.saved.header.inside_accumulation
         )
 
-        if self.saved.resized and not coordinator.trainings.is_skipped:
+        if self.saved.resized and not coordinator.is_training_skipped:
             has_same_iterations = innermost.frame.has_batch_size_of(self.frames[-1])
             prepared_schedulers.resize(
                 self.items, self.saved, group, has_same_iterations=has_same_iterations

@@ -23,6 +23,8 @@ class ResumeTestPlan(msgspec.Struct, frozen=True):
     steps: frozenset[int] = frozenset()
     # Whether a further step is added once the first epoch has ended.
     awaits_later_epoch: bool = False
+    # The step after which the run has started.
+    start_step: int = 0
 
     @classmethod
     def for_run(
@@ -35,23 +37,21 @@ class ResumeTestPlan(msgspec.Struct, frozen=True):
         steps = {start_step + _EARLY_STEPS} if has_default_tests else set()
         if chosen_step is not None and chosen_step > start_step:
             steps.add(chosen_step)
-        return cls(frozenset(steps), has_default_tests)
+        return cls(frozenset(steps), has_default_tests, start_step)
 
     def in_later_epoch(self, step: int) -> ResumeTestPlan:
         """Return the plan after a step that does not belong to the first epoch."""
         if not self.awaits_later_epoch:
             return self
         # If a run starts in a later epoch, as after a requeue, its early test serves both purposes.
-        is_first_step = step - 1 + _EARLY_STEPS in self.steps
-        if is_first_step:
-            return ResumeTestPlan(self.steps)
-        return ResumeTestPlan(self.steps | {step + _STEPS_INTO_EPOCH})
+        is_first_step = step == self.start_step + 1
+        steps = self.steps if is_first_step else self.steps | {step + _STEPS_INTO_EPOCH}
+        return msgspec.structs.replace(self, steps=steps, awaits_later_epoch=False)
 
     def after_test(self, restored_step: int) -> ResumeTestPlan:
         """Return the plan without the tests that a resume after `restored_step` covers."""
-        return ResumeTestPlan(
-            frozenset(step for step in self.steps if step > restored_step), self.awaits_later_epoch
-        )
+        remaining = frozenset(step for step in self.steps if step > restored_step)
+        return msgspec.structs.replace(self, steps=remaining)
 
     def is_due(self, step: int) -> bool:
         """Return whether a test should start after a step."""

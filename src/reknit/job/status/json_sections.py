@@ -13,7 +13,7 @@ NO_STEP = -1
 """The step of a checkpoint that does not exist."""
 
 
-class Section:
+class StatusSection:
     """Base class of the sections, whose fields are JSON values."""
 
     def to_dict(self) -> dict[str, Any]:
@@ -22,7 +22,7 @@ class Section:
 
 
 @dataclasses.dataclass
-class ProgressSection(Section):
+class ProgressSection(StatusSection):
     """The progress of training, in either mode."""
 
     # Number of committed steps.
@@ -45,7 +45,7 @@ class ProgressSection(Section):
 
 
 @dataclasses.dataclass
-class WorldSection(Section):
+class WorldSection(StatusSection):
     """The current membership. See `WorldChanged` for the fields."""
 
     generation: int = 0
@@ -63,7 +63,7 @@ class WorldSection(Section):
 
 
 @dataclasses.dataclass
-class SnapshotSection(Section):
+class SnapshotSection(StatusSection):
     """The latest in-memory checkpoint, and the nodes that hold it."""
 
     step: int = NO_STEP
@@ -72,7 +72,7 @@ class SnapshotSection(Section):
 
 
 @dataclasses.dataclass
-class NodeSection(Section):
+class NodeSection(StatusSection):
     """A node of the job."""
 
     node: str
@@ -86,7 +86,7 @@ class NodeSection(Section):
 
 
 @dataclasses.dataclass
-class ServerSection(Section):
+class ServerSection(StatusSection):
     """A reduction server. See `ServerHeartbeat` for its counters."""
 
     server: str
@@ -102,7 +102,7 @@ class ServerSection(Section):
 
 
 @dataclasses.dataclass
-class HeartbeatSection(Section):
+class HeartbeatSection(StatusSection):
     """The keys that a worker's entry has only after its first heartbeat."""
 
     phase: str

@@ -8,7 +8,7 @@ from typing import NamedTuple
 from .members import MemberUpdate
 
 
-class _Entry(NamedTuple):
+class _QueuedUpdate(NamedTuple):
     update: MemberUpdate
     size: int  # Cached, because it is needed for every packet.
 
@@ -27,7 +27,7 @@ class BroadcastQueue:
         self._multiple = multiple
         # Indexed by transmit count. Each level maps a member's name to its update and size, with
         # the latest last.
-        self._levels: list[dict[str, _Entry]] = [{}]
+        self._levels: list[dict[str, _QueuedUpdate]] = [{}]
         self._transmits_by_name: dict[str, int] = {}
 
     def __len__(self) -> int:
@@ -41,7 +41,7 @@ class BroadcastQueue:
     def enqueue(self, update: MemberUpdate) -> None:
         """Queue an update, replacing any earlier update about the same node."""
         self.drop(update.name)
-        self._levels[0][update.name] = _Entry(update, update.size)
+        self._levels[0][update.name] = _QueuedUpdate(update, update.size)
         self._transmits_by_name[update.name] = 0
 
     def drop(self, name: str) -> None:
@@ -64,7 +64,7 @@ class BroadcastQueue:
         if not self._transmits_by_name:
             return tuple(taken)
 
-        selected: list[tuple[int, _Entry]] = []
+        selected: list[tuple[int, _QueuedUpdate]] = []
         for transmits, level in enumerate(self._levels):
             for entry in reversed(level.values()):
                 if entry.size > budget:
@@ -80,7 +80,7 @@ class BroadcastQueue:
                 taken.append(entry.update)
         return tuple(taken)
 
-    def _count_transmission(self, entry: _Entry, transmits: int, limit: int) -> None:
+    def _count_transmission(self, entry: _QueuedUpdate, transmits: int, limit: int) -> None:
         """Move an entry to the next level, or remove it after `limit` transmissions."""
         name = entry.update.name
         del self._levels[transmits][name]

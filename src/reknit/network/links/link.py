@@ -104,7 +104,7 @@ class Link:
         self._payload_checksum = 0
         # The frames from `send_with_next`.
         self._deferred = b""
-        self._queue: collections.deque[_Frame] = collections.deque()
+        self._queue: collections.deque[_QueuedFrame] = collections.deque()
         self._cv = threading.Condition()
         self._sender: threading.Thread | None = None
         self.closed = False
@@ -155,7 +155,7 @@ class Link:
             check=check,
         )
 
-        frame = _Frame([memoryview(header.pack())])
+        frame = _QueuedFrame([memoryview(header.pack())])
         if shared:
             frame.shared_payload = view
         elif view.nbytes:
@@ -201,9 +201,9 @@ class Link:
             length=size,
             shared=True,
         )
-        return self._issue(_Frame([memoryview(header.pack())]))
+        return self._issue(_QueuedFrame([memoryview(header.pack())]))
 
-    def _issue(self, frame: _Frame) -> int:
+    def _issue(self, frame: _QueuedFrame) -> int:
         """Assign the next ticket to a frame, and send it now or queue it for the sender thread."""
         if self._deferred:
             frame.parts.insert(0, memoryview(self._deferred))
@@ -227,7 +227,7 @@ class Link:
             self._cv.notify_all()
         return frame.ticket
 
-    def _try_send(self, frame: _Frame) -> bool:
+    def _try_send(self, frame: _QueuedFrame) -> bool:
         """Send what fits without blocking, and return whether the whole frame was sent."""
         if not self._copy_to_shared_memory(frame):
             return False
@@ -240,7 +240,7 @@ class Link:
         frame.parts = _skip(frame.parts, sent)
         return not frame.parts
 
-    def _copy_to_shared_memory(self, frame: _Frame) -> bool:
+    def _copy_to_shared_memory(self, frame: _QueuedFrame) -> bool:
         """Copy the frame's shared-memory payload, if it has one, to a free chunk.
 
         Return False if no chunk is free.
@@ -454,7 +454,7 @@ class Link:
 
 
 @dataclasses.dataclass(slots=True)
-class _Frame:
+class _QueuedFrame:
     """A queued frame: its unsent buffers, and any payload to copy to shared memory first."""
 
     parts: list[memoryview]

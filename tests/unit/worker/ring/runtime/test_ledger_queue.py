@@ -5,7 +5,7 @@ from types import SimpleNamespace
 from reknit._utils import msgpack_codec
 from reknit.events import OrderDrawn, Range, StepsCommitted
 from reknit.worker.ring.collective.step_agreement import Committed, StepDecision
-from reknit.worker.ring.runtime.ledger_queue import LedgerQueue, Record
+from reknit.worker.ring.runtime.ledger_queue import LedgerQueue, QueuedCommit
 
 
 def test_joining_worker_publishes_unstored_orders() -> None:
@@ -23,7 +23,7 @@ def test_joining_worker_publishes_unstored_orders() -> None:
         )
     for step in range(3):
         member.add(
-            Record(Committed(step, 1, owners, StepDecision(owners=owners), 0, 0), None),
+            QueuedCommit(Committed(step, 1, owners, StepDecision(owners=owners), 0, 0), None),
             publish=False,
         )
     member.mark_stored(0)
@@ -38,7 +38,7 @@ def test_queue_covers_only_stored_and_queued_steps() -> None:
     queue, owners = LedgerQueue("r", 1, SimpleNamespace()), (Range(worker="a", first=0, end=1),)
     for step in (3, 4):
         queue.add(
-            Record(Committed(step, 1, owners, StepDecision(owners=owners), 0, 0), None),
+            QueuedCommit(Committed(step, 1, owners, StepDecision(owners=owners), 0, 0), None),
             publish=False,
         )
     assert (queue.covers(3, 5), queue.covers(0, 5), queue.covers(3, 6)) == (True, False, False)
@@ -49,7 +49,8 @@ def test_queue_covers_only_stored_and_queued_steps() -> None:
 def test_queue_covers_no_steps_when_a_stored_record_was_invalid() -> None:
     queue, owners = LedgerQueue("r", 2, SimpleNamespace()), (Range(worker="a", first=0, end=1),)
     queue.add(
-        Record(Committed(0, 1, owners, StepDecision(owners=owners), 0, 0), None), publish=False
+        QueuedCommit(Committed(0, 1, owners, StepDecision(owners=owners), 0, 0), None),
+        publish=False,
     )
     queue.mark_stored(0)
     assert not queue.covers(0, 1)
@@ -76,10 +77,10 @@ def test_acknowledgment_from_before_a_rewind_keeps_the_repeated_step() -> None:
     queue = LedgerQueue("r", 1, sink)
     owners = (Range(worker="a", first=0, end=1),)
     decision = StepDecision(owners=owners)
-    queue.add(Record(Committed(5, 1, owners, decision, 0, 0), None), publish=False)
+    queue.add(QueuedCommit(Committed(5, 1, owners, decision, 0, 0), None), publish=False)
     queue.flush()
     queue.rewind(3)
-    queue.add(Record(Committed(3, 2, owners, decision, 0, 0), None), publish=False)
+    queue.add(QueuedCommit(Committed(3, 2, owners, decision, 0, 0), None), publish=False)
 
     acknowledgments[0]()
     assert not queue.empty
@@ -94,7 +95,7 @@ def test_rewind_during_a_flush_keeps_the_repeated_step() -> None:
 
     def add(step: int, generation: int) -> None:
         commit = Committed(step, generation, owners, StepDecision(owners=owners), 0, 0)
-        queue.add(Record(commit, None), publish=False)
+        queue.add(QueuedCommit(commit, None), publish=False)
 
     def publish_record(event, on_stored) -> None:
         if event.first == 5:

@@ -123,6 +123,11 @@ def test_plan_runs_each_test_once_when_nodes_hold_older_plans() -> None:
     assert tested == [13, 24, 50]
 
 
+def test_chosen_step_does_not_replace_the_test_in_a_later_epoch() -> None:
+    plan = ResumeTestPlan.for_run(0, has_default_tests=True, chosen_step=33)
+    assert plan.after_test(13).in_later_epoch(21).steps == {24, 33}
+
+
 def test_plan_omits_a_chosen_step_that_an_earlier_run_has_passed() -> None:
     assert not ResumeTestPlan.for_run(60, has_default_tests=False, chosen_step=50).is_due(1000)
 
