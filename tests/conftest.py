@@ -1,6 +1,7 @@
 from __future__ import annotations
 
 import gc
+import multiprocessing
 import os
 import sys
 from collections.abc import Generator, Iterator
@@ -27,6 +28,12 @@ settings.load_profile("reproducible")
 _resume_collector = partial(gc.set_threshold, *gc.get_threshold())
 os.register_at_fork(before=partial(gc.set_threshold, 0), after_in_child=gc.freeze)
 os.register_at_fork(after_in_parent=_resume_collector, after_in_child=_resume_collector)
+
+# All tests of a process share one forkserver, and any of them may start it. Without these modules,
+# each worker would import them again. The first optimizer imports torch._dynamo.
+multiprocessing.set_forkserver_preload(
+    ["torch", "torch._dynamo", "reknit", "reknit.worker.ring.training.ring_api"]
+)
 
 
 @pytest.fixture

@@ -28,7 +28,7 @@ import time
 import traceback
 import uuid
 from collections.abc import Callable
-from multiprocessing.context import ForkServerContext, ForkServerProcess
+from multiprocessing.context import ForkServerProcess
 from pathlib import Path
 from typing import Any, Literal, Self
 
@@ -111,7 +111,7 @@ class WorkerGroup:
         self.verifies = False
         self.numerics: Literal["strict", "relaxed"] = "strict"
         self._incarnations: dict[str, int] = {}
-        self._context = server()
+        self._context = multiprocessing.get_context("forkserver")
         self.bus = BusThread(endpoint, "test")
 
     def __enter__(self) -> Self:
@@ -343,18 +343,6 @@ class WorkerGroup:
         kinds = [f"{r.seq} {r.source} {type(r.event).__name__}" for r in list(self.events)[-40:]]
         failed = [self.failure(n) for n in self.processes]
         return "\n".join([*states, *kinds, *failed])
-
-
-def server() -> ForkServerContext:
-    """Return the forkserver context for workers, which preloads the modules that the scripts
-    need.
-    """
-    context = multiprocessing.get_context("forkserver")
-    # Creating the first optimizer in a process imports torch._dynamo, which takes seconds.
-    context.set_forkserver_preload(
-        ["torch", "torch._dynamo", "reknit", "reknit.worker.ring.training.ring_api"]
-    )
-    return context
 
 
 def _run_worker(

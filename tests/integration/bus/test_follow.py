@@ -39,12 +39,17 @@ def port_of(endpoint: Endpoint) -> int:
 
 
 async def fill(bus: Bus, count: int, job: str = "j") -> None:
-    """Store many events quickly, without waiting for each acknowledgment."""
+    """Store many events quickly, with one acknowledgment for every hundred.
+
+    Without these waits, a slow client would miss the broker's pings and lose its buffered events.
+    """
     before = (await bus._event_log.ensure(time.monotonic() + 10)).last_seq
-    for n in range(count):
-        await bus._connection.publish(f"reknit.{job}.job.scaled", msgpack_codec.encode(numbered(n)))
-    while (await bus._event_log.ensure(time.monotonic() + 10)).last_seq < before + count:  # noqa: ASYNC110
-        await asyncio.sleep(0.02)
+    for stored in range(1, count + 1):
+        event = numbered(stored - 1)
+        if stored % 100 == 0 or stored == count:
+            assert await bus.publish(job, event) == before + stored
+        else:
+            await bus._connection.publish(f"reknit.{job}.job.scaled", msgpack_codec.encode(event))
 
 
 async def test_follower_receives_stored_events_then_live_events(endpoint: Endpoint) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import multiprocessing
 import random
 import uuid
 from pathlib import Path
@@ -14,7 +15,6 @@ import reknit
 from reknit._utils.errors import UsageError
 from reknit.worker.ring.training.once_per_machine import once
 from support.scripts.preparing import prepare
-from support.worker_group import server
 
 
 @pytest.fixture
@@ -28,7 +28,9 @@ def run_id() -> str:
 
 def test_once_passes_to_next_worker_when_first_dies(tmp_path: Path, run_id: str) -> None:
     workers = [
-        server().Process(target=prepare, args=(str(tmp_path), run_id), daemon=True)
+        multiprocessing.get_context("forkserver").Process(
+            target=prepare, args=(str(tmp_path), run_id), daemon=True
+        )
         for _ in range(4)
     ]
     for worker in workers:
