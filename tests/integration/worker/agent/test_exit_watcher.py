@@ -4,6 +4,7 @@ signals and locks.
 
 from __future__ import annotations
 
+import contextlib
 import os
 import signal
 import sys
@@ -438,7 +439,9 @@ def test_agent_leaks_nothing_after_many_worker_deaths(make_agent: Make) -> None:
         lambda: maps.read_text().count("reknit-lifeline") == count + 1,
         "only the running processes' pages remain",
     )
-    assert (
-        sum("lifeline" in str(f.readlink()) for f in Path(f"/proc/{agent.pid}/fd").iterdir()) == 1
-    )
+    targets = []
+    for descriptor in Path(f"/proc/{agent.pid}/fd").iterdir():
+        with contextlib.suppress(FileNotFoundError):  # The agent has closed it since the listing.
+            targets.append(str(descriptor.readlink()))
+    assert sum("lifeline" in target for target in targets) == 1
     assert held.num_threads() < count

@@ -57,7 +57,7 @@ def test_agents_discover_peers_and_report_unresponsive_ones(make_agent: Make) ->
             "each node has measured both peers",
         )
         assert len({p.view for p in latest.values()}) == 1, "the membership views differ"
-        assert all(e.gossip for e in first.events(AgentJoined))
+        assert all(e.gossip_address for e in first.events(AgentJoined))
         nodes["n2"].signal(signal.SIGSTOP)
         try:
             until(
@@ -75,7 +75,7 @@ def test_agents_discover_peers_and_report_unresponsive_ones(make_agent: Make) ->
 @pytest.mark.parametrize("gossip", ["off", ""])
 def test_agent_has_no_gossip_address_when_gossip_is_off(make_agent: Make, gossip: str) -> None:
     agent = make_agent(FOREVER, **({"gossip": gossip} if gossip else {})).submit().start()
-    assert agent.event(AgentJoined).gossip == ""
+    assert agent.event(AgentJoined).gossip_address == ""
 
 
 SET_BACK = """
@@ -115,7 +115,7 @@ def test_node_rejoins_on_new_port_when_its_clock_was_set_back(
             return [e for e in first.events(AgentJoined) if e.node == "n2"]
 
         before, after = until(lambda: joined() if len(joined()) == 2 else None, "n2 has rejoined")
-        assert before.gossip != after.gossip
+        assert before.gossip_address != after.gossip_address
         assert after.pid == again.pid
 
         def agree() -> bool:

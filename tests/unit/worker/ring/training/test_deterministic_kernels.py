@@ -61,6 +61,11 @@ def test_contract_separates_the_device_type_from_its_model(monkeypatch: pytest.M
 
 
 @pytest.mark.skipif(not hasattr(torch.backends.mkldnn, "matmul"), reason="needs fp32_precision")
-def test_contract_accepts_a_precision_for_one_backend(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("torch.backends.mkldnn.matmul.fp32_precision", "bf16")
-    assert "bf16" in numeric_contract()["mkldnn_fp32"]
+def test_contract_accepts_a_precision_for_one_backend() -> None:
+    matmul = torch.backends.mkldnn.matmul
+    original = matmul.fp32_precision
+    matmul.fp32_precision = "bf16"  # monkeypatch cannot undo this assignment.
+    try:
+        assert "bf16" in numeric_contract()["mkldnn_fp32"]
+    finally:
+        matmul.fp32_precision = original
