@@ -51,7 +51,7 @@ class Attempt:
     def __init__(self, saved: dict[str, Any] | None = None) -> None:
         torch.manual_seed(0)
         self.group = Group()
-        self.sigterm = DeferredSigterm(lambda: False)
+        self.protecting_workers = DeferredSigterm(lambda: False).protecting_workers
         self.differences: list[str] = []
         self.report_difference = self.differences.append
         self.warnings: list[str] = []
