@@ -56,14 +56,15 @@ demo: $(READY)  ## Survive a kill and a NaN in restart mode, and a kill in ring 
 
 # `python -m pytest` would add this directory to sys.path, and make services/ and worker/ importable under a second name.
 # Whole files are distributed among the CPUs, because the tests of a file can share a broker or a job.
+BY_FILE := -n auto --maxprocesses 8 --dist loadfile --no-loadscope-reorder
 test: setup  ## Run the tests, without those marked slow
-	$(BIN)/pytest -n auto --maxprocesses 8 --dist loadfile --no-loadscope-reorder
+	$(BIN)/pytest $(BY_FILE)
 
 test-slow: setup  ## Run only the tests marked slow, except those of test-schedulers
 	$(BIN)/pytest -m 'slow and not scheduler'
 
 test-all: setup  ## Run all tests, including the slow ones, except those of test-schedulers
-	$(BIN)/pytest -m 'not scheduler' -n auto --maxprocesses 8 --dist loadfile --no-loadscope-reorder
+	$(BIN)/pytest -m 'not scheduler' $(BY_FILE)
 
 # Only the files with GPU tests are collected, because importing all tests takes long.
 GPU_TESTS ?= $(sort $(shell grep -rlF --include='test_*.py' pytest.mark.gpu tests))
@@ -102,7 +103,8 @@ $(FRAMEWORKS)/.ready: tests/e2e/frameworks/requirements.txt $(STAMP)
 
 # -P keeps this directory out of sys.path. DeepSpeed looks for ninja on the PATH.
 test-frameworks: $(FRAMEWORKS)/.ready  ## Install DeepSpeed, TRL, torchtitan and litdata under build/, and test all frameworks
-	PATH="$(CURDIR)/$(FRAMEWORKS)/bin:$$PATH" $(FRAMEWORKS)/bin/python -P -m pytest -m '' --no-skips tests/e2e/frameworks
+	PATH="$(CURDIR)/$(FRAMEWORKS)/bin:$$PATH" $(FRAMEWORKS)/bin/python -P -m pytest \
+		-m '' --no-skips $(BY_FILE) tests/e2e/frameworks
 
 # This environment sees .venv only after torch is installed, so that it gets its own copies of NVIDIA's packages.
 CUDA_VENV := build/cuda

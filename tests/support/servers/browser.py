@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from harness.waiting import until
+from harness.waiting import TIMEOUT, until
 
 pytest.importorskip("selenium", reason="selenium is not installed; run `make setup`")
 
@@ -63,7 +63,7 @@ class Page:
             f"return {seen}.map(e => e.innerText).join(' ')", selector
         )
 
-    def shows(self, selector: str, text: str, within: float = 120.0) -> None:
+    def shows(self, selector: str, text: str, within: float = TIMEOUT) -> None:
         until(
             lambda: text in self.text(selector),
             f"{text!r} in {selector}: {self.text(selector)!r}",

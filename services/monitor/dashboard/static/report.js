@@ -4,6 +4,7 @@ import { $, clock, count, make, number, seconds, setText, syncChildren, table } 
 import { fetchJson, job, on } from "./job_state.js";
 
 const POLL_INTERVAL = 2000; // Minimum milliseconds between two requests.
+const MAX_POLL_INTERVAL = 30000; // A slow network or a suspended browser also lengthens a request.
 const MAX_BUSY_FRACTION = .05; // Maximum fraction of the time in which the monitor computes the report for this page.
 const MAX_ROWS = 5;
 const VERDICT_CLASSES = { verified: "good", differs: "lost", nondeterministic: "warn" };
@@ -23,6 +24,7 @@ async function refresh() {
   try {
     report = await fetchJson("report");
     pause = Math.max(pause, (performance.now() - started) / MAX_BUSY_FRACTION);
+    pause = Math.min(pause, MAX_POLL_INTERVAL);
   } catch (error) {
     console.warn("failed to load the report:", error);
     outdated = true;
