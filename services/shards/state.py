@@ -225,6 +225,7 @@ def _on_world_changed(state: ShardsState, world: WorldChanged, trace: str) -> Sh
         world_trace=trace,
         members=keys,
         synced=_synced_workers(state, world, keys),
+        # If a leaving worker is admitted later, that membership lists it in `world.leaving`.
         leaving=state.leaving & keys,
         tracker=state.tracker.retain_workers(keys),
     )

@@ -152,15 +152,16 @@ class GossipTransport(asyncio.DatagramProtocol):
             self._flush()
 
     def _flush(self) -> None:
-        """Send the pending packets, deliver the events, and schedule the protocol's next timer."""
+        """Send the pending packets, schedule the protocol's next timer, and deliver the events."""
         assert self.core is not None
         self._send()
-        for event in self.core.take_events():
-            self._on_change(event)
         if self._alarm is not None:
             self._alarm.cancel()
         loop = asyncio.get_running_loop()
         self._alarm = loop.call_later(max(0.0, self.core.due() - time.monotonic()), self._on_alarm)
+        # The callback runs last, so that its exception cannot stop the timer.
+        for event in self.core.take_events():
+            self._on_change(event)
 
     def _send(self) -> None:
         assert self.core is not None

@@ -47,7 +47,7 @@ RANKS = 512
 MORE_RANKS = 2048
 BASELINE = "59c26c10"  # Version 0.3.0.
 _ROUNDS = 5
-_DIGESTS = StepDigests(*[2**63] * len(StepDigests._fields))
+_DIGESTS = StepDigests(*[2**63] * len(StepDigests._fields))._replace(has_nan=0)
 
 
 @dataclasses.dataclass(frozen=True)

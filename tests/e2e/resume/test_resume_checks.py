@@ -135,6 +135,4 @@ def test_resume_test_reports_the_steps_that_it_has_covered(sandbox: Sandbox) -> 
     assert job.wait() == 0, job.shown
     for step, compared in (13, 6), (19, 21), (40, 5):
         assert f"resume test: verified after step {step} ({compared} compared steps)" in job.shown
-    assert (
-        "a later epoch than the first, but not state that first changes after step 40" in job.shown
-    )
+    assert "was tested beyond the first epoch; state that first changes after step 40" in job.shown

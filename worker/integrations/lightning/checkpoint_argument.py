@@ -49,6 +49,8 @@ class CheckpointArgument:
         """Adopt the saved initial path, and raise ``UsageError`` if ``ckpt_path`` conflicts."""
         self.initial_path = initial_path
         path = self._requested.path
+        # Other nodes may lack the files that rank 0 writes, and would report a false conflict. If
+        # rank 0 raises, the agents stop all other ranks.
         if path is not None and self._trainer.is_global_zero:
             is_latest = self._files.is_latest(path)
             self._requested.check_resume(self.initial_path, is_latest=is_latest, report=report)

@@ -5,8 +5,9 @@ The schedule computes the order of torch's default samplers. `SamplerOrder` runs
 
 from __future__ import annotations
 
+import abc
 import operator
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple
 
@@ -21,9 +22,7 @@ from torch.utils.data import (
 
 from reknit._utils.errors import UsageError
 from reknit.events.common import Order
-from reknit.job.sampling.drawn_order import (
-    EpochOrder,
-)
+from reknit.job.sampling.drawn_order import EpochOrder
 from reknit.job.sampling.sample_order import (
     CountedSchedule,
     IndexedSchedule,
@@ -38,28 +37,23 @@ from .sampler_order import SamplerOrder
 
 
 class _DrawnSamples(NamedTuple):
-    order: EpochOrder | None
+    order: EpochOrder
     position: tuple[int, int]  # The step and the slot.
     ids: tuple[int, ...]
 
 
 class LoaderBatches(Batches):
-    """Provides the micro-batches of a ``DataLoader``.
-
-    Args:
-        loader: The script's data loader.
-        schedule: The schedule that assigns samples to the micro-batches of each step.
-        sampler_order: The sample order if a custom sampler determines it, and None otherwise.
-    """
+    """Loads and prefetches the micro-batches of a ``DataLoader``. Subclasses define the order."""
 
     def __init__(
-        self, loader: DataLoader[Any], schedule: SampleSchedule, sampler_order: SamplerOrder | None
+        self,
+        loader: DataLoader[Any],
+        schedule: SampleSchedule,
+        *,
+        first_order_digest: int | None = None,
     ) -> None:
         collate = custom_collate(loader)
-        digest = None if sampler_order is None else sampler_order.draw(0).digest
-        super().__init__(loader.dataset, schedule, collate, first_order_digest=digest)
-        self._sampler_order = sampler_order
-        self._last_drawn: _DrawnSamples | None = None
+        super().__init__(loader.dataset, schedule, collate, first_order_digest=first_order_digest)
         self._load = LoaderFetch(
             loader, _SeededFetch(loader), self._make_request, self._upcoming_keys
         )
@@ -68,72 +62,18 @@ class LoaderBatches(Batches):
         """Stop the loader's worker processes."""
         self._load.close()
 
-    def count(self, step: int) -> int:
-        """Return the number of samples in the global batch of ``step``."""
-        if self._sampler_order is None:
-            return super().count(step)
-        first, end = self.schedule.micro_batch_span(step)
-        return sum(len(batch) for batch in self._draw_epoch_of(step).batches[first:end])
-
-    def epoch_order(self, step: int, /) -> EpochOrder | None:
-        """Return the sample order of the step's epoch, if a sampler has already produced it.
-
-        Thread-safe.
-        """
-        if self._sampler_order is None:
-            return None
-        return self._sampler_order.cached(self.schedule.epoch_of(step))
-
-    def samples(self, step: int, slot: int) -> tuple[int, ...]:
-        """Return the dataset indices of the samples in micro-batch ``slot`` of ``step``.
-
-        If the sampler yields keys that are not integers, their positions in the epoch are returned
-        instead.
-        """
-        if self._sampler_order is None:
-            return super().samples(step, slot)
-
-        epoch_order = self.epoch_order(step)
-        cached = self._last_drawn
-        if cached is not None and cached.order is epoch_order and cached.position == (step, slot):
-            return cached.ids
-        ids = self._sample_ids(epoch_order, step, slot)
-        self._last_drawn = _DrawnSamples(epoch_order, (step, slot), ids)
-        return ids
-
-    def _sample_ids(self, epoch_order: EpochOrder | None, step: int, slot: int) -> tuple[int, ...]:
-        first, end = self.schedule.micro_batch_span(step)
-        if epoch_order is None or not 0 <= slot < end - first:
-            return ()
-        batch = epoch_order.batches[first + slot]
-        with suppress(TypeError):
-            return tuple(map(operator.index, batch))
-        start = sum(map(len, epoch_order.batches[: first + slot]))
-        return tuple(range(start, start + len(batch)))
+    @abc.abstractmethod
+    def _dataset_keys(self, step: int, slot: int) -> Sequence[Any]:
+        """Return the keys with which a micro-batch is read from the dataset."""
 
     def _load_slot(self, step: int, slot: int) -> Fetched:
         fetched = self._load(BatchKey(self.schedule.epoch_of(step), step, slot))
         self._seed_forward_pass(step, slot)
         return fetched
 
-    def begin(self, step: int) -> None:
-        """Run the sampler if ``step`` starts a new epoch, and seed the RNGs for the step."""
-        if self._sampler_order is not None:
-            self._draw_epoch_of(step)
-        super().begin(step)
-
-    def _draw_epoch_of(self, step: int) -> EpochOrder:
-        assert self._sampler_order is not None
-        return self._sampler_order.draw(self.schedule.epoch_of(step))
-
     def _make_request(self, key: BatchKey) -> BatchRequest:
-        _, step, slot = key
-        seed = slot_seed(self.schedule.seed, step, slot)
-        if self._sampler_order is None:
-            assert isinstance(self.schedule, IndexedSchedule)
-            return BatchRequest(key, seed, self.schedule.slot_samples(step, slot).tolist())
-        first, _ = self.schedule.micro_batch_span(step)
-        return BatchRequest(key, seed, self._draw_epoch_of(step).batches[first + slot])
+        seed = slot_seed(self.schedule.seed, key.step, key.slot)
+        return BatchRequest(key, seed, self._dataset_keys(key.step, key.slot))
 
     def _upcoming_keys(self, key: BatchKey) -> Iterator[BatchKey]:
         """Yield the keys of the micro-batches that this worker should prefetch after ``key``.
@@ -143,6 +83,81 @@ class LoaderBatches(Batches):
         """
         end_of_epoch = (key.epoch + 1) * self.schedule.steps_per_epoch
         yield from keys_after(key, end_of_epoch, self._expected_slots)
+
+
+class _DefaultSamplerBatches(LoaderBatches):
+    """The micro-batches of a sequential or shuffled loader, whose order the schedule computes."""
+
+    schedule: IndexedSchedule
+
+    def _dataset_keys(self, step: int, slot: int) -> Sequence[Any]:
+        indices: list[int] = self.schedule.slot_samples(step, slot).tolist()
+        return indices
+
+
+class _CustomSamplerBatches(LoaderBatches):
+    """The micro-batches of a loader whose sampler must run to *draw* the order of each epoch."""
+
+    def __init__(
+        self, loader: DataLoader[Any], schedule: SampleSchedule, sampler_order: SamplerOrder
+    ) -> None:
+        self._sampler_order = sampler_order
+        self._last_drawn: _DrawnSamples | None = None
+        super().__init__(loader, schedule, first_order_digest=sampler_order.draw(0).digest)
+
+    def count(self, step: int) -> int:
+        """Return the number of samples in the global batch of ``step``."""
+        first, end = self.schedule.micro_batch_span(step)
+        return sum(len(batch) for batch in self._draw_epoch_of(step).batches[first:end])
+
+    def epoch_order(self, step: int, /) -> EpochOrder | None:
+        """Return the sample order of the step's epoch, if a sampler has already produced it.
+
+        Thread-safe.
+        """
+        return self._sampler_order.cached(self.schedule.epoch_of(step))
+
+    def samples(self, step: int, slot: int) -> tuple[int, ...]:
+        """Return the dataset indices of the samples in micro-batch ``slot`` of ``step``.
+
+        If the sampler yields keys that are not integers, their positions in the epoch are returned
+        instead.
+
+        The result is empty if the slot is unused or the epoch's order is not cached. `begin` draws
+        the order for the training thread. This method must not do so, because the ring thread calls
+        it to describe a divergence, and a sampler uses the global RNGs.
+        """
+        epoch_order = self.epoch_order(step)
+        if epoch_order is None:
+            return ()
+        cached = self._last_drawn
+        if cached is not None and cached.order is epoch_order and cached.position == (step, slot):
+            return cached.ids
+        ids = self._sample_ids(epoch_order, step, slot)
+        self._last_drawn = _DrawnSamples(epoch_order, (step, slot), ids)
+        return ids
+
+    def _sample_ids(self, epoch_order: EpochOrder, step: int, slot: int) -> tuple[int, ...]:
+        first, end = self.schedule.micro_batch_span(step)
+        if not 0 <= slot < end - first:
+            return ()
+        batch = epoch_order.batches[first + slot]
+        with suppress(TypeError):
+            return tuple(map(operator.index, batch))
+        start = sum(map(len, epoch_order.batches[: first + slot]))
+        return tuple(range(start, start + len(batch)))
+
+    def begin(self, step: int) -> None:
+        """Run the sampler if ``step`` starts a new epoch, and seed the RNGs for the step."""
+        self._draw_epoch_of(step)
+        super().begin(step)
+
+    def _draw_epoch_of(self, step: int) -> EpochOrder:
+        return self._sampler_order.draw(self.schedule.epoch_of(step))
+
+    def _dataset_keys(self, step: int, slot: int) -> Sequence[Any]:
+        first, _ = self.schedule.micro_batch_span(step)
+        return self._draw_epoch_of(step).batches[first + slot]
 
 
 class _SeededFetch:
@@ -213,7 +228,9 @@ def batches_of_loader(
 
     if steps is not None:
         schedule = schedule.of_steps(steps)
-    return LoaderBatches(loader, schedule, sampler_order)
+    if sampler_order is None:
+        return _DefaultSamplerBatches(loader, schedule)
+    return _CustomSamplerBatches(loader, schedule, sampler_order)
 
 
 def custom_collate(loader: DataLoader[Any]) -> Collate | None:

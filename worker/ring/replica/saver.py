@@ -75,8 +75,10 @@ def save(request: RingSave, announce: _Announce) -> None:
 def _acquire_claim(claim: StoragePath, request: RingSave, root: StoragePath) -> bool:
     """Wait until this node is the writer. Return False if a different node has saved instead.
 
-    The claim of a killed writer cannot be distinguished from that of a slow one. In that case, this
-    function waits until the agent ends the process, and the run keeps its previous checkpoint.
+    A retry on the writer's node reuses the claim. A claim that names a different node, or no node
+    yet, is never broken, because a killed writer cannot be distinguished from a slow one. This
+    function then waits until the agent ends the process, and the run keeps its previous checkpoint.
+    The next generation uses a new claim.
     """
     node = request.context.node
     while True:

@@ -22,7 +22,7 @@ from reknit.worker.state.declared import framework_checks, random_state
 from reknit.worker.state.verification.step_digests import of_value
 
 from . import accelerate_loaders, dataset_changes, pipeline_state, skipping
-from .loop_site import DatasetLengths, Site, SiteState
+from .loop_site import DatasetLengths, LoopStart, Site, SiteState
 from .order_digest import OrderDigest, Outcome, SavedOrder
 from .pipeline import Pipeline, without_type
 from .pipeline_state import Histories, SavedVariable, VariableReading
@@ -117,7 +117,7 @@ class DataOrder:
         self._dataset_lengths = self._pipeline.dataset_lengths()
         # The sites of the loops inside this one, by ordinal. `_site` is that of this loop.
         self._sites: dict[int, Site] = {}
-        self._site = Site()
+        self._site = Site(context.histories)
         if enclosing is not None and ordinal < _MAX_SITES:
             self._site = enclosing.inner_site(ordinal)
         self._start_readings: list[VariableReading] = []
@@ -142,31 +142,32 @@ class DataOrder:
 
     def inner_site(self, ordinal: int) -> Site:
         """Return the site of a loop inside this one, which is created on first use."""
-        return self._sites.setdefault(ordinal, Site())
+        return self._sites.setdefault(ordinal, Site(self._context.histories))
 
     def start(self) -> None:
         """Start from the first item.
 
         After a restart, restore what the previous epoch had left in the pipeline.
         """
-        site = self._site
-        self._must_be_complete = site.must_check_length
-        previous = self._context.histories.match(self._pipeline, site.end_values)
-        if site.has_run:
-            for path in site.observe_changes(previous):
-                self._report_wrong_restore(path)
-        elif previous and site.has_lengths(self._dataset_lengths):
-            self._restore_kept(previous)
-        elif self._pipeline.has_dataset:
+        start = self._site.start_loop(self._pipeline, self._dataset_lengths)
+        self._must_be_complete = start.must_check_length
+        for path in start.wrongly_restored:
+            self._report_wrong_restore(path)
+        if start.has_lost_values:
+            self._context.warn(self._iterable, _ONLY_WHILE_IN_USE)
+        if not start.has_predecessor and self._pipeline.has_dataset:
             self._warn_if_unclaimed()
-        self._record_start(is_resumed=False)
+        self._record_start(start)
 
     def resume(self, saved: SavedLoop, *, rank_is_new: bool) -> None:
         """Return the pipeline to the start of the saved epoch.
 
         This may draw from the global generators.
         """
-        self._sites = {ordinal: Site(state) for ordinal, state in saved["sites"].items()}
+        self._sites = {
+            ordinal: Site(self._context.histories, state)
+            for ordinal, state in saved["sites"].items()
+        }
         for site in self._sites.values():
             self._context.histories.add_unclaimed(site.kept_variables())
 
@@ -177,7 +178,7 @@ class DataOrder:
         self._start_persistent_workers(saved["running_loaders"])
         for pair in restorable:
             pipeline_state.restore(*pair)
-        self._record_start(is_resumed=True)
+        self._record_start(self._site.resume_loop(self._pipeline, self._dataset_lengths))
 
     def check_lengths(self, saved: SavedLoop, step: int, *, may_depend_on_world_size: bool) -> None:
         """Compare the lengths of the datasets with the saved ones. This is collective.
@@ -256,17 +257,12 @@ class DataOrder:
 
     def end(self, count: int, total: int | None) -> None:
         """Record what the loop has left in the pipeline after ``count`` items."""
-        at_start = {reading.variable: reading for reading in self._start_readings}
-        at_end = self._context.histories.observe(at_start)
-        readings = [(at_start[reading.variable], reading) for reading in at_end]
-        self._site.end_loop(readings, count, total)
+        self._site.end_loop(self._start_readings, count, total)
 
     def state_dict(self, consumed: int, *, ended: bool) -> SavedLoop:
         """Return the state after ``consumed`` items.
 
         A loop that has ``ended`` is not iterated again by a resume.
-
-        The result refers to the live states of the sites, so serialize it before a loop continues.
         """
         if ended:
             readings = self._context.histories.observe(self._pipeline.variables)
@@ -279,7 +275,7 @@ class DataOrder:
             order=self.digest.state_dict(consumed),
             lengths=[self._dataset_lengths, self._pipeline.dataset_lengths()],
             running_loaders=running_loaders,
-            sites={ordinal: site.state for ordinal, site in self._sites.items()},
+            sites={ordinal: site.state_dict() for ordinal, site in self._sites.items()},
         )
 
     @property
@@ -293,20 +289,6 @@ class DataOrder:
                 if loader.persistent_workers and not _has_running_workers(loader):
                     # Only the first iterator of such a loader draws a seed before its sampler does.
                     iter(loader)
-
-    def _restore_kept(self, previous: list[tuple[VariableReading, SavedVariable]]) -> None:
-        """Restore the values with which the last loop before the restart ended.
-
-        A value that the script has set is kept.
-        """
-        for current, saved in previous:
-            if not current.is_untouched(saved):
-                continue
-            between_loops = self._site.between_loops(saved)
-            if between_loops == "kept":
-                self._site.restore(current, saved)
-            elif between_loops == "changed":
-                self._context.warn(self._iterable, _ONLY_WHILE_IN_USE)
 
     def _warn_if_unclaimed(self) -> None:
         """Warn if this pipeline may be that of a finished loop.
@@ -327,22 +309,20 @@ class DataOrder:
             "may have had another data order"
         )
 
-    def _record_start(self, *, is_resumed: bool) -> None:
-        """Read the variables that a resume returns to, and warn if another loop shares them."""
+    def _record_start(self, start: LoopStart) -> None:
+        """Keep the variables that a resume returns to, and warn if another loop shares them."""
         context = self._context
-        site = self._site
-        self._start_readings = context.histories.observe(self._pipeline.variables)
+        self._start_readings = start.readings
         context.histories.claim(self._start_readings)
         self._running_loaders = self._find_running_loaders()
 
-        if self._shares_unsaved_variables():
-            if site.has_run:
-                context.warn(self._iterable, _ONLY_WHILE_IN_USE)
-            else:
+        if self._shares_unsaved_variables(start.new_readings):
+            if start.is_first:
                 context.coordinator.group.report_once(_SHARED_LOADER)
-        site.start_loop(self._start_readings, self._dataset_lengths, is_resumed=is_resumed)
+            else:
+                context.warn(self._iterable, _ONLY_WHILE_IN_USE)
 
-    def _shares_unsaved_variables(self) -> bool:
+    def _shares_unsaved_variables(self, readings: list[VariableReading]) -> bool:
         """Return whether a loop at another site has changed a variable that no item saves."""
         context = self._context
         if accelerate_loaders.is_prepared(self._iterable) and framework_checks.declares_accelerator(
@@ -350,9 +330,7 @@ class DataOrder:
         ):
             return False
 
-        for reading in self._start_readings:
-            if self._site.has_used(reading):
-                continue
+        for reading in readings:
             if reading.history.changes_in_loop and not context.is_declared(reading.variable.owner):
                 return True
         return False

@@ -9,17 +9,21 @@ A *site* is the first, second or a later inner loop in each iteration of an encl
             ...
 
 A site outlives its loops, so a snapshot at site 1 also includes the RNG of ``first_loader``.
-``pipeline_state.py`` describes variables, readings and histories.
+
+A *variable* is an RNG, a counter or an index list in a loader. A *reading* is its value at one
+moment, and its *history* identifies it across loops. See ``pipeline_state.py``.
 """
 
 from __future__ import annotations
 
+import dataclasses
+import enum
 from collections.abc import Iterable
 from typing import Literal, TypedDict
 
 from . import pipeline_state
-from .pipeline import IntegerVariable
-from .pipeline_state import SavedVariable, VariableHistory, VariableReading
+from .pipeline import IntegerVariable, Pipeline
+from .pipeline_state import Histories, SavedVariable, VariableHistory, VariableReading
 
 # The amounts by which an epoch counter grows in one loop. It can be 2, because a loader that starts
 # worker processes calls `iter()` on its sampler twice.
@@ -50,146 +54,205 @@ class SiteState(TypedDict):
     is_length_exact: bool | None
 
 
-class Site:
-    """The record of one site, which only its methods change.
-
-    Each loop at the site passes through these stages:
-
-    1. A loop that starts at its first item examines :attr:`end_values`. It calls
-       :meth:`observe_changes` if the site ``has_run``, and may otherwise :meth:`restore` them. A
-       resumed loop omits this stage, because the snapshot has its variables.
-    2. :meth:`start_loop` discards those values.
-    3. :meth:`record_wrong_length` is called if the iterator's length differs from ``len()``.
-    4. :meth:`end_loop` records the values for the next loop.
-
-    Args:
-        saved: The state from before a restart, if any.
+@dataclasses.dataclass(slots=True)
+class LoopStart:
+    """What a site has found at the start of a loop.
 
     Attributes:
-        state: The part of the record that a snapshot saves.
-        has_run: Whether this process has started a loop here.
+        is_first: Whether this is the first loop that this process runs at the site.
+        readings: The variables with which the loop starts.
+        new_readings: Those of them that the site's previous loop in this process did not have.
+        must_check_length: Whether this is the first new epoch after a restart, and ``len()`` has
+            been exact so far.
+        has_predecessor: Whether the loop follows a known loop at this site.
+        has_lost_values: Whether a saved value was not restored, because other code changes it.
+        wrongly_restored: The paths that were restored for the previous loop, although the script
+            has turned out to change them between loops.
     """
 
-    def __init__(self, saved: SiteState | None = None) -> None:
-        # Whether no loop has started from its first item here since a restart.
-        self._follows_restart = saved is not None
+    is_first: bool
+    readings: list[VariableReading] = dataclasses.field(default_factory=list)
+    new_readings: list[VariableReading] = dataclasses.field(default_factory=list)
+    must_check_length: bool = False
+    has_predecessor: bool = True
+    has_lost_values: bool = False
+    wrongly_restored: list[str] = dataclasses.field(default_factory=list)
+
+
+class _Phase(enum.Enum):
+    NEW = enum.auto()  # No loop has run at the site.
+    LOADED = enum.auto()  # Loops have run only before the restart.
+    RESUMED = enum.auto()  # Only the loop that the restart interrupted has run since.
+    STEADY = enum.auto()  # The restart, if any, no longer affects the next loop.
+
+
+# The current reading of each variable, and the value with which the previous loop ended.
+_Matches = list[tuple[VariableReading, SavedVariable]]
+
+
+class Site:
+    """Carries the variables of one site from each loop to the next, also across a restart.
+
+    Each loop calls :meth:`start_loop` or :meth:`resume_loop`, and finally :meth:`end_loop`.
+
+    Args:
+        histories: Reads the variables for all sites.
+        saved: The result of :meth:`state_dict` from before a restart, if any.
+    """
+
+    def __init__(self, histories: Histories, saved: SiteState | None = None) -> None:
+        self._histories = histories
         if saved is None:
-            saved = SiteState(at_end=[], between_loops={}, lengths={}, is_length_exact=None)
-        self.state = saved
-        self.has_run = False
-        self._histories: set[VariableHistory] = set()
-        # The variables that `restore` has set. The next loop verifies that decision.
+            self._phase = _Phase.NEW
+            self._state = SiteState(at_end=[], between_loops={}, lengths={}, is_length_exact=None)
+        else:
+            self._phase = _Phase.LOADED
+            self._state = _copy(saved)
+        self._used_by_latest_loop: set[VariableHistory] = set()
+        # The variables that `_restore_kept` has set. The next loop verifies that decision.
         self._restored_paths: set[str] = set()
 
-    @property
-    def end_values(self) -> list[SavedVariable]:
-        """The variables that the previous loop has changed. It is empty while a loop runs."""
-        return self.state["at_end"]
+    def state_dict(self) -> SiteState:
+        """Return the state for a snapshot. Later loops do not change the result."""
+        return _copy(self._state)
 
     @property
     def is_length_exact(self) -> bool | None:
         """Whether all complete loops have yielded ``len()`` items, or None before the first."""
-        return self.state["is_length_exact"]
-
-    @property
-    def must_check_length(self) -> bool:
-        """Whether the next epoch is the first new one after a restart, and ``len()`` is exact."""
-        return self._follows_restart and bool(self.is_length_exact)
-
-    def has_lengths(self, lengths: DatasetLengths) -> bool:
-        """Return whether the datasets of the latest loop had these lengths."""
-        return self.state["lengths"] == lengths
-
-    def between_loops(self, variable: SavedVariable) -> BetweenLoops:
-        """Return what is expected to happen to a variable before the next loop."""
-        return self.state["between_loops"][variable["paths"][0]]
+        return self._state["is_length_exact"]
 
     def kept_variables(self) -> list[SavedVariable]:
         """Return the values with which the next loop is expected to start."""
-        return [saved for saved in self.state["at_end"] if self.between_loops(saved) == "kept"]
+        return [saved for saved in self._state["at_end"] if self._between_loops(saved) == "kept"]
 
-    def has_used(self, reading: VariableReading) -> bool:
-        """Return whether the latest loop at this site had the same variable."""
-        return reading.history in self._histories
+    def start_loop(self, pipeline: Pipeline, lengths: DatasetLengths) -> LoopStart:
+        """Start a loop at its first item.
 
-    def restore(self, current: VariableReading, saved: SavedVariable) -> None:
-        """Give a variable the value with which the last loop before the restart ended."""
-        pipeline_state.restore(current, saved)
-        self._restored_paths.add(saved["paths"][0])
-
-    def observe_changes(
-        self, previous: Iterable[tuple[VariableReading, SavedVariable]]
-    ) -> list[str]:
-        """Record what has happened to the values with which the previous loop ended.
-
-        Returns:
-            The paths that :meth:`restore` has set, although the script changes them between loops.
+        The first loop after a restart gets the values that its predecessor had left. Any later loop
+        shows what the script does to those values between loops.
         """
+        start = LoopStart(is_first=not self._has_run)
+        if self._phase in (_Phase.LOADED, _Phase.RESUMED):
+            start.must_check_length = bool(self.is_length_exact)
+
+        previous = self._histories.match(pipeline, self._state["at_end"])
+        if self._has_run:
+            start.wrongly_restored = self._observe_changes(previous)
+        elif previous and self._state["lengths"] == lengths:
+            start.has_lost_values = self._restore_kept(previous)
+        else:
+            start.has_predecessor = False
+
+        start.readings, start.new_readings = self._enter_loop(pipeline, lengths)
+        self._phase = _Phase.STEADY
+        return start
+
+    def resume_loop(self, pipeline: Pipeline, lengths: DatasetLengths) -> LoopStart:
+        """Continue an interrupted loop, whose variables the caller has restored."""
+        readings, new_readings = self._enter_loop(pipeline, lengths)
+        start = LoopStart(is_first=not self._has_run, readings=readings, new_readings=new_readings)
+        if self._phase is _Phase.LOADED:
+            self._phase = _Phase.RESUMED
+        elif self._phase is _Phase.NEW:
+            self._phase = _Phase.STEADY
+        return start
+
+    def record_wrong_length(self) -> None:
+        """Record permanently that a complete loop has not yielded ``len()`` items."""
+        self._state["is_length_exact"] = False
+
+    def end_loop(self, readings: Iterable[VariableReading], count: int, total: int | None) -> None:
+        """Record that a loop has ended after ``count`` of its ``total`` items.
+
+        ``readings`` are the variables with which the loop has started. The history of a
+        variable is marked if a later loop would continue from its new value.
+        """
+        if count == total and self.is_length_exact is None:
+            self._state["is_length_exact"] = True
+        at_start = {reading.variable: reading for reading in readings}
+        for after in self._histories.observe(at_start):
+            self._record_change(at_start[after.variable], after, count)
+
+    @property
+    def _has_run(self) -> bool:
+        return self._phase in (_Phase.RESUMED, _Phase.STEADY)
+
+    def _between_loops(self, variable: SavedVariable) -> BetweenLoops:
+        return self._state["between_loops"][variable["paths"][0]]
+
+    def _enter_loop(
+        self, pipeline: Pipeline, lengths: DatasetLengths
+    ) -> tuple[list[VariableReading], list[VariableReading]]:
+        """Replace the previous loop, and return all readings and those of new variables."""
+        readings = self._histories.observe(pipeline.variables)
+        new = [reading for reading in readings if reading.history not in self._used_by_latest_loop]
+        self._used_by_latest_loop = {reading.history for reading in readings}
+        self._state["at_end"] = []
+        self._state["lengths"] = lengths
+        return readings, new
+
+    def _restore_kept(self, previous: _Matches) -> bool:
+        """Restore the kept values that the script has not set. Return whether a value is lost."""
+        has_lost_values = False
+        for current, saved in previous:
+            if not current.is_untouched(saved):
+                continue
+            between_loops = self._between_loops(saved)
+            if between_loops == "kept":
+                pipeline_state.restore(current, saved)
+                self._restored_paths.add(saved["paths"][0])
+            elif between_loops == "changed":
+                has_lost_values = True
+        return has_lost_values
+
+    def _observe_changes(self, previous: _Matches) -> list[str]:
+        """Record what has happened between two loops, and return the wrongly restored paths."""
         wrongly_restored = []
         for current, saved in previous:
             path = saved["paths"][0]
             if current.digest == pipeline_state.digest(saved["value"]):
-                self.state["between_loops"][path] = "kept"
+                self._state["between_loops"][path] = "kept"
                 continue
-            self.state["between_loops"][path] = "reset" if current.is_initial else "changed"
+            self._state["between_loops"][path] = "reset" if current.is_initial else "changed"
             if path in self._restored_paths:
                 wrongly_restored.append(path)
         self._restored_paths.clear()
         return wrongly_restored
 
-    def start_loop(
-        self, readings: Iterable[VariableReading], lengths: DatasetLengths, *, is_resumed: bool
-    ) -> None:
-        """Record that a loop starts or resumes with these variables and datasets."""
-        if not is_resumed:
-            self._follows_restart = False
-        self.has_run = True
-        self._histories = {reading.history for reading in readings}
-        self.state["at_end"] = []
-        self.state["lengths"] = lengths
-
-    def record_wrong_length(self) -> None:
-        """Record permanently that a complete loop has not yielded ``len()`` items."""
-        self.state["is_length_exact"] = False
-
-    def end_loop(
-        self,
-        readings: Iterable[tuple[VariableReading, VariableReading]],
-        count: int,
-        total: int | None,
-    ) -> None:
-        """Record that a loop has ended after ``count`` of its ``total`` items.
-
-        ``readings`` has each variable at the start and at the end of the loop. The history of a
-        variable is marked if a later loop would continue from its new value.
-        """
-        if count == total and self.is_length_exact is None:
-            self.state["is_length_exact"] = True
-        for before, after in readings:
-            self._record_change(before, after, count)
-
     def _record_change(self, before: VariableReading, after: VariableReading, count: int) -> None:
         """Record how a loop over ``count`` items has changed a variable."""
         if after.digest == before.digest:
             return
-        self.state["at_end"].append(after.save())
+        self._state["at_end"].append(after.save())
 
-        # These defaults apply until `observe_changes` has seen the start of a further loop.
+        # These defaults apply until `_observe_changes` has seen the start of a further loop.
         path = after.variable.paths[0]
         is_integer = isinstance(after.variable, IntegerVariable)
         if is_integer and not _is_epoch_counter(after.value - before.value, count):
             # This is a position within the epoch, which does not affect a later loop.
-            self.state["between_loops"].setdefault(path, "reset")
+            self._state["between_loops"].setdefault(path, "reset")
             return
-        self.state["between_loops"].setdefault(path, "kept")
+        self._state["between_loops"].setdefault(path, "kept")
         if count > 0:
             after.history.mark_changed_by_loop()
+
+
+def _copy(state: SiteState) -> SiteState:
+    """Copy the containers of a state. A site never modifies the saved values in them."""
+    return SiteState(
+        at_end=list(state["at_end"]),
+        between_loops=dict(state["between_loops"]),
+        lengths=dict(state["lengths"]),
+        is_length_exact=state["is_length_exact"],
+    )
 
 
 def _is_epoch_counter(increment: int, count: int) -> bool:
     """Return whether an integer that grew by ``increment`` in ``count`` items counts epochs.
 
     In a loop over 100 batches, an epoch counter grows by 1 or 2, and a position by at least 100. In
-    a loop over 2 batches, an increment of 2 could be either, and is treated as a position.
+    a loop over 1 or 2 batches, both can grow equally. The integer then counts as a position,
+    because restoring a position would skip an epoch. The start of the second loop corrects this, so
+    only a resume between the first two loops can miss such a counter.
     """
     return increment in _EPOCH_INCREMENTS and increment < count

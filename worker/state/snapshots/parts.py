@@ -19,8 +19,6 @@ from reknit.worker.state.loss_history import LossHistory
 
 # Training time that may be repeated only to verify a resume.
 _MAX_SECONDS_TO_VERIFY = 5.0
-# The bits that are set in the digest of weights that contain NaN.
-NAN_MARK = 0xFFFFFF << 40
 
 # A snapshot's membership generation and its number within that generation. Later snapshots compare
 # greater.
@@ -119,11 +117,11 @@ class StepDigests(NamedTuple):
     python_generator: int
     declared_generators: int
     weights: int  # The parameters and their gradients.
+    has_nan: int  # 1 if they contain NaN, and otherwise 0. Records consist only of integers.
 
-    @property
-    def has_nan(self) -> bool:
-        """Whether a parameter or a gradient contained NaN."""
-        return self.weights & NAN_MARK == NAN_MARK
+
+# The fields that a resume compares.
+DIGEST_FIELDS = tuple(field for field in StepDigests._fields if field != "has_nan")
 
 
 class PartCopy(msgspec.Struct, frozen=True, kw_only=True):

@@ -1,8 +1,13 @@
-"""Computes the digests with which a repeated step is compared with the original one."""
+"""Computes the digests with which a repeated step is compared with the original one.
+
+A correct resume must never appear to differ. The digests therefore omit arbitrary objects, whose
+representation can depend on the process. If such an object affects training, the weights differ.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+import dataclasses
+from collections.abc import Iterator, Mapping
 
 import numpy as np
 import torch
@@ -13,28 +18,23 @@ from reknit.worker.state.declared import random_state
 from reknit.worker.state.declared.items import Items
 from reknit.worker.state.numerics import levels
 from reknit.worker.state.numerics.rules import Level
-from reknit.worker.state.snapshots.parts import NAN_MARK, StepDigests
+from reknit.worker.state.snapshots.parts import StepDigests
 from reknit.worker.state.tensors.checksums import checksums
 from reknit.worker.state.tensors.dtensors import local
 
-_MAX_NESTING = 8
+_MAX_NESTING = 8  # Deeper containers are ignored, which also ends reference cycles.
 
 
 def of_step(items: Items, batch_digest: int) -> StepDigests:
     """Return the digests of the step that has just ended.
 
-    ``batch_digest`` is the result of :func:`of_value` for its batch.
+    ``batch_digest`` is the result of :func:`of_batch` for its batch.
     """
     parameters = items.parameters()
     # A step that only accumulates gradients leaves the parameters unchanged, whatever it computes.
     gradients = [parameter.grad for parameter in parameters]
     optimizers = [item for item in items.values.values() if isinstance(item, torch.optim.Optimizer)]
     generators = random_state.capture(items.device())
-    weights = of_value([parameters, gradients])
-    if levels.worst([*parameters, *gradients]) is Level.NAN:
-        # The stored record has no separate flag, so the top 24 bits serve as one. One in 2**24
-        # ordinary digests has them set by chance. The other 40 bits still distinguish the weights.
-        weights |= NAN_MARK
 
     return StepDigests(
         batch=batch_digest,
@@ -43,14 +43,25 @@ def of_step(items: Items, batch_digest: int) -> StepDigests:
         numpy_generator=of_value(generators.numpy),
         python_generator=of_value(generators.python),
         declared_generators=of_value(items.generator_states()),
-        weights=weights,
+        weights=of_value([parameters, gradients]),
+        has_nan=int(levels.worst([*parameters, *gradients]) is Level.NAN),
     )
+
+
+def of_batch(batch: object) -> int:
+    """Return a digest of a batch, including its string keys and the boundaries of its containers.
+
+    Lists and tuples are equivalent. A dataclass contributes only its tensors and arrays, because
+    its other fields may be metadata such as the loading time.
+    """
+    return of_value(list(_flatten(batch, depth=0)))
 
 
 def of_value(value: object) -> int:
     """Return a digest of the dense tensors, arrays, numbers and strings in a value.
 
-    Other objects are ignored.
+    Other objects, keys and container boundaries are ignored. Checkpoints store these digests to
+    recognize a loader's state, so the encoding must remain stable.
     """
     hasher = xxhash.xxh3_64()
     tensors: list[torch.Tensor] = []
@@ -61,6 +72,30 @@ def of_value(value: object) -> int:
 
 def _learning_rates(optimizer: torch.optim.Optimizer) -> list[object]:
     return [group.get("lr") for group in optimizer.param_groups]
+
+
+def _flatten(value: object, depth: int) -> Iterator[object]:
+    """Yield leaves and delimiters: ``{"x": [1]}`` yields ``"{", "x", "[", 1, "]", "}"``."""
+    if depth > _MAX_NESTING:
+        return
+    if isinstance(value, Mapping):
+        yield "{"
+        for key in sorted(value, key=str):
+            if isinstance(key, str):  # Any other key may be the identity of an object.
+                yield key
+            yield from _flatten(value[key], depth + 1)
+        yield "}"
+    elif isinstance(value, list | tuple):
+        yield "["
+        for element in value:
+            yield from _flatten(element, depth + 1)
+        yield "]"
+    elif dataclasses.is_dataclass(value):
+        for field in dataclasses.fields(value):
+            leaves = _flatten(getattr(value, field.name, None), depth + 1)
+            yield from (leaf for leaf in leaves if isinstance(leaf, torch.Tensor | np.ndarray))
+    else:
+        yield value
 
 
 def _update(hasher: xxhash.xxh3_64, tensors: list[torch.Tensor], value: object, depth: int) -> None:

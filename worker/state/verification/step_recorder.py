@@ -98,7 +98,7 @@ class StepRecorder:
             # Earlier steps must not count as the cost of reading a batch from the device.
             self._queue.wait()
             start_time = time.monotonic()
-            self._batch_digest = step_digests.of_value(batch)
+            self._batch_digest = step_digests.of_batch(batch)
             self._batch_seconds = time.monotonic() - start_time
 
     def record_step(self, step: int) -> StepDigests | None:

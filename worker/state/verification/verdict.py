@@ -10,7 +10,7 @@ import msgspec
 
 from reknit._utils.formatting import format_count
 from reknit.events import ResumeVerdict
-from reknit.worker.state.snapshots.parts import StepDigests
+from reknit.worker.state.snapshots.parts import DIGEST_FIELDS, StepDigests
 
 # The digests that one rank recorded in one attempt, by step.
 Trace = Mapping[int, StepDigests]
@@ -119,7 +119,7 @@ def compare(original: Trace, replay: Trace, second_replay: Trace | None = None) 
     steps = sorted(original.keys() & replay.keys())
     differing: dict[str, int] = {}
     for step in steps:
-        for field in StepDigests._fields:
+        for field in DIGEST_FIELDS:
             if getattr(original[step], field) != getattr(replay[step], field):
                 differing.setdefault(field, step)
 
@@ -260,6 +260,6 @@ def _first_difference(
     for rank, comparison in enumerate(comparisons):
         for field, step in comparison.differing.items():
             if field not in ignored:
-                index = StepDigests._fields.index(field)
+                index = DIGEST_FIELDS.index(field)
                 differences.append(_FirstDifference(step, index, rank, field))
     return min(differences, default=None)

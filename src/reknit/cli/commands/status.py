@@ -23,6 +23,7 @@ from reknit.events import (
     WorkerRegistered,
     WorldChanged,
 )
+from reknit.job.run import lifecycle
 from reknit.job.status.node_report import describe_nodes
 from reknit.job.status.reducer import apply_heartbeat
 from reknit.job.status.worker_counts import ADD_WORKERS_HINT, count_spares
@@ -215,10 +216,13 @@ class _MembershipHistory:
 
 async def _read_membership(reader: JobReader) -> _MembershipHistory:
     history = _MembershipHistory()
+    run_state = lifecycle.RunState()
     for received in await reader.log(["job", "world", "ring", "worker"]):
         event = received.event
         match event:
-            case JobSubmitted():
+            case JobSubmitted() if lifecycle.is_run_start(
+                event, run_state.run, over=not run_state.open
+            ):
                 history = _MembershipHistory()
             case WorldChanged():
                 history.changes.append((event, received.time))
@@ -226,6 +230,7 @@ async def _read_membership(reader: JobReader) -> _MembershipHistory:
                 history.recovery_seconds[event.generation] = event.seconds
             case WorkerRegistered() if not history.slots:
                 history.slots = event.terms.slots
+        run_state = lifecycle.apply_event(run_state, event, received.seq)
     return history
 
 
@@ -364,6 +369,7 @@ async def _follow_services(settings: Settings, *, as_json: bool) -> None:
 
         previous: dict[str, dict[str, Any]] = {}
         while True:
+            # This paces the loop, because it always collects replies for `_SERVICE_TIMEOUT`.
             current = await _read_services(reader)
             for instance in sorted(previous.keys() | current.keys()):
                 if instance not in previous:

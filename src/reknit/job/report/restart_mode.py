@@ -6,6 +6,7 @@ Each attempt lies between two incidents:
    and `repeated_steps`) complete the incident from which it recovers.
 2. The first sign that the attempt is ending calls `disrupt`, which opens the next incident with the
    kind `unexplained`. Later events correct its kind, its cause and its start.
+   `_OVERRIDES` defines which evidence takes precedence.
 
 The events of these stages can overlap, so a late milestone amends the previous incident.
 """
@@ -13,6 +14,8 @@ The events of these stages can overlap, so a late milestone amends the previous 
 from __future__ import annotations
 
 import dataclasses
+import enum
+from typing import Any, get_args
 
 from reknit.events import (
     CheckpointCommitted,
@@ -31,11 +34,36 @@ from reknit.events.worker import FailureCause
 from reknit.job.run.numerical_faults import describe_report
 from reknit.job.status.status import Status
 
-from .incident import FAILURES, Kind
+from .incident import FAILURES, Incident, Kind
 from .timeline import Timeline, TimelineAttempt
 
 _LATEST = -1  # Indexes into `Timeline.incidents`.
 _PREVIOUS = -2
+
+
+class _Evidence(enum.Enum):
+    """An observation that can determine the kind of an incident."""
+
+    GRACEFUL_STOP = enum.auto()
+    CHANGED_RANKS = enum.auto()
+    OPERATOR_ROLLBACK = enum.auto()
+    UNEXPECTED_EXIT = enum.auto()
+    NUMERICAL_FAULT = enum.auto()
+    ROOT_CAUSE = enum.auto()
+
+
+_ALL_KINDS: frozenset[Kind] = frozenset(get_args(Kind))
+# The kinds that each observation replaces. An incident of any other kind keeps its label.
+_OVERRIDES: dict[_Evidence, frozenset[Kind]] = {
+    _Evidence.GRACEFUL_STOP: frozenset({"unexplained"}),
+    _Evidence.CHANGED_RANKS: frozenset({"planned restart"}),
+    _Evidence.OPERATOR_ROLLBACK: frozenset({"planned restart", "preemption"}),
+    # Further exits are a consequence of a known failure or rollback.
+    _Evidence.UNEXPECTED_EXIT: _ALL_KINDS - FAILURES - {"rollback"},
+    # The first report of a fault names its cause.
+    _Evidence.NUMERICAL_FAULT: _ALL_KINDS - {"rollback"},
+    _Evidence.ROOT_CAUSE: _ALL_KINDS,
+}
 
 
 def apply_event(timeline: Timeline, event: Event, status: Status, at: float) -> Timeline:
@@ -108,6 +136,13 @@ def conclude_attempt(timeline: Timeline) -> Timeline:
     return dataclasses.replace(timeline, attempt=None, progress_at=None)
 
 
+def _relabel(timeline: Timeline, evidence: _Evidence, kind: Kind, **details: Any) -> Timeline:
+    """Set the kind and the details of the latest incident, if the evidence takes precedence."""
+    if timeline.incident.kind not in _OVERRIDES[evidence]:
+        return timeline
+    return timeline.amend(kind=kind, **details)
+
+
 def _recovery_index(attempt: TimelineAttempt) -> int:
     """Return the index of the incident from which an attempt recovers."""
     return _PREVIOUS if attempt.disrupted else _LATEST
@@ -125,8 +160,7 @@ def _start_attempt(timeline: Timeline, world: WorldChanged, at: float) -> Timeli
     if previous is not None and previous.nodes != nodes:
         if len(previous.nodes) != len(nodes):
             timeline = dataclasses.replace(timeline, step_seconds=None)
-        if timeline.incident.kind == "planned restart":
-            timeline = timeline.amend(kind="resize")
+        timeline = _relabel(timeline, _Evidence.CHANGED_RANKS, "resize")
 
     timeline = timeline.with_incident(timeline.incident.enter("setup", at))
     if not timeline.counts_steps:
@@ -149,9 +183,7 @@ def _apply_pause(timeline: Timeline, world: WorldChanged, at: float) -> Timeline
 
 
 def _label_as_planned(timeline: Timeline, cause: str, node: str) -> Timeline:
-    if not timeline.incident.is_unexplained:
-        return timeline
-    return timeline.amend(kind="planned restart", cause=cause, node=node)
+    return _relabel(timeline, _Evidence.GRACEFUL_STOP, "planned restart", cause=cause, node=node)
 
 
 def _apply_rank_exit(timeline: Timeline, event: WorkerExited, at: float) -> Timeline:
@@ -161,10 +193,11 @@ def _apply_rank_exit(timeline: Timeline, event: WorkerExited, at: float) -> Time
         timeline.attempt, running=timeline.attempt.running - {(event.worker, event.incarnation)}
     )
     timeline = dataclasses.replace(timeline, attempt=attempt)
-    if not event.expected and timeline.incident.kind not in {"rollback", *FAILURES}:
+    if not event.expected:
         # `worker.failed` will name the root cause.
-        timeline = timeline.amend(
-            kind="failure", cause=f"{event.worker} has exited", node=event.node
+        cause = f"{event.worker} has exited"
+        timeline = _relabel(
+            timeline, _Evidence.UNEXPECTED_EXIT, "failure", cause=cause, node=event.node
         )
     # The ranks of a job that has completed or stopped are not replaced.
     if not attempt.running and not timeline.incident.is_unexplained:
@@ -219,11 +252,11 @@ def _apply_root_cause(
     """Label the open incident as a hang, a lost node or a failure, and name its node."""
     node = "" if event.unattributed else attempt.nodes[event.rank]
     if event.cause is FailureCause.HANG:
-        return timeline.amend(kind="hang", cause=event.error, node=node)
+        return _relabel(timeline, _Evidence.ROOT_CAUSE, "hang", cause=event.error, node=node)
     # The root cause of any other failure is published when no rank is left. A lost node reports no
     # exits, so a rank that still appears to be running was lost with its node.
     kind: Kind = "node lost" if (event.worker, event.incarnation) in attempt.running else "failure"
-    timeline = timeline.amend(kind=kind, cause=event.error, node=node)
+    timeline = _relabel(timeline, _Evidence.ROOT_CAUSE, kind, cause=event.error, node=node)
     return timeline.with_incident(timeline.incident.enter("waiting_for_nodes", at))
 
 
@@ -233,10 +266,7 @@ def _apply_numerical_fault(
     """Start the incident of a rollback, or add the result of its replay."""
     details = {"cause": describe_report(report), "node": report.fault.node or ""}
     if report.ends_attempt:
-        timeline = disrupt(timeline, at)
-        if timeline.incident.kind == "rollback":
-            return timeline
-        return timeline.amend(_LATEST, kind="rollback", **details)
+        return _relabel(disrupt(timeline, at), _Evidence.NUMERICAL_FAULT, "rollback", **details)
 
     index = _recovery_index(attempt)
     if report.outcome != "ignored" and timeline.incidents[index].kind == "rollback":
@@ -252,16 +282,19 @@ def _apply_history_change(
         return timeline
     cause = f"an operator rolled back from step {event.previous_step} to step {step}"
     abandoned = range(step, event.previous_step)
-    if attempt.disrupted or timeline.incident.kind in {"planned restart", "preemption"}:
+    index = _recovery_index(attempt)
+    if timeline.incidents[index].kind in _OVERRIDES[_Evidence.OPERATOR_ROLLBACK]:
         return timeline.amend(
-            _recovery_index(attempt),
-            kind="rollback",
-            cause=cause,
-            node="",
-            abandoned_steps=abandoned,
+            index, kind="rollback", cause=cause, node="", abandoned_steps=abandoned
         )
-    timeline = timeline.begin("rollback", at, at, cause=cause, abandoned_steps=abandoned)
-    return timeline.with_incident(timeline.incident.enter("restoring", at))
+
+    # The rollback is a separate incident, which precedes the end of the attempt.
+    start = min(at, timeline.incident.start) if attempt.disrupted else at
+    rollback = Incident("rollback", start, start, cause=cause, abandoned_steps=abandoned)
+    incidents = list(timeline.incidents)
+    position = _LATEST if attempt.disrupted else len(incidents)
+    incidents.insert(position, rollback.enter("restoring", start))
+    return dataclasses.replace(timeline, incidents=tuple(incidents))
 
 
 def _apply_milestone(

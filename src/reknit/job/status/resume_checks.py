@@ -58,7 +58,8 @@ def decisive_test(status: Status) -> ResumeChecked | None:
 
 
 def _describe_untested(tests: tuple[ResumeChecked, ...]) -> str:
+    """Describe the limits of the tests, which cannot detect unsaved state before it changes."""
     untested = f"state that first changes after step {max(test.step for test in tests)}"
     if any(test.tests_later_epoch for test in tests):
-        return f"resume tests cover a later epoch than the first, but not {untested}"
-    return f"resume tests do not cover later epochs, or {untested}"
+        return f"resume was tested beyond the first epoch; {untested} was not tested"
+    return f"resume was not tested beyond the first epoch; {untested} was not tested"

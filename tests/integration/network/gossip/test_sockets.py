@@ -155,3 +155,18 @@ def test_bind_failure_is_reported_and_disables_gossip() -> None:
         return error
 
     assert "192.0.2.1" in asyncio.run(scenario())
+
+
+def test_timer_is_rescheduled_although_the_callback_fails(monkeypatch) -> None:
+    async def scenario() -> None:
+        node = GossipTransport("a", FAST, secret="s", changed=lambda _: 1 / 0)
+        await node.open("127.0.0.1")
+        node.start(1)
+        monkeypatch.setattr(node.core, "take_events", lambda: [None])
+        expired = node._alarm
+        with pytest.raises(ZeroDivisionError):
+            node._on_alarm()
+        assert node._alarm is not expired
+        node.close()
+
+    asyncio.run(scenario())

@@ -411,6 +411,19 @@ def test_abandoned_steps_are_subtracted_once_from_the_training_time(second_targe
     assert seconds(job.report(now=189))["training"] == second_target + 10
 
 
+def test_rollback_that_is_reported_after_the_next_failure_hides_neither_failure() -> None:
+    job = training_job()
+    for node in "ab":
+        job.exit(119, node, 100, 0, code=1)
+    job.fail(119, "a")
+    job.start(120, setup=(121, 0))
+    job.exit(122, "b", code=1)
+    request = HistoryRequest("id", rollback_to=40)
+    job.at(123, HistoryChanged(job.run, job.generation, request, StepRanges(), 100))
+    kinds = [incident["kind"] for incident in job.report(now=130)["incidents"]]
+    assert kinds == ["failure", "rollback", "failure"]
+
+
 def test_summary_explains_an_upper_bound() -> None:
     job = Job()
     job.start(1)

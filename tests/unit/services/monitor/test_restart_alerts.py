@@ -220,7 +220,8 @@ def test_summary_states_what_the_tests_do_not_cover() -> None:
     job.check("not compared", 80)
     text, color = job.complete()
     assert text.endswith(
-        "later epochs, or state that first changes after step 40; resume not compared after step 80"
+        "not tested beyond the first epoch; state that first changes after step 40 was not tested; "
+        "resume not compared after step 80"
     )
     assert color == "yellow"
 

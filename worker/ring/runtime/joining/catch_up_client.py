@@ -8,30 +8,27 @@ applied, the client starts over with a new copy of the state.
 
 from __future__ import annotations
 
-import contextlib
-import socket
 import threading
 import time
 from collections.abc import Callable, Sequence
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
-import msgspec
-
-from reknit._utils import log, msgpack_codec
+from reknit._utils import log
 from reknit._utils.errors import WireError
 from reknit.events import Member
 from reknit.network.links import peer_connection
-from reknit.network.links.mutual_tls import MutualTls
-from reknit.network.links.peer_authentication import Hello, Refused
+from reknit.network.links.peer_authentication import Refused
 from reknit.worker.process.cpu_priority import lower_thread_priority
 from reknit.worker.reduction import flat_layout
 from reknit.worker.ring.protocol import events as ev
+from reknit.worker.ring.protocol.tasks import Result
 from reknit.worker.ring.runtime.driver import RingDriver
 
 from .admission import Admission, AdmissionPhase
+from .catch_up_connection import CatchUpConnection, StreamStart
 from .catch_up_server import BacklogLimit, default_backlog_limit
 from .result_reader import ResultReader, RollingHash
-from .state_transfer import MAX_FAILURES_KEPT, MAX_REQUEST_BYTES, StateFetcher
+from .state_transfer import MAX_FAILURES_KEPT, StateFetcher
 
 _RETRY_DELAY = 0.1
 # The number of workers that are asked to resume the stream of results before the client starts
@@ -57,20 +54,6 @@ class _BacklogExceeded(peer_connection.Broken):
 
 # `ValueError` covers a member's address that cannot be parsed.
 _STREAM_ERRORS = (Refused, OSError, peer_connection.Broken, WireError, ValueError)
-
-
-class _StreamStart(msgspec.Struct, frozen=True):
-    """The source's first message."""
-
-    first_step: int = msgspec.field(name="from")
-    chain: int  # The rolling hash of all results before that step.
-
-
-class _StreamEnd(msgspec.Struct, frozen=True):
-    """The source's last message."""
-
-    last_step: int = msgspec.field(name="end")
-    generation: int  # The generation that admits this worker.
 
 
 class _StreamTask(NamedTuple):
@@ -132,7 +115,10 @@ class CatchUpClient:
 
     The ring thread calls `follow` for each generation that excludes this worker, which starts the
     client thread. Once a generation admits the worker, it may call `wait_for_end`, and then calls
-    `stop`. `Admission` defines the phases. See ``catch_up_server`` for the messages.
+    `stop`.
+
+    This class selects the source, and decides when to retry or to start over. `Admission` defines
+    the phases, `CatchUpConnection` owns the socket, and `StateFetcher` copies the state.
 
     Args:
         limit: Limits the results that wait to be applied. By default it depends on the free memory
@@ -158,10 +144,6 @@ class CatchUpClient:
         self._members: tuple[Member, ...] = ()
         self._followed_generation = 0  # The latest generation that excludes this worker.
         self._thread: threading.Thread | None = None
-        # The connection is set up in this order: connected, authenticated, first step agreed.
-        self._sock: socket.socket | None = None
-        self._source: Member | None = None
-        self._streaming = False
 
         # While the client thread runs, only that thread modifies these attributes.
         self._reader = ResultReader(driver, rolling_hash)
@@ -176,6 +158,7 @@ class CatchUpClient:
         # Any thread sets this in `invalidate_state`, and the resulting restart clears it.
         self._state_invalid = False
         self._fetcher = StateFetcher(driver, on_mismatch=self.invalidate_state)
+        self._connection = CatchUpConnection(driver, self._reader, self._is_attempt_cancelled)
 
     # ------------------------------------------------------------------ Called from the ring thread
 
@@ -241,11 +224,7 @@ class CatchUpClient:
         """
         with self._condition:
             self._admission.stop()
-            # Otherwise a leaving source would wait for a reconnect.
-            if self._streaming and self._sock is not None:
-                with contextlib.suppress(OSError):
-                    peer_connection.send(self._sock, {"bye": True})
-            peer_connection.shutdown(self._sock)
+            self._connection.leave()
             thread = self._thread
             self._thread = None
             self._condition.notify_all()
@@ -256,15 +235,12 @@ class CatchUpClient:
     @property
     def source(self) -> str:
         """The ID of the peer that is streaming results to this worker, or "" if there is none."""
-        source = self._source
-        if source is None or not self._streaming:
-            return ""
-        return source.worker
+        source = self._connection.streaming_source
+        return "" if source is None else source.worker
 
     def _set_members(self, members: Sequence[Member]) -> None:
         self._members = tuple(member for member in members if member.worker != self._driver.worker)
-        if self._source is not None and not self._is_member(self._source):
-            peer_connection.shutdown(self._sock)
+        self._connection.abort_unless(self._is_member)
         self._condition.notify_all()
 
     def _is_member(self, source: Member) -> bool:
@@ -277,25 +253,30 @@ class CatchUpClient:
     # -------------------------------------------------------------------------------- Client thread
 
     def _run(self) -> None:
+        try:
+            lower_thread_priority()
+            self._read_streams()
+        except Exception as error:  # noqa: BLE001 - The training thread raises it.
+            self._driver.handle_event(ev.Failed(error))
+            with self._condition:
+                self._admission.stop()  # This releases `wait_for_end`.
+                self._condition.notify_all()
+
+    def _read_streams(self) -> None:
         """Read streams until the client is stopped, trying the next member after a failure.
 
         The client restarts with a new copy of the state if its backlog is too large, if its state
         is invalid, or if several members cannot continue the stream before this worker is admitted.
         """
-        lower_thread_priority()
-        while True:
-            # No restart follows a stream that has ended normally. See `invalidate_state`.
-            if self._state_invalid and self._retries.failures:
-                self._restart(
-                    "the received state does not match the results from the catch-up source"
-                )
-            task = self._next_task()
-            if task is None:
-                return
+        while (task := self._next_task()) is not None:
             try:
                 self._read_stream(task.sources[0], is_admitted=task.is_admitted)
             except _STREAM_ERRORS as error:
                 self._prepare_retry(task, error)
+                if self._state_invalid:
+                    self._restart(
+                        "the received state does not match the results from the catch-up source"
+                    )
             else:
                 self._retries.record_success()
 
@@ -345,46 +326,26 @@ class CatchUpClient:
     def _is_stopped(self) -> bool:
         return self._admission.phase is AdmissionPhase.STOPPED
 
+    def _is_attempt_cancelled(self) -> bool:
+        return self._state_invalid or self._is_stopped()
+
     def _read_stream(self, source: Member, *, is_admitted: bool) -> None:
         """Connect to a peer and receive its all-reduce results until the stream ends.
 
         Raises an error if the connection breaks.
         """
-        driver = self._driver
-        context = self._driver.context
-        generation = self._followed_generation
-        hello = Hello(
-            context.job, "feed", generation, driver.worker, driver.state.incarnation, source.worker
-        )
-        with peer_connection.connect(
-            source,
-            hello,
-            context.secret,
-            cancelled=self._is_stopped,
-            on_socket=self._on_connected,
-            tls=MutualTls.of(context),
-        ) as sock:
+        with self._connection.open(source, self._followed_generation):
             with self._condition:
                 if not self._is_member(source):
                     raise peer_connection.Broken("is no longer a member")
-                self._source = source
-            try:
-                self._request_stream(sock, is_admitted=is_admitted)
-                with self._condition:
-                    self._streaming = True
-                while self._handle_message(sock, peer_connection.receive(sock)):
-                    pass
-            finally:
-                with self._condition:
-                    self._source = None
-                    self._sock = None
-                    self._streaming = False
+            self._accept_start(self._connection.request_stream(), is_admitted=is_admitted)
+            end = self._connection.receive_results(self._on_result)
+            with self._condition:
+                self._admission.record_stream_end(end.generation)
+                self._condition.notify_all()
 
-    def _request_stream(self, sock: socket.socket, *, is_admitted: bool) -> None:
-        """Agree with the source on the first step of the stream."""
-        peer_connection.send(sock, {"after": self._reader.last_step})
-        reply = peer_connection.receive(sock, MAX_REQUEST_BYTES)
-        start: _StreamStart = msgpack_codec.typed(reply, _StreamStart)
+    def _accept_start(self, start: StreamStart, *, is_admitted: bool) -> None:
+        """Adopt a new stream, or raise `_StreamGap` unless it continues the previous one."""
         first = start.first_step
         chain = start.chain
 
@@ -395,12 +356,6 @@ class CatchUpClient:
                 f"continues at step {first} with rolling hash {chain:016x}, which does "
                 f"not follow step {self._reader.last_step} of this worker"
             )
-
-    def _on_connected(self, sock: socket.socket) -> None:
-        with self._condition:
-            self._sock = sock
-            if self._state_invalid or self._is_stopped():
-                peer_connection.shutdown(sock)
 
     def _adopt_new_stream(self, first: int, chain: int) -> None:
         """Adopt the start of a new stream, and fetch a state from step `first` or later."""
@@ -415,32 +370,7 @@ class CatchUpClient:
         self._driver.handle_event(ev.CatchUpRestarted(first, chain))
         self._fetcher.fetch(first, chain)
 
-    def _handle_message(self, sock: socket.socket, message: dict[str, Any]) -> bool:
-        """Handle one message from the peer that this worker catches up from.
-
-        Return False after the last one.
-        """
-        if "result" in message:
-            self._receive_result(sock, message)
-        elif "end" in message:
-            end: _StreamEnd = msgpack_codec.typed(message, _StreamEnd)
-            if end.last_step != self._reader.last_step:
-                raise peer_connection.Broken(
-                    f"ended after step {end.last_step}, but the last received step is "
-                    f"{self._reader.last_step}"
-                )
-            with self._condition:
-                self._admission.record_stream_end(end.generation)
-                self._condition.notify_all()
-            return False
-        elif "cut" in message:
-            raise peer_connection.Broken(
-                f"the peer terminated the catch-up stream: {message['cut']}"
-            )
-        return True
-
-    def _receive_result(self, sock: socket.socket, message: dict[str, Any]) -> None:
-        result = self._reader.receive(sock, message)
+    def _on_result(self, result: Result) -> None:
         self._fetcher.record_chain_after(result.commit.step, result.commit.chain)
         self._driver.handle_event(ev.CatchUpResultReceived(result))
         self._check_backlog(result.shape.nbytes)
@@ -494,12 +424,12 @@ class CatchUpClient:
     def invalidate_state(self) -> None:
         """Restart the catch-up because this worker's weights are wrong.
 
-        This is thread-safe and takes no lock. It sets a flag that `_run` checks between attempts,
-        and shuts down the socket to end the current attempt. If the stream has already ended, this
-        worker has been admitted, and the ring's handshake makes it sync instead.
+        This is thread-safe and takes no lock. It sets a flag that is checked after a failed
+        attempt, and shuts down the socket to end the current attempt. If the stream has already
+        ended, this worker has been admitted, and the ring's handshake makes it sync instead.
         """
         self._state_invalid = True
-        peer_connection.shutdown(self._sock)
+        self._connection.abort()
 
     def _record_failure(self, source: Member, error: Exception) -> None:
         self.failures = [*self.failures, f"{source.worker}: {error}"][-MAX_FAILURES_KEPT:]

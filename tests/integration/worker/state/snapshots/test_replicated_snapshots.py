@@ -36,7 +36,7 @@ def test_digests_are_read_from_another_node_while_it_is_available(
     memory: ReplicatedSnapshots,
 ) -> None:
     part = Part(step=1, rank=0, world_size=1)
-    digests = StepDigests(*range(7))
+    digests = StepDigests(*range(7), has_nan=1)
     file = SnapshotFile(memfd.create("test"))
     file.seal(part)
     file.record(2, digests)

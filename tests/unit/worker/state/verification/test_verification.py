@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from reknit.job.run.resume_test_plan import ResumeTestPlan, most_advanced
-from reknit.worker.state.snapshots.parts import StepDigests
+from reknit.worker.state.snapshots.parts import DIGEST_FIELDS, StepDigests
 from reknit.worker.state.verification.verdict import (
     Comparison,
     Condition,
@@ -33,7 +33,7 @@ def test_verdict_claims_only_what_was_compared() -> None:
     assert "2 compared steps (up to step 6) on 1 of 2 ranks" in detail
 
 
-@pytest.mark.parametrize("field", StepDigests._fields)
+@pytest.mark.parametrize("field", DIGEST_FIELDS)
 def test_only_different_weights_are_excused_by_nondeterministic_kernels(field: str) -> None:
     comparison = compare(trace(), trace(**{field: 1}))
     assert verdict([comparison], deterministic_kernels=True).outcome == "differs"

@@ -323,10 +323,27 @@ def test_stop_interrupts_connecting_to_unresponsive_member(fake_run):
         c.client.follow(
             [Member(worker="x", incarnation=1, node="x", pid=0, address=address)], 1, None
         )
-        wait_until(lambda c=c: c.client._sock is not None)
+        wait_until(lambda c=c: c.client._connection._sock is not None)
         assert_stops_promptly(c)
     for sock in (deaf, full, *fillers):
         sock.close()
+
+
+def test_unexpected_error_fails_the_worker_and_ends_the_wait(fake_run, monkeypatch):
+    c = fake_run.add_joining()
+    error = MemoryError()
+    events = []
+
+    def fail(*_args):
+        raise error
+
+    members = [Member(worker="x", incarnation=1, node="x", pid=0, address="127.0.0.1:1")]
+    with monkeypatch.context() as patch:
+        patch.setattr(c.client._connection, "open", fail)
+        patch.setattr(c.driver, "handle_event", events.append)
+        c.client.follow(members, 1, 0)
+        assert not c.client.wait_for_end(members, 2, lambda: False)
+    assert ev.Failed(error) in events
 
 
 def test_client_can_restart_after_stop_during_state_fetch(fake_run, proxies):

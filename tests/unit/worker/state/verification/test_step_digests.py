@@ -1,0 +1,35 @@
+"""Which differences between two batches their digests show."""
+
+from __future__ import annotations
+
+import dataclasses
+
+import pytest
+import torch
+
+from reknit._utils import msgpack_codec
+from reknit._utils.errors import ReknitError
+from reknit.worker.state.snapshots.parts import StepDigests
+from reknit.worker.state.verification.step_digests import of_batch
+
+
+@dataclasses.dataclass
+class Batch:
+    inputs: torch.Tensor
+    loaded_at: float = 0.0
+
+
+def test_keys_boundaries_and_tensors_of_dataclasses_are_compared() -> None:
+    assert of_batch({"a": 1}) != of_batch({"b": 1})
+    assert of_batch([[1], [2, 3]]) != of_batch([[1, 2], [3]])
+    assert of_batch(Batch(torch.ones(2))) != of_batch(Batch(torch.zeros(2)))
+
+
+def test_values_that_depend_on_the_process_are_ignored() -> None:
+    assert of_batch({"a": [1], "b": object()}) == of_batch({"b": object(), "a": (1,)})
+    assert of_batch(Batch(torch.ones(2), 1.0)) == of_batch(Batch(torch.ones(2), 2.0))
+
+
+def test_record_with_the_earlier_batch_digest_is_rejected() -> None:
+    with pytest.raises(ReknitError):
+        msgpack_codec.decode(msgpack_codec.encode([0] * 7), StepDigests | None)
