@@ -19,7 +19,10 @@ SCRIPTS = Path(__file__).parent / "torchrun_scripts"
 
 
 def forking_torchrun(ranks: int) -> list[str]:
-    """Return a torchrun command that imports torch only once, for reference results on the CPU."""
+    """Return a torchrun command that imports torch only once, for reference results on the CPU.
+
+    The script must not call `os._exit`, because torchrun then waits forever for its return value.
+    """
     program = str(SCRIPTS / "forking_torchrun.py")
     return [sys.executable, program, "--standalone", f"--nproc-per-node={ranks}"]
 

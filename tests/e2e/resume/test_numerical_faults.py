@@ -36,8 +36,8 @@ def run(
     return jobs.run(options, script=script, flags=flags, **arguments)
 
 
-def reference(jobs: GpuJobs, options: str = "", *, ranks: int = 2, script: str = LOOP) -> Command:
-    job = start(jobs.sandbox, forking_torchrun(ranks), script, "", *options.split(), "plain")
+def reference(jobs: GpuJobs, options: str = "", *, ranks: int = 2) -> Command:
+    job = start(jobs.sandbox, forking_torchrun(ranks), LOOP, "", *options.split(), "plain")
     assert job.wait() == 0, job.shown
     return job
 
@@ -170,4 +170,4 @@ def test_both_trainers_recover_from_transient_nan(jobs: GpuJobs) -> None:
     assert faults(jobs, "step") == {"detected": [(6,), (15,)], "transient": [(6,), (15,)]}, (
         job.shown
     )
-    assert results(job) == results(reference(jobs, script="numerical_trainers"))
+    assert results(job) == results(jobs.reference(script="numerical_trainers"))
