@@ -30,6 +30,10 @@ from .tensor_reader import (
     tensor_indices,
 )
 
+# Objects up to this total size are copied while the released tensors are kept. A gradient scaler
+# or a metric would otherwise cause the entire optimizer state to be read again.
+_SMALL_COPY_BYTES = 1024 * 1024
+
 
 class RestoreMemory:
     """Reuses the tensors of an earlier restore, and falls back to targets on a full device."""
@@ -130,15 +134,12 @@ class RestoreMemory:
         return self._reader.match(self._coded(name), self._live_tensors.by_path(read))
 
     def _needs_device_memory(self, names: Collection[str]) -> bool:
-        """Return whether copying some objects needs more device memory than the largest tensor."""
+        """Return whether copying some objects would noticeably raise the peak device memory."""
         indices: set[int] = set()
         for name in names:
             indices.update(self.accelerator_indices(self._coded(name)).values())
         needed = sum(self._stored_tensors[index].size for index in indices)
-        largest = max((stored.size for stored in self._stored_tensors), default=0)
-        # Temporary memory for one tensor is tolerated, so that a small object does not cause the
-        # entire optimizer state to be read again.
-        return needed > largest
+        return needed > _SMALL_COPY_BYTES
 
     def _coded(self, name: str) -> Any:
         return EncodedItem.parse(self._encoded_items[name]).state
