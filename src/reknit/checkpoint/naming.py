@@ -65,14 +65,20 @@ def is_saver_checkpoint(checkpoint: str) -> bool:
     return "saver" in _parse_suffix(checkpoint)
 
 
-def saver_claim_name(run: str, snapshot_generation: int, generation: int) -> str:
-    """Return the name of the file with which the savers of a ring elect their writer."""
-    return f".saving-{run}-g{snapshot_generation}-g{generation}"
+def saver_claim_name(
+    run: str, snapshot_generation: int, generation: int, takeovers: int = 0
+) -> str:
+    """Return the name of the file with which the savers of a ring elect their writer.
+
+    `takeovers` is the number of earlier claims of the same election that have expired.
+    """
+    name = f".saving-{run}-g{snapshot_generation}-g{generation}"
+    return f"{name}-t{takeovers}" if takeovers else name
 
 
 def run_of_saver_claim(name: str) -> str | None:
     """Extract the run ID from a result of `saver_claim_name`, or return None for other names."""
-    match = re.fullmatch(r"\.saving-(.+)-g\d+-g\d+", name)
+    match = re.fullmatch(r"\.saving-(.+)-g\d+-g\d+(?:-t\d+)?", name)
     return match[1] if match else None
 
 

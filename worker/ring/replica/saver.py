@@ -2,19 +2,16 @@
 
 from __future__ import annotations
 
-import contextlib
 import secrets
-import time
 from collections.abc import Callable
 from functools import partial
-from pathlib import Path
 
 from reknit._utils.errors import CheckpointError
 from reknit.checkpoint.latest import RunSelection, candidates
 from reknit.checkpoint.listing import list_manifests
 from reknit.checkpoint.manifest import Manifest, file_numbers
 from reknit.checkpoint.naming import checkpoint_id, saver_claim_name
-from reknit.checkpoint.object_store import ObjectPath, storage_path
+from reknit.checkpoint.object_store import storage_path
 from reknit.checkpoint.storage import StoragePath
 from reknit.checkpoint.tensor_layout import chunk_count
 from reknit.events import CheckpointCommitted, CheckpointFailed
@@ -35,11 +32,10 @@ from reknit.worker.state.snapshots.buffers import Snapshot
 from reknit.worker.state.snapshots.parts import Part
 from reknit.worker.state.snapshots.store import FilePair
 
-from . import snapshot_contents
+from . import saver_claim, snapshot_contents
 from .checkpointing import verified_steps
 from .flat_state import weights_are_finite
 
-_CLAIM_POLL_INTERVAL = 0.5
 _SAVER_ID_BITS = 20
 _Announce = Callable[[CheckpointCommitted | CheckpointFailed], None]
 
@@ -47,8 +43,7 @@ _Announce = Callable[[CheckpointCommitted | CheckpointFailed], None]
 def save(request: RingSave, announce: _Announce) -> None:
     """Save the latest snapshot, or wait while another node saves its own.
 
-    A waiting node takes over if the writer gives up without a checkpoint. The agent limits the
-    duration.
+    A waiting node takes over if the writer fails or is killed. The agent limits the duration.
     """
     context = request.context
     pair = FilePair(request.memory)
@@ -57,66 +52,38 @@ def save(request: RingSave, announce: _Announce) -> None:
         return
 
     root = storage_path(context.checkpoint_dir)
-    # Every node has the whole state, and the broker may be unavailable, so the storage elects the
-    # writer. The name contains the snapshot's generation, so that a node with an outdated snapshot
-    # makes a different claim. It also contains the job's current generation, so that a claim that a
-    # lost node has left behind does not apply to later saves.
-    claim_name = saver_claim_name(context.run, snapshots[0].generation, request.generation)
-    claim = root / context.job / claim_name
-    if not _acquire_claim(claim, request, root):
-        return
-
-    try:
-        _save_if_newer(request, root, pair, announce)
-    finally:
-        claim.unlink(missing_ok=True)
+    claim = _acquire_claim(request, root, snapshots[0].generation)
+    if claim is not None:
+        with saver_claim.hold(claim, context.node):
+            _save_if_newer(request, root, pair, announce)
 
 
-def _acquire_claim(claim: StoragePath, request: RingSave, root: StoragePath) -> bool:
-    """Wait until this node is the writer. Return False if a different node has saved instead.
+def _acquire_claim(
+    request: RingSave, root: StoragePath, snapshot_generation: int
+) -> StoragePath | None:
+    """Wait until this node is the writer. Return None if a different node has saved instead.
 
-    A retry on the writer's node reuses the claim. A claim that names a different node, or no node
-    yet, is never broken, because a killed writer cannot be distinguished from a slow one. This
-    function then waits until the agent ends the process, and the run keeps its previous checkpoint.
-    The next generation uses a new claim.
+    Every node has the whole state, and the broker may be unavailable, so the storage elects the
+    writer. The claim's name contains the snapshot's generation, so that a node with an outdated
+    snapshot makes a different claim. It also contains the job's current generation, so that a claim
+    that a lost node has left behind does not delay later saves.
     """
-    node = request.context.node
+    context = request.context
+    takeovers = 0
     while True:
-        is_created = _create_claim(claim, node)
-        if is_created or _owns_claim(claim, node):
-            return True
+        name = saver_claim_name(context.run, snapshot_generation, request.generation, takeovers)
+        claim = root / context.job / name
+        if saver_claim.try_acquire(claim, context.node):
+            return claim
 
         previous = _latest_checkpoint(request, root)
         # A scheduler may kill all nodes as soon as one of them exits, so an exit of this node could
         # interrupt the writer.
-        while claim.exists():
-            time.sleep(_CLAIM_POLL_INTERVAL)
-        if _latest_checkpoint(request, root) != previous:
-            return False
-
-
-def _create_claim(claim: StoragePath, node: str) -> bool:
-    """Create a file that holds the node's name. Return False if the file already exists."""
-    if isinstance(claim, ObjectPath):
-        return claim.create(node.encode())
-
-    assert isinstance(claim, Path)
-    claim.parent.mkdir(parents=True, exist_ok=True)
-    try:
-        claim.touch(exist_ok=False)
-    except FileExistsError:
-        return False
-    with contextlib.suppress(OSError):  # On a full disk, the caller must still remove the file.
-        claim.write_bytes(node.encode())
-    return True
-
-
-def _owns_claim(claim: StoragePath, node: str) -> bool:
-    """Return whether a failed attempt of this node has left the claim behind."""
-    try:
-        return claim.read_bytes() == node.encode()
-    except FileNotFoundError:
-        return False
+        if not saver_claim.wait_for_release(claim):
+            # If the waiting savers reused the name, they could delete each other's new claims.
+            takeovers += 1
+        elif _latest_checkpoint(request, root) != previous:
+            return None
 
 
 def _latest_checkpoint(request: RingSave, root: StoragePath) -> Manifest | None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import fcntl
 import itertools
 from pathlib import Path
@@ -13,7 +14,7 @@ import torch
 
 from reknit._utils.errors import StateError
 from reknit.checkpoint.listing import list_manifests
-from reknit.checkpoint.naming import saver_claim_name
+from reknit.checkpoint.naming import run_of_saver_claim, saver_claim_name
 from reknit.config.child_process_env import AgentContext, Endpoint, WorkerContext
 from reknit.worker.agent.decision.actions import Fork
 from reknit.worker.agent.snapshot_store import SnapshotStore
@@ -23,6 +24,7 @@ from reknit.worker.ring.replica import (
     background_snapshots,
     node_snapshot_files,
     saver,
+    saver_claim,
     serialization,
 )
 from reknit.worker.ring.replica.background_snapshots import BackgroundSnapshots
@@ -202,9 +204,44 @@ def test_waiting_saver_takes_over_only_from_a_failed_writer(
         if writer_succeeds:
             save_from(memory, tmp_path)
 
-    monkeypatch.setattr(saver, "time", SimpleNamespace(sleep=finish_writer))
+    monkeypatch.setattr(saver_claim, "time", SimpleNamespace(sleep=finish_writer))
     assert save_from(memory, tmp_path) == [latest.step]
     assert not claim.exists()
+
+
+@pytest.mark.parametrize("owners", [["killed"], [""], ["killed", "also killed"]])
+def test_saver_takes_over_from_killed_writers(
+    memory: SnapshotStore, tmp_path: Path, monkeypatch, owners: list[str]
+) -> None:
+    monkeypatch.setattr(saver_claim, "_POLL_INTERVAL", 0.0)
+    worker = Worker(memory, 1)
+    worker.train_until_copied()
+    worker.die()
+    (tmp_path / "job").mkdir()
+    for takeovers, owner in enumerate(owners):
+        name = saver_claim_name("run", 1, 1, takeovers)
+        (tmp_path / "job" / name).write_text(owner)
+        assert run_of_saver_claim(name) == "run", "the cleanup must recognize an expired claim"
+    assert save_from(memory, tmp_path) == [memory.latest().step]
+
+
+def test_claim_does_not_expire_while_its_writer_is_running(tmp_path: Path, monkeypatch) -> None:
+    claim = tmp_path / "claim"
+    polls = itertools.count()
+
+    def wait_for_renewal(_seconds: float) -> None:
+        previous = claim.read_bytes()
+        wait_until(lambda: claim.read_bytes() not in (previous, b""), what="a renewal")
+        if next(polls) > saver_claim._POLLS_UNTIL_EXPIRY:
+            writer.close()
+
+    monkeypatch.setattr(saver_claim, "_RENEWAL_INTERVAL", 0.01)
+    monkeypatch.setattr(saver_claim, "time", SimpleNamespace(sleep=wait_for_renewal))
+    assert saver_claim.try_acquire(claim, "a")
+    with contextlib.ExitStack() as writer:
+        writer.enter_context(saver_claim.hold(claim, "a"))
+        assert not saver_claim.try_acquire(claim, "b")
+        assert saver_claim.wait_for_release(claim)
 
 
 def test_previous_snapshot_replaces_a_damaged_one(memory: SnapshotStore, tmp_path: Path) -> None:
