@@ -149,6 +149,8 @@ class _LedgerPublisher:
         """Retry until the record is stored or the sink closes.
 
         A rejected record cannot be skipped, because an acknowledgment covers all earlier steps.
+        Skipping would not help either: `LedgerQueue` limits the size of a record, and other causes,
+        such as a missing permission, also apply to the later records.
         """
         steps = f"{record.first}-{record.last}"
         message_id = f"ledger/{record.run}/{steps}/{record.generation}/{self._worker}"

@@ -25,6 +25,9 @@ from .event_sink import EventSink
 
 _FLUSH_INTERVAL = 1.0
 _MAX_RECORDS = 500
+# Keeps an event far below the broker's message limit, which is 1 MiB by default. The broker would
+# never accept a larger event, and all later records would wait for it.
+_MAX_STEPS_PER_EVENT = 1000
 _MAX_METRICS = 32  # The monitor keeps a curve of each metric for the whole run.
 
 
@@ -180,7 +183,8 @@ class LedgerQueue:
 
         batch: list[QueuedCommit] = []
         for record in due:
-            if batch and not _can_merge(batch[-1].commit, record.commit):
+            is_full = len(batch) == _MAX_STEPS_PER_EVENT
+            if is_full or (batch and not _can_merge(batch[-1].commit, record.commit)):
                 self._publish(batch, orders, rewinds)
                 batch = []
             batch.append(record)

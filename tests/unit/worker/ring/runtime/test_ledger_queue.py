@@ -1,8 +1,12 @@
 """Tests for the queue of sample ledger records that the event log has not stored yet."""
 
+import random
 from types import SimpleNamespace
 
+from nats.aio.client import DEFAULT_MAX_PAYLOAD_SIZE
+
 from reknit._utils import msgpack_codec
+from reknit.bus.envelope import encode_event
 from reknit.events import OrderDrawn, Range, StepsCommitted
 from reknit.worker.ring.collective.step_agreement import Committed, StepDecision
 from reknit.worker.ring.runtime.ledger_queue import LedgerQueue, QueuedCommit
@@ -108,3 +112,21 @@ def test_rewind_during_a_flush_keeps_the_repeated_step() -> None:
     add(6, generation=2)
     queue.flush()
     assert not queue.empty
+
+
+def test_backlog_of_a_long_outage_fits_the_message_limit() -> None:
+    events: list[StepsCommitted] = []
+    sink = SimpleNamespace(publish_record=lambda event, _stored: events.append(event))
+    queue = LedgerQueue("r", 1, sink)
+    owners = (Range(worker="a", first=0, end=1),)
+    decision = StepDecision(owners=owners)
+    rng = random.Random(0)
+    steps = range(DEFAULT_MAX_PAYLOAD_SIZE // 8)  # The hashes alone fill one message.
+    for step in steps:
+        commit = Committed(step, 1, owners, decision, rng.getrandbits(64), 0)
+        queue.add(QueuedCommit(commit, None), publish=False)
+    queue.flush()
+
+    messages = [encode_event("j", event, source="a", id=None, trace="") for event in events]
+    assert max(len(message.data) for message in messages) < DEFAULT_MAX_PAYLOAD_SIZE
+    assert [step for event in events for step in range(event.first, event.last + 1)] == list(steps)
