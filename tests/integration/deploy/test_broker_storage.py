@@ -86,6 +86,16 @@ async def test_broker_continues_with_the_working_directory_of_a_killed_one(start
     assert await publish(start()) == "ab"
 
 
+async def test_broker_uses_the_store_when_the_working_directory_lacks_a_block(start: Start) -> None:
+    broker = start()
+    await publish(broker, "ab")
+    LogCopy(broker.storage.directory, broker.store).update()
+    broker.kill()
+    (block,) = broker.storage.directory.rglob("REKNIT-[0-9a-f]*/msgs/*.blk")
+    block.unlink()
+    assert await publish(start()) == "ab"
+
+
 async def test_interrupted_copy_of_a_running_broker_holds_the_earlier_events(start: Start) -> None:
     broker = start()
     copy = LogCopy(broker.storage.directory, broker.store)
