@@ -19,10 +19,7 @@ SCRIPTS = Path(__file__).parent / "torchrun_scripts"
 
 
 def forking_torchrun(ranks: int) -> list[str]:
-    """Return a torchrun command that imports torch only once, for reference results on the CPU.
-
-    The script must not call `os._exit`, because torchrun then waits forever for its return value.
-    """
+    """Return a torchrun command that imports torch only once, for reference results on the CPU."""
     program = str(SCRIPTS / "forking_torchrun.py")
     return [sys.executable, program, "--standalone", f"--nproc-per-node={ranks}"]
 
