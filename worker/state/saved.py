@@ -204,15 +204,17 @@ class SavedState:
         """Raise ``StateError`` if another rank has saved a DTensor that the description lacks.
 
         ``HeldModules`` saves no shards on a rank on which none has changed. To keep the cost
-        independent of the world size, this compares only the ranks whose shards this rank loads, or
-        the first rank with shards if it loads none.
+        independent of the world size, this reads one table for each differing set of paths.
         """
-        ranks = list(self._shard_tables)
-        if not ranks:
-            ranks = [part.rank for part in self._source.parts if part.shard_table_size][:1]
         paths = {stored.path for stored in self.description.tensors}.union(self.description.aliases)
-        for rank in ranks:
-            if missing := self._shard_table(rank).keys() - paths:
+        compared = {shard_table.paths_digest(self.description)}
+        for part in self._source.parts:
+            digest = part.shard_paths_digest
+            is_compared = digest is not None and digest in compared
+            if is_compared or not part.shard_table_size:
+                continue
+            compared.add(digest)
+            if missing := read_shard_table(self._source, part.rank).keys() - paths:
                 raise StateError(
                     f"{min(missing)} cannot be resharded, because only some ranks have saved it",
                     hint=f"run with {self.world_size} ranks",

@@ -155,6 +155,8 @@ class DataOrder:
             self._report_wrong_restore(path)
         if start.has_lost_values:
             self._context.warn(self._iterable, _ONLY_WHILE_IN_USE)
+        for path in start.ambiguous:
+            self._warn_about_ambiguous_integer(path)
         if not start.has_predecessor and self._pipeline.has_dataset:
             self._warn_if_unclaimed()
         self._record_start(start)
@@ -301,6 +303,14 @@ class DataOrder:
         # loaders of a script.
         if is_initial and not accelerate_loaders.is_prepared(self._iterable):
             self._context.warn(self._iterable, _USED_EARLIER)
+
+    def _warn_about_ambiguous_integer(self, path: str) -> None:
+        self._context.warn(
+            self._iterable,
+            f"{self._name}{without_type(path)} was not restored, because the first epoch was too "
+            "short to show whether it counts epochs or batches; if it counts epochs, set it "
+            "before each epoch",
+        )
 
     def _report_wrong_restore(self, path: str) -> None:
         self._context.coordinator.report_difference(

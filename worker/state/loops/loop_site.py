@@ -32,12 +32,13 @@ _EPOCH_INCREMENTS = (1, 2)
 DatasetLengths = dict[str, int | None]
 """The length of each map-style dataset, by the path of its loader."""
 
-BetweenLoops = Literal["kept", "reset", "changed"]
+BetweenLoops = Literal["kept", "reset", "changed", "unknown"]
 """What happens to a variable between the end of one loop and the start of the next one.
 
 * ``kept``: It is unchanged, like a sampler's generator that only this loop uses.
 * ``reset``: It returns to its initial value, like a position that the script sets to 0.
 * ``changed``: It gets any other value, like a generator that an evaluation also draws from.
+* ``unknown``: The only loop so far was too short to distinguish an epoch counter from a position.
 """
 
 
@@ -66,6 +67,7 @@ class LoopStart:
             been exact so far.
         has_predecessor: Whether the loop follows a known loop at this site.
         has_lost_values: Whether a saved value was not restored, because other code changes it.
+        ambiguous: The paths that were not restored, although they may count epochs.
         wrongly_restored: The paths that were restored for the previous loop, although the script
             has turned out to change them between loops.
     """
@@ -76,6 +78,7 @@ class LoopStart:
     must_check_length: bool = False
     has_predecessor: bool = True
     has_lost_values: bool = False
+    ambiguous: list[str] = dataclasses.field(default_factory=list)
     wrongly_restored: list[str] = dataclasses.field(default_factory=list)
 
 
@@ -139,7 +142,7 @@ class Site:
         if self._has_run:
             start.wrongly_restored = self._observe_changes(previous)
         elif previous and self._state["lengths"] == lengths:
-            start.has_lost_values = self._restore_kept(previous)
+            self._restore_kept(previous, start)
         else:
             start.has_predecessor = False
 
@@ -191,9 +194,8 @@ class Site:
         self._state["lengths"] = lengths
         return readings, new
 
-    def _restore_kept(self, previous: _Matches) -> bool:
-        """Restore the kept values that the script has not set. Return whether a value is lost."""
-        has_lost_values = False
+    def _restore_kept(self, previous: _Matches, start: LoopStart) -> None:
+        """Restore the kept values that the script has not set, and note omissions in ``start``."""
         for current, saved in previous:
             if not current.is_untouched(saved):
                 continue
@@ -202,8 +204,9 @@ class Site:
                 pipeline_state.restore(current, saved)
                 self._restored_paths.add(saved["paths"][0])
             elif between_loops == "changed":
-                has_lost_values = True
-        return has_lost_values
+                start.has_lost_values = True
+            elif between_loops == "unknown":
+                start.ambiguous.append(saved["paths"][0])
 
     def _observe_changes(self, previous: _Matches) -> list[str]:
         """Record what has happened between two loops, and return the wrongly restored paths."""
@@ -225,15 +228,12 @@ class Site:
             return
         self._state["at_end"].append(after.save())
 
-        # These defaults apply until `_observe_changes` has seen the start of a further loop.
-        path = after.variable.paths[0]
-        is_integer = isinstance(after.variable, IntegerVariable)
-        if is_integer and not _is_epoch_counter(after.value - before.value, count):
-            # This is a position within the epoch, which does not affect a later loop.
-            self._state["between_loops"].setdefault(path, "reset")
-            return
-        self._state["between_loops"].setdefault(path, "kept")
-        if count > 0:
+        expected: BetweenLoops = "kept"
+        if isinstance(after.variable, IntegerVariable):
+            expected = _classify_integer(after.value - before.value, count)
+        # This default applies until `_observe_changes` has seen the start of a further loop.
+        self._state["between_loops"].setdefault(after.variable.paths[0], expected)
+        if expected == "kept" and count > 0:
             after.history.mark_changed_by_loop()
 
 
@@ -247,12 +247,13 @@ def _copy(state: SiteState) -> SiteState:
     )
 
 
-def _is_epoch_counter(increment: int, count: int) -> bool:
-    """Return whether an integer that grew by ``increment`` in ``count`` items counts epochs.
+def _classify_integer(increment: int, count: int) -> BetweenLoops:
+    """Return what to expect of an integer that grew by ``increment`` in ``count`` items.
 
     In a loop over 100 batches, an epoch counter grows by 1 or 2, and a position by at least 100. In
-    a loop over 1 or 2 batches, both can grow equally. The integer then counts as a position,
-    because restoring a position would skip an epoch. The start of the second loop corrects this, so
-    only a resume between the first two loops can miss such a counter.
+    a loop over 1 or 2 batches, both can grow equally. Such an integer is not restored, because
+    restoring a position would skip an epoch.
     """
-    return increment in _EPOCH_INCREMENTS and increment < count
+    if increment not in _EPOCH_INCREMENTS:
+        return "reset"
+    return "kept" if increment < count else "unknown"

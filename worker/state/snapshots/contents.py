@@ -188,6 +188,7 @@ def append_metadata(
         description_digest=xxhash.xxh3_64_intdigest(encoded),
         shard_table_size=len(table),
         shard_table_digest=xxhash.xxh3_64_intdigest(table),
+        shard_paths_digest=shard_table.paths_digest(description),
         size=private.offset + extended.size,
     )
     return part, encoded + table

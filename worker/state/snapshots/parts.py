@@ -38,6 +38,7 @@ class Part(StoredPart, frozen=True, kw_only=True):
 
     Attributes:
         shard_table_size: The bytes of the table that follows the description; see `shard_table.py`.
+        shard_paths_digest: Covers the paths in that table. Older checkpoints lack it.
         first_shard_digest: Covers the sharded parameters, if this rank has their first shards.
         previous: The snapshot that the ranks had last written or resumed from.
         inside_accumulation: A rank had gradients that its optimizer had not applied yet.
@@ -58,6 +59,7 @@ class Part(StoredPart, frozen=True, kw_only=True):
     snapshot: SnapshotId = (0, 0)
     shard_table_size: int = 0
     shard_table_digest: int = 0
+    shard_paths_digest: int | None = None
     first_shard_digest: int | None = None
     previous: SnapshotId | None = None
     seconds_since_previous: float = 0.0

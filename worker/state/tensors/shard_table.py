@@ -9,6 +9,7 @@ from __future__ import annotations
 import zlib
 
 import msgspec
+import xxhash
 
 from reknit._utils import msgpack_codec
 from reknit.checkpoint.description import Description, StoredTensor
@@ -22,6 +23,15 @@ def encode(description: Description) -> bytes:
     if not shards:
         return b""
     return zlib.compress(msgpack_codec.encode(shards), zlib.Z_BEST_SPEED)
+
+
+def paths_digest(description: Description) -> int | None:
+    """Return a digest of the paths in the table of a rank, or None if the table is empty."""
+    paths = [stored.path for stored in description.tensors if stored.sharded_like]
+    paths.extend(description.aliases)
+    if not paths:
+        return None
+    return xxhash.xxh3_64_intdigest(msgpack_codec.encode(sorted(paths)))
 
 
 def decode(data: bytes | memoryview) -> dict[str, StoredTensor]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+import msgspec
 import numpy as np
 import pytest
 import torch
@@ -75,19 +76,37 @@ def test_weights_are_read_in_pieces_into_the_tensors_of_their_module() -> None:
     assert torch.equal(model.weight, original.weight)
 
 
-def test_resize_rejects_a_tensor_that_only_another_rank_has_saved() -> None:
-    shard = StoredTensor("teacher", "uint8", (0,), "cpu", 0, sharded_like="teacher")
-    parts = [
-        append_metadata(
-            Part(step=1, rank=rank, world_size=2),
-            [Slice(rank, 0, 0, 0)],
-            Description(tensors=tensors, items={}),
-        )
-        for rank, tensors in enumerate([(), (shard,)])
-    ]
-    SavedState(Buffers(parts), 0, 2).verify(dict)
+def snapshot_with_shards(paths_by_rank: list[list[str]]) -> Buffers:
+    parts = []
+    for rank, paths in enumerate(paths_by_rank):
+        shards = [StoredTensor(path, "uint8", (0,), "cpu", 0, sharded_like=path) for path in paths]
+        header = Part(step=1, rank=rank, world_size=len(paths_by_rank))
+        description = Description(tensors=tuple(shards), items={})
+        parts.append(append_metadata(header, [Slice(rank, 0, 0, 0)], description))
+    return Buffers(parts)
+
+
+@pytest.mark.parametrize("has_digests", [True, False])
+@pytest.mark.parametrize("common", [[], ["model"]])
+def test_resize_rejects_a_tensor_that_only_another_rank_has_saved(
+    common: list[str], has_digests: bool
+) -> None:
+    source = snapshot_with_shards([common, common, [*common, "teacher"]])
+    if not has_digests:
+        source.parts = [
+            msgspec.structs.replace(part, shard_paths_digest=None) for part in source.parts
+        ]
+    SavedState(source, 0, 3).verify(dict)
     with pytest.raises(StateError, match="teacher cannot be resharded"):
-        SavedState(Buffers(parts), 0, 1).verify(dict)
+        SavedState(source, 0, 1).verify(dict)
+
+
+def test_resize_compares_no_tables_when_all_ranks_have_saved_the_same_paths() -> None:
+    source = snapshot_with_shards([["model", "teacher"], ["teacher", "model"]])
+    saved = SavedState(source, 0, 1)
+    source.reads.clear()
+    saved.verify(dict)
+    assert source.reads == []
 
 
 class Average:

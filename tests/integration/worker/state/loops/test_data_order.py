@@ -326,6 +326,26 @@ def test_wrong_assumption_after_a_single_epoch_is_reported() -> None:
     assert len(attempt.differences) == 1
 
 
+@pytest.mark.parametrize(
+    ("batches", "epochs", "warns"), [(1, 1, True), (1, 2, False), (2, 1, False)]
+)
+def test_epoch_counter_of_a_short_loop_is_restored_or_causes_a_warning(
+    batches: int, epochs: int, warns: bool
+) -> None:
+    plain, before, after = (DataLoader(Counting(), 24 // batches) for _ in range(3))
+    torch.manual_seed(0)
+    expected = [steps(plain) for _ in range(epochs + 1)]
+    attempt = Attempt()
+    for _ in range(epochs):
+        attempt.epoch(before)
+    assert attempt.warnings == []
+
+    attempt = Attempt(attempt.saved)
+    differs = attempt.epoch(after) != expected[-1]
+    assert differs == warns
+    assert any("passes was not restored" in text for text in attempt.warnings) == warns
+
+
 def test_alternating_loaders_cause_a_warning() -> None:
     attempt = Attempt()
     for one in [seeded(1), seeded(2)] * 2:
