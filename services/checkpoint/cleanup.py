@@ -1,5 +1,12 @@
 """Removes abandoned and expired checkpoints from a directory or an object store.
 
+A checkpoint is committed when its manifest is written. A directory without a manifest is either a
+save in progress, which must be kept, or the remains of an interrupted save. The run in the
+checkpoint's ID determines how the two are distinguished:
+
+* For the current run, `Catalog.is_abandoned` decides from the event log.
+* For any other run, the directory is deleted only if that run is known to have ended.
+
 A *term* is a numbered period in which one run owns the job's checkpoints. Only the holder of the
 latest term may commit or delete them. A *saver* writes an in-memory snapshot without the script,
 and its *claim* is a file that keeps the savers of other nodes from writing the same snapshot.
@@ -102,9 +109,14 @@ def clean_up_checkpoints(
 def _ended_runs(
     run: str, term: int | None, records: RunRecords, listed: Sequence[Listed], owners: set[str]
 ) -> frozenset[str]:
-    """Return the runs whose uncommitted files can be deleted. `owners` have such files."""
+    """Return the earlier runs whose uncommitted files can be deleted.
+
+    These are the runs from which `run` has resumed, directly or indirectly, and the runs of earlier
+    terms. Terms are looked up only for `owners`, the runs that have left uncommitted files.
+    """
     manifests = [item.manifest for item in listed if item.manifest is not None]
-    # A run has no known ancestors until its first checkpoint. They may still be saving until then.
+    # Ancestors are read from manifests, so the set is empty until `run` has committed a checkpoint.
+    # An ancestor may still be saving until then.
     ancestors = ancestry(manifests, run) - {run}
     if term is None:
         return ancestors
@@ -165,7 +177,12 @@ def _apply_retention(
 
 
 def _pin_if_requested(item: Listed, catalog: Catalog) -> Listed:
-    """Protect a pending rollback's target, which the restart's own checkpoint could displace."""
+    """Treat a checkpoint as pinned if a pending rollback needs it.
+
+    Suppose that the job keeps two checkpoints, of steps 100 and 200, and a user requests a rollback
+    to step 100. If the ranks save step 250 when they stop, retention would delete step 100 just
+    before it is restored.
+    """
     steps = {request.rollback_to for request in catalog.history.pending}
     if item.manifest is not None and item.manifest.step in steps:
         return dataclasses.replace(item, pinned=True)

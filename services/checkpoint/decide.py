@@ -46,6 +46,10 @@ class Catalog:
 
         Such a checkpoint may still be being written. It is abandoned only if a failure shows that
         its writers have exited, or if a committed checkpoint supersedes it.
+
+        For example, after the workers have committed step 200, an uncommitted step 100 of the same
+        generation (the same worker group) is abandoned. Step 300 may be in progress. So may step
+        100 of a later generation, whose workers can have resumed from an older checkpoint.
         """
         if self.committed is not None and checkpoint == self.committed.checkpoint:
             return False  # Its manifest may not be visible on this machine yet.
@@ -56,7 +60,9 @@ class Catalog:
             if is_from_saver and checkpoint == self.failed.checkpoint:
                 return True  # The saver has exited, and its next attempt has another ID.
             if generation < generation_of(self.failed.checkpoint):
-                return True  # The files of lost writers may be the reason why the disk is full.
+                # A later worker group has tried to save, so these writers have been replaced. Do
+                # not wait for a commit: their files may be the reason why the disk is full.
+                return True
 
         if self.committed is None or generation > generation_of(self.committed.checkpoint):
             return False
@@ -141,7 +147,12 @@ def _cleanup_of(spec: JobSubmitted, catalog: Catalog) -> Cleanup:
 
 
 def _track_request(state: CheckpointState, run: str, input_: ReducerInput) -> CheckpointState:
-    """Keep a request until it is fulfilled, because workers forget it when they restart."""
+    """Remember a checkpoint request until a commit fulfills it, and repeat it after a restart.
+
+    For example, a user requests a checkpoint, and a rank crashes before it is written. The new
+    workers do not know about the request. When they report that they have restored step 40, the
+    service publishes the request again, for step 41 or the requested step, whichever is later.
+    """
     event = input_.event
     if isinstance(event, CheckpointRequested):
         return dataclasses.replace(state, request=event, pending_republication=None)

@@ -102,6 +102,15 @@ class Attempt:
     Its `phase` is derived from the fields. If it fails without a planned stop, `failure` and the
     retry fields are set after it has ended.
 
+    For example, if rank 1 of two ranks raises an exception::
+
+        Event                     Recorded in     Phase afterward
+        WorldChanged (running)    a new Attempt   ACTIVE
+        WorkerExited of rank 1    exits           MUST_STOP
+        WorldChanged (paused)     stopping        STOPPING
+        WorkerExited of rank 0    exits           ENDED
+        WorkerFailed of rank 1    failure         ENDED
+
     The ended attempt remains `Attempts.latest` until the next attempt starts.
 
     Attributes:
@@ -226,7 +235,8 @@ class Attempt:
     def explained_by(self, reason: str) -> Attempt:
         """Return the attempt with a planned stop, because its ranks have reported why they exit.
 
-        Such a report explains neither a published failure nor the loss of a node.
+        For example, ranks that reject their world size must exit, which is not a failure. If a root
+        cause was already published or a node was lost, the attempt is returned unchanged.
         """
         if self.failure is not None or self.lost:
             return self
@@ -325,8 +335,9 @@ class Attempts:
     Attributes:
         ready: The nodes that have idle processes for a new attempt, in order of arrival.
         ready_seqs: The stream sequence of each node's latest `node.ready`.
-        spare_announcements: The sequences of the `node.ready` events that the start of the latest
-            attempt left unused.
+        spare_announcements: The stream sequences of the `node.ready` events of the nodes that
+            remained spares when the latest attempt started. A replay that skips old events must
+            still read these events, or it would not know that the spares are ready.
         latest: The running or last attempt; ``None`` before the first start.
         last_signature: Signature of the latest failure, unless the job has made progress since.
         last_steps: The steps reached at the latest failure for which they are known.

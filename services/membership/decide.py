@@ -5,6 +5,14 @@ which workers have failed, whether the run has ended, the next membership, and w
 probe. Inputs that arrive together are thus decided together. A relevant event requests an immediate
 tick.
 
+A decision changes `LogState` only when its event is read back from the event log. For example:
+
+1. A `WorkerExited` arrives. `_on_event` records the exit and requests a tick.
+2. `_on_tick` returns a `WorldChanged` without that worker, which the service runner publishes.
+3. The stored `WorldChanged` arrives as an input, and `_on_event` records the new membership.
+
+Ticks between steps 2 and 3 reach the same decision again, and `publish` drops the duplicates.
+
 Timeouts use an input's `now`, the local monotonic clock. Decisions on which all instances must
 agree use its `broker_time`. Its `publisher_time` is used only for traces.
 """
@@ -133,6 +141,8 @@ def _on_event(
     local = note_event(log_state, state.local, event, input_.now)
     local = tracing.record_trace_cause(log_state, local, event, input_.trace, input_.publisher_time)
     if log_state.run != state.log_state.run:
+        # A new run starts without timers or evidence. Only the time of the latest heartbeat is
+        # kept, because the service would otherwise assume that it has lost the broker.
         local = LocalObservations(LivenessEvidence(last_heartbeat=local.liveness.last_heartbeat))
     return Decision(dataclasses.replace(state, log_state=log_state, local=local), wake=BATCH_DELAY)
 

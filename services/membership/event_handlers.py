@@ -63,7 +63,11 @@ from .worker_events import apply_worker_event
 
 
 def apply_event(log_state: LogState, event: Event, seq: int, at: float = 0.0) -> LogState:
-    """Return a job's state after one event, or the same object if the event has no effect."""
+    """Return a job's state after one event, or the same object if the event has no effect.
+
+    `seq` is the event's sequence number in the log, and `at` is its time on the broker's clock.
+    The caller detects a change by identity, so an ignored event must not even advance `clock`.
+    """
     before = frozen.replace(log_state, clock=max(log_state.clock, at))
     after = _dispatch(before, event, seq)
     if after is not before or _is_rank_exit(log_state, event):
@@ -72,7 +76,11 @@ def apply_event(log_state: LogState, event: Event, seq: int, at: float = 0.0) ->
 
 
 def _is_rank_exit(log_state: LogState, event: Event) -> bool:
-    """Return whether `restart.event_handlers` records this exit, for which it needs the clock."""
+    """Return whether a rank has exited in restart mode.
+
+    This module ignores such an exit, but must advance `clock` for it. `restart.event_handlers`
+    runs next, and computes the duration of the attempt from `clock`.
+    """
     return isinstance(event, WorkerExited) and log_state.open and log_state.mode == "restart"
 
 
@@ -105,8 +113,9 @@ def _dispatch(log_state: LogState, event: Event, seq: int) -> LogState:  # noqa:
         case AgentLeft():
             return _on_node_left(log_state, event)
         case NodeReady(run=log_state.run):
-            # A new process shows that a lost node is back. `worker.started` normally reports that,
-            # but for a spare that has waited for long, an abridged replay keeps only this event.
+            # A new process shows that a lost node has returned. `worker.started` normally reports
+            # the process first. However, a service that starts late in a long job skips old events,
+            # and of a long-waiting spare's processes it then reads only `node.ready`.
             return mark_node_found(log_state, event.node)
         case NodeQuarantined(run=log_state.run):
             ends = put(log_state.announced_quarantines, (event.node, event.cause), event.until)
@@ -154,9 +163,13 @@ def _on_targets_set(log_state: LogState, event: TargetsSet, seq: int) -> LogStat
 
 
 def _on_submitted(log_state: LogState, event: JobSubmitted) -> LogState:
-    # The generation is a fencing token for all runs of the job, so a new run keeps it. A run that
-    # continues from a lost log restarts at 0, so that its republished membership is not ignored as
-    # stale. Its new generations start above `generation_base`.
+    """Return the initial state of a run, with the counters that all runs of the job share."""
+    # The generation is a fencing token for all runs of the job, so a new run keeps it.
+    #
+    # The exception is a run that continues after the broker has lost its event log. Its last
+    # membership, such as generation 3, is published again in the new log. If another run had
+    # reached generation 5 there, that membership would be ignored as stale, so the counter is
+    # reset. Later generations start above `generation_base`, so no number is reused for them.
     generation = log_state.generation if event.continuation is None else 0
     content = compatibility.dataset_fingerprint(log_state) if event.resume else DatasetFingerprint()
     return LogState(
@@ -251,7 +264,13 @@ def _retain_node_workers(log_state: LogState, node: str, seq: int) -> LogState:
 def _is_stale_leave(
     log_state: LogState, event: AgentLeft, processes: Sequence[WorkerIncarnation]
 ) -> bool:
-    """Return whether to ignore the departure of a node that has these live processes."""
+    """Return whether to ignore a report that a node has left.
+
+    For example, a node's agent is killed and restarted, and the report about the old agent is
+    stored after the new agent has joined. That report must not remove the new agent.
+
+    `processes` are the node's worker processes that have not terminated.
+    """
     node = log_state.nodes.get(event.node)
     if node is None:
         return event.is_third_party_report

@@ -109,7 +109,11 @@ def apply_heartbeats(
 
 
 class _HeartbeatBatch:
-    """A mutable copy of the fields of `LocalObservations` that heartbeats update."""
+    """A mutable copy of the fields of `LocalObservations` that heartbeats update.
+
+    For each heartbeat, call `advance_to` and then `add_node` or `add_worker`. Finally, `result`
+    returns the new observations. `interval` is the expected number of seconds between heartbeats.
+    """
 
     def __init__(self, local: LocalObservations, interval: float) -> None:
         self._local = local
@@ -131,6 +135,8 @@ class _HeartbeatBatch:
     def advance_to(self, now: float) -> None:
         """Record that any heartbeat has arrived. If it ends an outage, restart all timeouts."""
         if _is_silence_an_outage(self._last_heartbeat, self._interval, now):
+            # Disconnects and probe timeouts may have been caused by this service's own outage, so
+            # they are discarded. Reports from agents and ring neighbors remain valid.
             self._windows = {
                 key: window.restart_timeout(now) for key, window in self._windows.items()
             }
@@ -369,6 +375,7 @@ def has_open_report(
     window = local.liveness.heartbeat_windows.get(worker)
     if window is None or window.last_received <= reported_at:
         return True
+    # A later heartbeat refutes the report only if it is from the worker's current process.
     heartbeat = local.liveness.heartbeats.get(worker)
     return heartbeat is None or not log_state.is_registered((worker, heartbeat.incarnation))
 

@@ -1,8 +1,18 @@
-"""Opens and ends runs on request, and continues a remembered run in a new event log.
+"""Opens and ends the runs of a job, and recovers a run after the broker has lost its event log.
+
+Normally, a launcher publishes `RunRequested`, and the service opens the run with `JobSubmitted`.
+`apply` records the requests, and `propose` returns the response on the next tick. All functions are
+pure.
 
 A *term* is the number with which a run claims the job's checkpoint directory. A higher term fences
-the runs of all lower terms. To *withdraw* a run is to end it in favor of another run, which may
-take over its nodes and its broker. All functions are pure.
+the runs of all lower terms. Suppose that run A has term 3 when the broker's node is replaced, so
+that the event log is empty. The surviving nodes publish `RunRemembered` with their copy of A's
+submission and membership. The result depends on what the replacement node has done by then:
+
+* It has opened no run. The service *continues* A: it submits A again, with term 4.
+* It has opened run B with term 4, but no worker has started. The service *withdraws* B, which ends
+  B but lets its nodes join another run, and continues A with term 5.
+* The workers of B have started, and may have written checkpoints. The service *refuses* A.
 
 No other process publishes `job.submitted` or `job.finished`. These decisions never wait for
 checkpoint storage, which only the launchers read. See docs/design/runs.md.
@@ -35,7 +45,8 @@ from reknit.job.run.memory import generation_of
 from .state import LogState, RunRequests
 from .state_updates import put
 
-# A launcher repeats its request for as long as it waits.
+# Seconds after which a request for a run expires. A waiting launcher repeats its request, so an
+# older request is from a launcher that no longer waits.
 REQUEST_LIFETIME = 15.0
 # An old log may still be in use behind a partition, and handshakes and checkpoint IDs must differ
 # between the sides. Each log therefore has a separate range of generations.
@@ -175,7 +186,11 @@ def _continue_or_refuse(
 
 
 def _restate(runs: RunRequests, log_state: LogState, memory: RunRemembered) -> list[Publication]:
-    """Return the remembered requests and membership, unless this log has later ones."""
+    """Return the events that restore a continued run's requests and membership in the new log.
+
+    A request, such as `JobScaled`, is skipped if the new log already has a request of that type,
+    so that the remembered size does not overwrite a size that the user has requested since.
+    """
     publications = [
         Publication(request, id=f"remembered/{log_state.run}/{type(request).__name__}")
         for request in memory.requests

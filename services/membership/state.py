@@ -170,7 +170,7 @@ class LogState:
     # ----------------------------------------------------------------------------------- Membership
     # The job's latest generation, which may belong to an earlier run.
     generation: int = 0
-    # The latest membership of this run.
+    # Ring mode: the latest membership of this run. Restart mode uses `attempts` instead.
     world: WorldChanged | None = None
     # Stream sequence of the latest `world.changed`, for compare-and-set.
     world_seq: int = 0
@@ -209,7 +209,7 @@ class LogState:
     targets_seq: int = 0
 
     # ---------------------------------------------------------------------- Drains and remediations
-    # Nodes and workers that were asked to leave.
+    # The workers that were requested to leave. The drain of a node is in `Node.draining`.
     drains: frozenset[str] = frozenset()
     # Stream sequence of the latest `job.drain`, for compare-and-set.
     drain_seq: int = 0
@@ -264,7 +264,11 @@ class LogState:
 
     @property
     def generation_base(self) -> int:
-        """The number below which a generation was decided in an earlier event log."""
+        """The offset of the generations in this event log.
+
+        It is 0 unless the run has survived the loss of an event log. After the first loss it is
+        1,000,000, and any lower generation is known to be from the lost log.
+        """
         return self.spec.generation_base if self.spec else 0
 
     @property
@@ -400,7 +404,8 @@ class RunRequests:
         requested_run: The run that a launcher has requested, until a run is submitted.
         requested_at: When `requested_run` was requested, on the broker's clock.
         end_request: The first request to end the current run.
-        standing_requests: The types of `RunRemembered.requests` that the current run has.
+        standing_requests: The types of the requests (scale, host list, stop) that this log contains
+            for the current run. Requests of these types are not restored from a lost log.
     """
 
     submitted_seq: int = 0

@@ -1,5 +1,8 @@
 """Decides how many workers each node runs, according to scale requests and the host list.
 
+A node's number is its *target*. For example, ``reknit scale 5`` on two nodes gives the targets 3
+and 2. The service publishes them, and each agent starts or stops workers to match its target.
+
 Two limits apply to a node. Its *slots* are the number of workers that the host list allows, or
 ``None`` for no limit. Its *capacity* is the number that its agent reports for the hardware.
 """
@@ -137,6 +140,9 @@ def _distribute_usable(
     workers: int, max_workers: Mapping[str, int | None], spec: JobSubmitted, limits: SizeLimits
 ) -> dict[str, int]:
     """Distribute the largest usable number up to ``workers``, or else the smallest one above it.
+
+    A number is usable unless the ranks have rejected it or failed at it. For example, if the global
+    batch allows only 4 or 8 ranks, requests for 6 and for 3 workers both give 4.
 
     If no usable number fits on the nodes, the request is distributed unchanged. Targets do not
     start ranks: `restart.node_selection` checks the size again before each attempt.

@@ -140,7 +140,11 @@ def _make_failure(
 
 
 def _count_against_attempt(log_state: LogState, failure: Failure) -> tuple[LogState, Failure]:
-    """Add a script error to the ring's attempt, in which only one failure counts as a restart."""
+    """Add a script error to the ring's current group of failures (`RingAttempt`).
+
+    Ring workers restart individually. If eight workers raise in the same step, only one of the
+    failures is marked with `counts_as_restart`, so that they use up one restart instead of eight.
+    """
     attempt = retries.with_failure(log_state, failure)
     failure = frozen.replace(failure, counts_as_restart=attempt.counted_process == key_of(failure))
     return frozen.replace(log_state, ring_attempt=attempt), failure
@@ -154,7 +158,11 @@ def _count_against_node(log_state: LogState, failure: Failure) -> LogState:
 
 
 def _infer_commit(log_state: LogState, failed_step: int | None) -> LogState:
-    """Record that the steps before a failed one are committed, even without a ledger record."""
+    """Record that the run has committed a step, if a worker has failed after the first step.
+
+    A worker can fail before the earlier steps have been reported. Its exception would then look
+    like an error before the first step, which ends the run without a retry.
+    """
     if failed_step is not None and failed_step > log_state.start_step:
         return frozen.replace(log_state, has_committed=True)
     return log_state

@@ -1,9 +1,19 @@
 """Decides when to raise and clear alerts for the problems that the alert rules detect.
 
-An alert is raised after its problem has lasted for `hold` seconds, and cleared after the problem
-has been absent for `release` seconds. If an alert is raised repeatedly, the delay before it is
-cleared grows exponentially, so that it is reported as one incident. When an alert escalates to
-another variant, the active incident is cleared and a new one is raised.
+A rule returns a `Finding` on each evaluation for as long as it detects a problem. `reconcile` turns
+the findings into `Alert` events. For example, with ``hold=10`` and ``release=5``::
+
+     0 s  The rule first finds that a worker is slow.
+    10 s  The finding has lasted for `hold` seconds, so the alert is raised.
+    30 s  The rule no longer returns the finding.
+    35 s  The finding has been absent for `release` seconds, so the alert is cleared.
+
+The period from 10 s to 35 s is one *incident*. If an alert has many incidents (it is *flapping*),
+its release time grows exponentially, so that further occurrences merge into one incident.
+
+Alert types with the same name are *variants*, such as the warning and the critical form of
+`insufficient-workers`. Only one variant is active for a subject. An escalation clears the active
+incident and raises a new incident.
 
 Active alerts are recorded only in the event log. `PendingAlerts` contains timers, which a restart
 may reset.
@@ -30,7 +40,7 @@ _Incidents = Mapping[int, float]
 
 # Seconds for which a raised alert counts toward flapping.
 FLAP_WINDOW = 600.0
-# Each further incident within the window doubles the release time.
+# The number of incidents within that window that do not lengthen the release time.
 FREE_FLAPS = 2
 # The first release time of a flapping alert, in seconds.
 FIRST_FLAPPING_RELEASE = 10.0
@@ -207,7 +217,9 @@ def _due_findings(
 def _is_replaced(alert: Alert, status: Status, observed_at: float) -> bool:
     """Return whether a restart has replaced the process that an alert concerns.
 
-    A remedy is applied once per incident, so the problem of a new process must be a new incident.
+    For example, the ranks restart to replace a process that leaks memory. The alert is then cleared
+    without its release time. A remedy is applied once per incident, so if the old incident stayed
+    active, a leak in the new process would not be remedied.
     """
     if alert.remedy != "replace" or status.mode != "restart":
         return False

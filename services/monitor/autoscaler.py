@@ -96,7 +96,8 @@ def _choose_for_restart(view: View, goal: Goal, bounds: Bounds, now: float) -> C
     allowed = [size for size in usable if bounds.minimum <= size <= bounds.maximum]
     if not allowed or bounds.current not in step_times:
         return None
-    # The slowest rank waits only for communication.
+    # A rank's time in collectives includes its wait for slower ranks. The smallest such time, that
+    # of the slowest rank, is therefore the best estimate of the cost of communication.
     waiting = []
     for heartbeat in view.recent_heartbeats(now):
         if heartbeat.waits is None:
@@ -130,7 +131,7 @@ def recommend_size(view: View, now: float) -> Iterable[Finding] | None:
 
 def _report_missing_state(view: View) -> Iterable[Finding]:
     """Report a script that appears to train without `reknit.State`."""
-    # A setup may take any time, but does not keep running collectives.
+    # A script that runs no collectives may still be in a long setup, and create its `State` later.
     if not view.status.reported.collective_rate:
         return CLEAR_ALERTS
     reason = "--autoscale has no effect, because the script has not started a loop of reknit.State"

@@ -79,6 +79,8 @@ def _decide_outputs(before: View, view: View, item: ReducerInput) -> Decision[Vi
     view, notifications = _notifications(before, view, item)
     view, traces = _recovery_traces(view)
     if not item.live:
+        # During the replay at startup, the calls above only update the state. Old notifications and
+        # traces must not be sent again.
         return Decision(view)
     actions = (*notifications, *traces, *node_requests.provider_requests(view, event))
     is_large = len(view.status.workers) >= LARGE_JOB_WORKERS
@@ -125,7 +127,8 @@ def _evaluation_interval(view: View) -> float:
 def _silence_ends(view: View, at: float) -> float | None:
     """Return the seconds until the next silence ends, or None if no timer is needed.
 
-    A timer is needed only after the run has finished, when the reducer rarely receives ticks.
+    A user can silence an alert for some time, and its notification is sent if it is still active
+    afterward. A timer is needed only after the run has finished, when ticks are rare.
     """
     if view.status.finished is None or not view.muted:
         return None

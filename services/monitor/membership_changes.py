@@ -93,6 +93,13 @@ class Changes:
 
     Events that precede a change collect in `observations` and `joining`. Its `WorldChanged` moves
     the relevant spans into a new `Change`, to which the events of the recovery add further spans.
+    For example, the crash of a ring worker produces these spans::
+
+        WorkerExited    detected               Held in `observations`.
+        WorldChanged    decided                Creates the `Change`.
+        ShardsPlanned   assigned
+        RingLinked      connected, handshake   One pair for each worker.
+        RingRecovered   first commit           Also sets `Change.recovered`.
 
     Attributes:
         recent: The latest `MAX_CHANGES` changes, oldest first.

@@ -1,4 +1,13 @@
-"""The monitor's immutable state for one job, derived from the event log and from heartbeats."""
+"""The monitor's immutable state for one job, derived from the event log and from heartbeats.
+
+`with_event` applies an event immediately. `with_heartbeat` only buffers a heartbeat, so call
+`flush_heartbeats` before applying an event or evaluating the alert rules.
+
+To start quickly in a long job, the monitor first replays an *abridged* log, which omits old events
+such as earlier checkpoints and steps. That suffices for alerts, but not for charts and counters.
+The service runner then calls `mark_abridged`, replays the whole log into a second `View` in the
+background, and merges the two with `with_history`.
+"""
 
 from __future__ import annotations
 
@@ -46,7 +55,8 @@ class View:
         history: The job's history, for the dashboard.
         timeline: The use of the job's time, for the report.
         is_abridged: Whether `history`, `timeline` and `totals` still lack the old periodic events.
-        traced_incidents: The number of the timeline's incidents that need no further trace.
+        traced_incidents: The number of the timeline's incidents that have ended and were handled,
+            so that the trace of each recovery is exported only once.
         failures: Failures that are not resolved yet.
         signals: Trends from which failures are predicted.
         scaling: The state of the autoscaler.
@@ -185,15 +195,14 @@ def with_event(view: View, event: Event, item: ReducerInput) -> View:
 
 
 def mark_abridged(view: View) -> View:
-    """Record that the figures which need the whole log are incomplete until `with_history`."""
+    """Mark the history, the timeline and the totals as incomplete until `with_history`."""
     return dataclasses.replace(view, is_abridged=True)
 
 
 def with_history(view: View, complete: View) -> View:
-    """Return the monitor's state with the figures that need the whole log.
+    """Return `view` with the history and totals of `complete`, a replay of the whole log.
 
-    At startup, the monitor replays an abridged log. `complete` is the state from a separate replay
-    of the whole log.
+    All other fields remain those of `view`, which has the live heartbeats and the alert timers.
     """
     past = complete.status
     nodes = {

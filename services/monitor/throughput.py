@@ -1,7 +1,11 @@
 """Predicts the speed of a job in restart mode from its throughput at earlier world sizes.
 
-A step may be a micro-batch at one size and cover more samples at another, so the measurements are
-in units of work (see `Workload`). The model is Amdahl's law: one unit takes
+Step times at different world sizes are not comparable. For example, an epoch that has 100 steps
+with 2 ranks has 50 steps with 4 ranks, so each step does twice the work. The ranks therefore report
+the work of one step (`Workload.step_work`, here 1/100 and 1/50), and `Throughput` measures the time
+per unit of work.
+
+`ThroughputModel` predicts other sizes with Amdahl's law: the same work takes
 ``fixed + divisible / size`` seconds.
 """
 
@@ -124,8 +128,9 @@ class ThroughputModel:
             # Noisy measurements could otherwise make one of the two parts negative.
             fixed = min(max(seconds - divisible / nearest, 0.0), seconds)
         else:
-            # Collectives may overlap with computation, so their time is only an upper bound of the
-            # fixed part. The optimistic bound in each direction lets the job try a second size.
+            # One measurement cannot separate the two parts. The fixed part is between 0 and the
+            # time in collectives, which may overlap with computation. Choose the bound that
+            # predicts the shorter time, so that the job tries a second size and measures it.
             fixed = self.waiting * seconds if size < nearest else 0.0
         return fixed + (seconds - fixed) * nearest / size
 

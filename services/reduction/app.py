@@ -1,6 +1,8 @@
 """The process of a reduction server.
 
-It offers the server to each run of its job, and drains it on SIGTERM.
+A reduction server adds the gradients that workers upload. This process *offers* the server to each
+run of its job, by publishing its address in `ReductionServerJoined`. On SIGTERM, it *drains* the
+server: the workers finish their current all-reduce (a *round*) and disconnect.
 
 Only the discovery of a server needs the broker. Workers that know its address keep using it during
 a broker outage.
@@ -129,7 +131,12 @@ class _Service:
                 self._on_offer_with_own_name(event)
 
     def _on_offer_with_own_name(self, offer: ReductionServerJoined) -> None:
-        """Resolve a conflict of names in favor of the server whose offer is later in the log."""
+        """Stop this server if another server has published a later offer under the same name.
+
+        If A and then B offer the same name, both read the offers in that order. A reads B's offer
+        after its own, and exits. B reads A's offer before its own, and ignores it. A restarted
+        server thus replaces its predecessor.
+        """
         if offer.address == self._server.address:
             self._own_offer_seen = True
         elif self._own_offer_seen:

@@ -121,7 +121,19 @@ class _ActiveRound:
 
 
 class ReductionServer:
-    """A reduction server without its connection to the broker.
+    """A TCP server that adds the workers' gradients and returns the sums.
+
+    The constructor starts listening at `address`, and all work runs on background threads. The
+    owner publishes that address, and must call `close`. For a graceful shutdown, it first sets
+    `draining` and waits until `workers` is 0.
+
+    On each connection, the server first sends a connection ID. Each round then has these frames::
+
+        worker -> server   ROUND    The description, which lists the connection IDs of all workers.
+        worker -> server   REDUCE   The worker's terms of each chunk.
+        server -> worker   FINAL    The sum of each chunk; empty if the worker is not a receiver.
+
+    If a round fails, the server closes the connections of all its workers.
 
     Args:
         job: The name of the job.

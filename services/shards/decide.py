@@ -1,5 +1,9 @@
 """The shards service's decision logic, which assigns micro-batches and work items to workers.
 
+Each step has a fixed number of micro-batches, whose indices are called *slots*. A *plan* assigns a
+contiguous range of slots to each worker. With 8 slots, two equal workers get 0..3 and 4..7. If the
+second worker turns out to take three times as long, a new plan assigns 0..5 and 6..7.
+
 An assignment takes effect only after it is stored in the event log. If the service is killed before
 publishing an assignment, it recomputes the assignment after a restart. If two instances publish
 concurrently, compare-and-set ensures that only one succeeds.
@@ -238,8 +242,9 @@ def _select_eligible_workers(
 ) -> EligibleWorkers:
     """Choose the workers for micro-batches: active workers that are synced and not leaving.
 
-    If too few nodes would remain, leaving workers keep their micro-batches. They must continue
-    until a checkpoint is saved, and only workers with micro-batches take part in that decision.
+    The exception is a departure that leaves fewer than `min_nodes` nodes, so that the job will
+    pause. The leaving workers must then continue until a checkpoint is saved. They keep their
+    micro-batches, because only workers with micro-batches take part in the decision to save.
 
     If no worker qualifies, the fallbacks are synced spares, then leaving workers, then syncing
     workers.

@@ -1,4 +1,10 @@
-"""Decides on each tick what to publish and which agents to probe for a job in restart mode."""
+"""Decides on each tick what to publish and which agents to probe for a job in restart mode.
+
+An *attempt* is one launch of all ranks, and `reconfiguration` proposes the events that start and
+stop it. *Targets* are the numbers of ranks that the nodes should run, after a scale request or a
+change of the host list. The growth of a job is *deferred* if nodes are waiting to join, but the job
+should not restart for them yet (see `growth_deferral`).
+"""
 
 from __future__ import annotations
 
@@ -59,7 +65,11 @@ def on_disconnect(
 
 
 def _update_timers(state: MembershipState, unresponsive: set[str], now: float) -> MembershipState:
-    """Start or reset the timers. Each condition depends on the timers that precede it."""
+    """Start or reset the timers of the job.
+
+    The order matters: `describe_shortage` reads `idle_since`, and `_has_enough_ready_nodes` reads
+    `missing_since`.
+    """
     log_state = state.log_state
     running = log_state.attempts.running_nodes
     idle_since = update_timer(state.local.restart.idle_since, now, is_active=not running)
@@ -73,8 +83,8 @@ def _update_timers(state: MembershipState, unresponsive: set[str], now: float) -
     missing_since = update_timer(state.local.missing_since, now, is_active=lacks_nodes)
     state = update_local(state, missing_since=missing_since)
 
-    # The wait for further nodes starts after the previous attempt, however long a spare has been
-    # ready.
+    # `ready_since` starts the wait for further nodes. It must not run while ranks are running, or
+    # spares that have been ready for an hour would have used up that wait before the restart.
     could_start = not running and _has_enough_ready_nodes(log_state, state.local, now)
     ready_since = update_timer(state.local.ready_since, now, is_active=could_start)
     return update_local(state, ready_since=ready_since)
@@ -118,7 +128,9 @@ def _decide(state: MembershipState, now: float) -> Decision[MembershipState]:
             message_id = f"planned/{state.job}/{attempt.generation}/{attempt.plan.announcements}"
             publications.append(Publication(proposal, id=message_id))
             reason = "a resize is planned"
-        case GrowthDeferred() if targets is None:  # The deferral of targets takes precedence.
+        # If there are targets, their deferral was handled above. The state holds only the latest
+        # announced deferral, so two different ones would be published alternately without end.
+        case GrowthDeferred() if targets is None:
             publications.append(_deferral_event(state, proposal))
         case SizeLimited():
             assert attempt is not None  # Only a running attempt has a size.

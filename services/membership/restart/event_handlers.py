@@ -1,4 +1,15 @@
-"""Applies the events of a job's log to its attempts. See `reconfiguration` for their steps."""
+"""Applies the events of a job in restart mode to `LogState.attempts`.
+
+An *attempt* is one launch of all ranks. This module only records events, and `reconfiguration`
+decides which event to publish next. An attempt in which a rank crashes is recorded as follows:
+
+    NodeReady                The node has an idle process for each rank, and is added to `ready`.
+    WorldChanged (running)   A new `Attempt` becomes `latest`, and its nodes leave `ready`.
+    WorkerExited             The crash is added to the attempt's `exits`.
+    WorldChanged (paused)    The attempt is `stopping`, and the agents stop the remaining ranks.
+    WorkerExited, ...        After the last exit, the attempt's progress is recorded.
+    WorkerFailed             The root cause is known, and `handle_failure` decides on a retry.
+"""
 
 from __future__ import annotations
 
@@ -80,7 +91,11 @@ def _final_failure(attempt: Attempt) -> WorkerFailed | None:
 
 
 def _with_omitted_attempts(log_state: LogState, world: WorldChanged) -> LogState:
-    """Adopt the totals of the earlier attempts that an abridged or new event log omits."""
+    """Initialize the run's totals, such as its restarts, from the first membership that is read.
+
+    That membership need not be the run's first. A service that starts late skips old attempts, and
+    the broker may have lost its event log. Each `WorldChanged` therefore repeats the totals.
+    """
     attempts = replace(
         log_state.attempts,
         worked_seconds=world.worked_seconds,
@@ -181,9 +196,11 @@ def _new_attempt(attempts: Attempts, world: WorldChanged, at: float) -> Attempts
 
 
 def _inherited_attempt(attempts: Attempts, world: WorldChanged, at: float) -> Attempts:
-    """Record an attempt from an earlier event log.
+    """Record the attempt that was running when the broker lost its event log.
 
-    It must restart, because the exits of its ranks may be lost.
+    `world` is the attempt's original start, published again in the new log. Ranks may have exited
+    since then, and their exit events would never arrive. All nodes are therefore marked as lost,
+    which ends the attempt. The stop is marked as planned, so that it does not count as a failure.
     """
     reason = "the event log was lost"
     lost = {member.node: reason for member in world.members}

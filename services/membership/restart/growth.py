@@ -108,9 +108,10 @@ def _with_event(log_state: LogState, attempt: Attempt, event: Event, at: float) 
             if event.awaiting or event.retry_at is not None:
                 growth = replace(growth, has_waited=True)
             if event.planned and at >= backoff_end(log_state, attempt):
-                # The backoff has expired, so the ranks may be stopping to admit nodes. Their exits
-                # can then report less training than was assumed, which revives the backoff. If the
-                # job were still flapping, it would withhold the nodes for which it has stopped.
+                # Suppose that the ranks stop to admit nodes, because a backoff of 200 s has
+                # expired. Their exits may then show that they have trained for only 190 s, so that
+                # 10 s of backoff remain. If the job still counted as flapping, the next attempt
+                # would omit the very nodes for which the ranks have stopped.
                 growth = replace(growth, is_flapping=False)
         case JobScaled(is_manual=True) | JobRestartRequested(run=log_state.run):
             growth = replace(growth, requested=_spares(log_state, attempt))
@@ -226,15 +227,20 @@ def _has_lost_new_node(log_state: LogState, attempt: Attempt) -> bool:
 
 
 def _estimate_setup(log_state: LogState, attempt: Attempt, duration: float) -> float:
-    """Return the seconds of setup of an attempt that has ended after `duration` seconds."""
+    """Return the seconds of setup of an attempt that has ended after `duration` seconds.
+
+    A script with `reknit.State` reports its first step, so its setup has been measured. For other
+    scripts, the setup is the duration minus the training time that the ranks report when they exit.
+    If the ranks have not trained at all, the estimate from the previous attempt applies.
+    """
     growth = log_state.growth
     if growth.has_stepped:
         return growth.setup_seconds
     if attempt.worked_seconds:
         return max(0.0, duration - attempt.worked_seconds)
     if attempt.exits and _has_lost_new_node(log_state, attempt):
-        # Without this lower bound, a flapping node could interrupt every attempt before its setup
-        # has been measured.
+        # A new node has left during the setup, which thus takes at least `duration`. If that node
+        # interrupted every setup, the cost would otherwise never be measured or add to the backoff.
         return max(growth.setup_seconds, duration)
     return growth.setup_seconds
 
@@ -251,7 +257,8 @@ def total_backoff(log_state: LogState, growth: Growth) -> float:
 def arrival_window(log_state: LogState) -> float:
     """Return the seconds to wait for one more node.
 
-    A wait that is shorter than a restart can save that restart.
+    If a restart takes 20 s and two nodes arrive 10 s apart, waiting for the second node is cheaper
+    than restarting twice. The window is therefore as long as the setup, within limits.
     """
     restart_seconds = log_state.growth.setup_seconds if log_state.settings.grow_after else 0.0
     return max(log_state.settings.last_call, min(restart_seconds, MAX_ARRIVAL_WINDOW))

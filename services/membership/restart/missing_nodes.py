@@ -1,5 +1,13 @@
 """Decides how long a job in restart mode waits for nodes that are unresponsive or absent.
 
+A restart is expensive, and missing heartbeats do not prove that a node has failed. Suppose that one
+of four nodes stops sending heartbeats while the ranks are running:
+
+* With ``--nnodes 2:4``, the job restarts on three nodes after ``--unresponsive-timeout``.
+* With ``--nnodes 4``, it cannot restart without the node. It waits for ``join_timeout``, and fails.
+* With ``--nnodes 2:4``, if the node holds the only copy of a *snapshot part* (one rank's share of
+  the training state in memory), the job waits for ``join_timeout`` before it uses an older state.
+
 A node can be in several of these sets:
 
     present       It has joined, and has neither left nor been declared lost.
@@ -7,7 +15,8 @@ A node can be in several of these sets:
     staying       Present, and not being drained.
     gone          Its agent has disconnected, or its heartbeats have timed out.
     live          Staying and not gone, without a failed health check or a target of zero ranks.
-    lost          A membership change has declared that the job no longer awaits its ranks.
+    lost          The service has stopped waiting for it. `Attempt.lost` records this for the ranks
+                  of one attempt, and `Node.lost` for the node itself.
     unresponsive  Lost, gone or late with its heartbeats, but its agent may still be running.
     usable        Live, joined and not unresponsive. Only these nodes count toward ``--nnodes``.
 
@@ -61,9 +70,11 @@ def unresponsive_nodes(log_state: LogState, local: LocalObservations, now: float
 
 
 def _lags_behind(local: LocalObservations, node: str) -> bool:
-    """Return whether other nodes have sent later heartbeats.
+    """Return whether a node's latest heartbeat is `SUSPECT_AFTER` older than the job's latest.
 
-    Unlike a timeout, this survives a pause of the service.
+    When this service resumes after a suspension, all heartbeat timeouts restart, and `node_is_gone`
+    temporarily reports a dead node as alive. The times of receipt are not reset, so this comparison
+    still finds the node.
     """
     received_at = _last_heartbeat_at(local, node)
     latest = local.liveness.last_heartbeat
@@ -114,7 +125,11 @@ def delays_final_save(log_state: LogState, local: LocalObservations, now: float)
 def snapshot_holders(
     log_state: LogState, local: LocalObservations, sources: Collection[str]
 ) -> set[str]:
-    """Return the latest attempt's nodes that hold a snapshot part which all of `sources` lack."""
+    """Return the latest attempt's nodes that hold a snapshot part which all of `sources` lack.
+
+    For example, if node a holds the parts of ranks 0 and 1, b those of 1 and 2, and c those of 2
+    and 0, the result is {b, c} for the sources {a}, and empty for the sources {a, b}.
+    """
     attempt = log_state.attempts.latest
     known_parts = {part for parts in local.restart.snapshot_parts.values() for part in parts}
     if attempt is None or not known_parts:
@@ -125,6 +140,7 @@ def snapshot_holders(
         (generation, rank) for generation, rank in known_parts if generation == latest_generation
     }
     if latest_generation == attempt.generation:
+        # Each rank of this attempt has a part, even if no heartbeat has listed that part.
         needed = {(latest_generation, rank) for rank in range(len(attempt.members))}
     for node in sources:
         needed.difference_update(local.restart.snapshot_parts.get(node, ()))
@@ -190,8 +206,8 @@ def describe_shortage(log_state: LogState, local: LocalObservations, now: float)
     if not node_selection.can_run(log_state, usable, local.broker_time(now)):
         counts = node_selection.rank_counts(log_state, sorted(usable))
         limits = log_state.attempts.size_limits
-        # The error at a smaller size matters more than the reason for which some nodes would be
-        # spares.
+        # With 5 nodes, the ranks may reject 5 because of the batch size, and may have crashed on 4.
+        # The user needs to see the crash, so describe the largest size that the ranks accept.
         largest = node_selection.select(log_state, counts, sizes.without_failures(limits))
         if largest:
             counts = largest
@@ -219,7 +235,8 @@ def is_waiting(log_state: LogState, local: LocalObservations, now: float) -> boo
     waited = now - local.missing_since
     if log_state.settings.join_timeout:
         return waited < log_state.settings.join_timeout
-    # Any new node ends the wait for enough nodes, but those that hold a snapshot may never return.
+    # Even without a timeout, the wait for the holders of a snapshot is limited. Any new node can
+    # remedy a lack of nodes, but no new node can replace a holder that never returns.
     return has_too_few_nodes(log_state, local, now) or waited < JOIN_TIMEOUT
 
 
@@ -237,6 +254,7 @@ def evidence_of_losses(
     if is_cut_off(local, now):
         return []
     if not attempt.stopping and is_waiting(log_state, local, now):
+        # The job could not restart without the unresponsive nodes, so let the ranks keep running.
         return []
 
     running = attempt.running_nodes

@@ -1,5 +1,10 @@
 """Selects the nodes that give a job in restart mode a usable world size. All functions are pure.
 
+The job uses the largest size that ``--nnodes`` permits and that `SizeLimits` does not exclude. For
+example, if five nodes have two ranks each, and the script's global batch allows only 4, 8 or 16
+ranks, four nodes are selected and the fifth is a spare. Throughout this module, `counts` maps each
+candidate node to its number of ranks.
+
 A *failed size* is a world size that is suspected of having caused a failure. The job then returns
 to the last size that worked, which ran on the `fallback_nodes`. `world_sizes` maintains both.
 
@@ -35,7 +40,11 @@ def permitted_node_counts(log_state: LogState) -> Sequence[int]:
 
 
 def rank_counts(log_state: LogState, nodes: Iterable[str]) -> dict[str, int]:
-    """Return the number of ranks that each of some nodes is expected to run in the next attempt."""
+    """Return the number of ranks that each of `nodes` is expected to run in the next attempt.
+
+    The most direct evidence takes precedence: the idle processes that the node has started, then
+    its published target, then its ranks in the latest attempt, and then its ``--nproc-per-node``.
+    """
     attempts = log_state.attempts
     counts = {}
     if attempts.latest is not None:
@@ -48,8 +57,9 @@ def rank_counts(log_state: LogState, nodes: Iterable[str]) -> dict[str, int]:
 def select(log_state: LogState, counts: Mapping[str, int], limits: SizeLimits) -> dict[str, int]:
     """Return the nodes of the largest usable size with their rank counts; empty if there is none.
 
-    A size that has failed only on a new node remains usable without that node, because the node may
-    be faulty.
+    Suppose that a job grows from nodes a and b to a, b and c, and a rank on c crashes. Either the
+    size or node c may be at fault. The size therefore remains usable with a, b and d. If both
+    selections are equally large, the selection without the suspected nodes is preferred.
     """
     selected = _select_largest(log_state, counts, limits)
     suspects = {failed.node for failed in limits.failed if failed.node is not None}
@@ -125,7 +135,11 @@ def _by_preference(log_state: LogState, nodes: Iterable[str]) -> list[str]:
 
 
 def last_resort(limits: SizeLimits) -> SizeLimits:
-    """Return the limits without transient failures, for a job that would otherwise wait."""
+    """Return limits that allow the failed sizes again, except those that fail persistently.
+
+    A failure may have been caused by an outage, such as that of a data source. If the nodes allow
+    no other size, retrying the failed size is better than waiting for more nodes.
+    """
     persistent = tuple(failed for failed in limits.failed if failed.is_persistent)
     return msgspec.structs.replace(limits, failed=persistent)
 
@@ -137,7 +151,10 @@ def can_run(log_state: LogState, nodes: Iterable[str], broker_time: float) -> bo
 
 
 def could_ever_run(log_state: LogState) -> bool:
-    """Return whether any permitted number of nodes like the known nodes has a usable size."""
+    """Return whether adding or removing nodes could give a size that the ranks accept.
+
+    Future nodes are assumed to have ``--nproc-per-node`` ranks, or as many as some known node.
+    """
     per_node = {
         log_state.settings.nproc_per_node,
         *rank_counts(log_state, log_state.nodes).values(),
@@ -170,7 +187,8 @@ def in_rank_order(selected: Sequence[NodeReady], previous: Sequence[Member]) -> 
 def keep_positions(nodes: Iterable[str], previous: Sequence[Member]) -> list[str]:
     """Order nodes so that ranks stay on their nodes if the size is unchanged.
 
-    Nodes of the previous attempt keep their position, and a new node takes that of a missing one.
+    Nodes of the previous attempt keep their order, and a new node takes the position of a missing
+    node. For example, if d replaces b in [a, b, c], the result is [a, d, c].
     """
     selected = set(nodes)
     before = list(dict.fromkeys(member.node for member in previous))

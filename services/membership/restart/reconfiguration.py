@@ -88,9 +88,11 @@ def available_nodes(
 
 
 def _avoided_nodes(log_state: LogState, local: LocalObservations, now: float) -> set[str]:
-    """Return the quarantined and withheld nodes, as far as the job can run without them.
+    """Return the unreliable nodes that the next attempt should omit.
 
-    Recent arrivals are withheld while nodes keep joining and leaving. See `growth`.
+    These are the quarantined nodes and the *withheld* nodes, which arrived recently while nodes
+    kept joining and leaving (see `growth`). Training on unreliable nodes is better than waiting. If
+    the job needs more nodes, it first uses the withheld nodes, and then the quarantined nodes too.
     """
     broker_time = local.broker_time(now)
     quarantined = set(quarantined_nodes(log_state, local, now))
@@ -189,8 +191,9 @@ def _stop_unsupervised_ranks(
 ) -> WorldChanged | None:
     """Return an event that stops ranks which count as lost, but may still run on a live node.
 
-    An attempt that began in an earlier event log has such ranks. If one of them is blocked in a
-    collective, its node would never become ready again.
+    After the broker has lost its event log, the running attempt is recorded as ended, although no
+    event has stopped its ranks. If such a rank is blocked in a collective, it does not exit by
+    itself, and its node would not become ready for the next attempt.
     """
     if attempt.stopping or not attempt.planned_stop_reason:
         return None
@@ -235,7 +238,8 @@ def _hang_or_growth(state: MembershipState, attempt: Attempt, now: float) -> Pro
 
 def _detect_hang(state: MembershipState, attempt: Attempt, now: float) -> WorkerFailed | None:
     timeout = state.log_state.settings.stuck_after
-    # An outage explains a hang, so only the time after it counts.
+    # Ranks block in their collectives while a node is unreachable. After such an outage, they get
+    # the full timeout to continue.
     if not timeout or is_recent(state.local.restart.outage_at, timeout, now):
         return None
 
@@ -254,7 +258,12 @@ def _detect_hang(state: MembershipState, attempt: Attempt, now: float) -> Worker
 
 
 def _resize(state: MembershipState, attempt: Attempt, now: float) -> Proposal | None:
-    """Return the next event of a planned resize, or an event that explains why there is none."""
+    """Return the next event of a planned resize, or an event that explains why there is none.
+
+    A resize has one of two causes. Either waiting nodes allow a larger world size, or running nodes
+    have requested to leave or to change their number of ranks (`attempt.plan.requests`). A *layout*
+    lists the nodes of the next attempt in rank order, each with its number of ranks.
+    """
     log_state = state.log_state
     broker_time = state.local.broker_time(now)
     running = attempt.nodes
@@ -274,6 +283,8 @@ def _resize(state: MembershipState, attempt: Attempt, now: float) -> Proposal | 
 
     selected = node_selection.select(log_state, rank_counts, limits)
     if sum(selected.values()) <= len(attempt.members):
+        # The job cannot grow. Continue a requested resize, or else withdraw any announced layout,
+        # for example because the joining node has left again.
         layout = _layout_of(attempt, selected) if attempt.plan.requests else _NO_LAYOUT
         return _advance_resize(state, attempt, layout, joining=())
     if deferred is not None:
@@ -338,6 +349,7 @@ def _wait_or_start(state: MembershipState, now: float) -> WorldChanged | None:
     if previous is None or not previous.retry_pause:
         return _start(state, now)
     if previous.has_failed_size:
+        # The failure was attributed to the world size, so a different size needs no pause.
         usable = missing_nodes.usable_nodes(log_state, local, now)
         if world_sizes.has_alternative(log_state, usable, local.broker_time(now)):
             return _start(state, now)

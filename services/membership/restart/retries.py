@@ -5,6 +5,14 @@ The run's `stop_on_repeat` selects one of two policies:
 * If it is false, `max_restarts` limits the total number of restarts, as in torchrun.
 * If it is true, `max_restarts` limits the restarts since the job last made progress. The run also
   ends when the script has kept failing for too long (see `FailureSeries`).
+
+An *attempt* is one launch of all ranks. Suppose that under the second policy, three attempts raise
+the same exception without progress, and that the job can run without node a:
+
+1. A rank on node a fails. The ranks restart immediately.
+2. A rank on node a fails again. The node may be faulty, so it is quarantined, and the ranks restart
+   without it after a pause.
+3. A rank on node b fails, so the script is at fault. The run ends if its retry period has expired.
 """
 
 from __future__ import annotations
@@ -23,7 +31,12 @@ from .progress import steps_reached
 
 
 def handle_failure(log_state: LogState, attempt: Attempt, failure: WorkerFailed) -> LogState:
-    """Count an ended attempt's failure against its new world size, or else against the job."""
+    """Count an ended attempt's failure against its new world size, or else against the job.
+
+    For example, a job that runs out of memory right after a resize returns to its previous size,
+    and does not use up a restart. `blame_size` must know whether the run would otherwise end, so
+    the ordinary result is computed first, and is discarded if the size is blamed.
+    """
     counted = _count_failure(log_state, attempt, failure)
     would_end_run = counted.attempts.fatal_failure is not None
     if blamed := world_sizes.blame_size(log_state, attempt, failure, would_end_run=would_end_run):
@@ -97,7 +110,11 @@ def _can_run_without(log_state: LogState, node: str) -> bool:
 def _count_against_node(
     log_state: LogState, node: str, failure: WorkerFailed, *, is_repeated: bool
 ) -> LogState:
-    """Count a new failure toward a quarantine, or quarantine a node that alone repeats one."""
+    """Count a failure against the node of the failed rank.
+
+    A new kind of failure only adds to the node's count. A repeated failure quarantines the node
+    immediately, provided that the script has failed on no other node and can run without this node.
+    """
     if failure.unattributed:
         return log_state
 

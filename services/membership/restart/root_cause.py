@@ -43,6 +43,10 @@ def root_cause(attempt: Attempt) -> WorkerFailed | None:
     2. The first failure that cannot be secondary.
     3. A timeout, which is diagnosed as a hang.
     4. A secondary failure.
+
+    For example, if rank 2 raises `ValueError`, rank 0 may report "connection reset by peer" first.
+    Rank 2 is the root cause regardless of that order. If rank 2 instead blocks in its data loader,
+    only its peers fail, with a timeout. Rank 2 is then blamed because it was not in the collective.
     """
     failed = [
         exit_ for exit_ in attempt.exits.values() if exit_.error is not None or not exit_.expected
@@ -73,8 +77,8 @@ def _is_independent_of_loss(attempt: Attempt, exit_: WorkerExited) -> bool:
     """Return whether a rank's failure is its own, and not a reaction to the loss of a node."""
     if exit_.error is not None:
         return True
-    # Without an exception, an exit code may be any program's reaction to the loss of a peer.
-    # SIGKILL is not.
+    # A program may handle the loss of a peer by exiting with an error code, so such a code proves
+    # nothing. SIGKILL on a surviving node has a separate cause, such as the OOM killer.
     return exit_.code == -signal.SIGKILL and exit_.node not in attempt.lost
 
 
@@ -171,7 +175,11 @@ def _final_stall(exit_: WorkerExited) -> Stall | None:
 
 
 def _secondary_failure(attempt: Attempt, failed: Sequence[WorkerExited]) -> WorkerFailed:
-    """Return the root cause of an attempt that had only aborts and communication errors."""
+    """Return the root cause of an attempt that had only aborts and communication errors.
+
+    An abort whose stderr does not mention NCCL is preferred, because it probably originated in that
+    rank, for example in a failed C++ assertion. NCCL's aborts are next, and exceptions are last.
+    """
     aborts = [exit_ for exit_ in failed if exit_.error is None]
     own_aborts = [exit_ for exit_ in aborts if "ProcessGroupNCCL::" not in exit_.stderr_tail]
     by_priority = [*own_aborts, *aborts, *failed]

@@ -145,8 +145,9 @@ def _has_stepped(attempt: Attempt) -> bool:
 def _with_saved_size(log_state: LogState) -> Attempts:
     """Make the size of the resumed checkpoint the first fallback, if the nodes allow it.
 
-    The job never waits for that size, because a broken script would then time out and be requeued
-    without an end.
+    For example, a job that saved with 8 ranks is requeued with 12, and can return to 8 if 12 fails.
+    If it is requeued with only 4, it gets no fallback. Otherwise, a bug in the script would be
+    blamed on size 4, and the job would wait for 8 ranks, time out and be requeued indefinitely.
     """
     attempts = log_state.attempts
     size = log_state.settings.resume_size
@@ -158,7 +159,8 @@ def _with_saved_size(log_state: LogState) -> Attempts:
     if not nodes:
         return attempts
     limits = msgspec.structs.replace(attempts.size_limits, fallback=size)
-    # Only `State` writes checkpoints, so the duration of a long setup must not count as training.
+    # Only `reknit.State` writes checkpoints, so the script uses it. `_classify` must then count
+    # steps, and not mistake the collectives of a long setup for training.
     return replace(attempts, size_limits=limits, fallback_nodes=tuple(nodes), uses_state=True)
 
 
@@ -197,7 +199,11 @@ def _with_fallback(attempts: Attempts, attempt: Attempt) -> Attempts:
 def blame_size(
     log_state: LogState, attempt: Attempt, failure: WorkerFailed, *, would_end_run: bool
 ) -> LogState | None:
-    """Count a failure against the attempt's size, or return ``None`` if it has another cause."""
+    """Count a failure against the attempt's size, or return ``None`` if it has another cause.
+
+    A size can be blamed only if no node was lost, and if the job has a different size to return to.
+    `would_end_run` specifies whether the failure ends the run if this function returns ``None``.
+    """
     attempts = log_state.attempts
     if attempt.lost or not _can_fall_back(attempts, attempt):
         return None
@@ -209,7 +215,9 @@ def blame_size(
     blamed = replace(log_state, attempts=_avoid_size(attempts, attempt, failure, log_state.clock))
     if training is _Training.UNTRAINED:
         return blamed
-    # Weaker evidence justifies an attempt at another size, but not a wait for nodes.
+    # The ranks may have trained at this size, so the cause may be unrelated. Avoid it only if
+    # the job need not wait for nodes: either the present nodes allow a different size, or a scale
+    # request lets the service change the number of ranks on each node.
     is_scaled = log_state.scale_request.workers is not None
     if is_scaled or has_alternative(blamed, blamed.healthy_nodes, blamed.clock):
         return blamed
@@ -231,7 +239,8 @@ def _is_size_suspect(
     limits = sizes.without_temporary(attempts.size_limits)
     if not sizes.is_usable(limits, len(attempt.members)):
         return True  # The size has already failed or been rejected.
-    # The agent cannot always recognize that a rank was killed for its memory.
+    # A SIGKILL looks external, but may be an out-of-memory kill that the agent has not recognized.
+    # The size is therefore suspected if the job keeps restarting without progress.
     if not failure.is_script_failure:
         return attempts.restarts_without_progress >= _KILLS_BY_CHANCE
 

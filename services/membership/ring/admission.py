@@ -150,6 +150,7 @@ def _is_complete(log_state: LogState, workers: Collection[Worker]) -> bool:
         expected = sum(node.nproc for node in log_state.present_nodes.values())
         return 0 < expected <= len(workers) or len(workers) >= log_state.max_active
 
+    # A rejected worker will not join, so the start does not wait for it.
     refused = {worker for worker, _ in log_state.compatibility.refusals} - {
         worker.worker for worker in workers
     }
@@ -189,6 +190,7 @@ def can_run(log_state: LogState, members: Collection[Member]) -> bool:
     if has_quorum(log_state, members):
         return True
     if members and log_state.has_completed():
+        # The last step is complete. The remaining workers only need to finish, so do not pause.
         return True
     return needs_final_checkpoint(log_state, members)
 

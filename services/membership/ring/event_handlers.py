@@ -1,4 +1,9 @@
-"""Applies the events about a ring's steps, links and members to `LogState`."""
+"""Applies the events about a ring's steps, links and members to `LogState`.
+
+A *link* is the connection between two neighbors in the all-reduce ring. A *ledger record*
+(`StepsCommitted`) reports a range of committed steps. A long job has many records, so a service
+that starts late reads only the latest ones, which is called an *abridged* replay.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +21,10 @@ from reknit.services.membership.state_updates import (
 
 
 def on_ring_recovered(log_state: LogState, event: RingRecovered) -> LogState:
-    """Record the first step of a rebuilt ring, whose ledger record an abridged replay omits."""
+    """Record that a rebuilt ring has committed its first step.
+
+    A ledger record reports the same step, but an abridged replay may skip that record.
+    """
     return _record_commit(_reset_link_history(log_state), event.step)
 
 
@@ -118,7 +126,11 @@ def _mark_initial_members(log_state: LogState, world: WorldChanged) -> LogState:
 
 
 def _inherit_workers(log_state: LogState, world: WorldChanged) -> LogState:
-    """Monitor the members from an earlier event log, even if they never register in this log."""
+    """Register the members of a ring that was running when the broker lost its event log.
+
+    Live members register again in the new log. A member that has died meanwhile does not, and the
+    failure detector can evict it only if it has an entry in `workers`.
+    """
     workers = dict(log_state.workers)
     for member in world.members:
         inherited = Worker(
@@ -140,7 +152,12 @@ def _inherit_workers(log_state: LogState, world: WorldChanged) -> LogState:
 def _update_link_history(log_state: LogState, event: WorldChanged) -> LogState:
     """Update the connection failure history of the all-reduce ring after a membership change.
 
-    If the same workers reconnect, this counts the retry and records the connection that failed.
+    There are three cases:
+
+    * Workers have only died or left. The history of the links between the survivors is kept.
+    * The same workers reconnect after a link broke. The retry and the broken link are recorded, so
+      that repeated failures lead to a different ring order or to an eviction.
+    * After any other change, such as a join or an eviction for a partition, the history is reset.
     """
     processes = {key_of(member) for member in event.members}
     has_only_shrunk = processes < log_state.member_keys and not event.partitioned

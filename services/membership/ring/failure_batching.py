@@ -1,12 +1,20 @@
 """Delays a membership change briefly, so that related failures are handled together.
 
-A death with certain evidence is only delayed for information that arrives within milliseconds: the
-result of a probe in progress or, if several workers died, further deaths, because processes that
-are killed together exit one by one. Other deaths wait until the set of failed workers has been
-stable for `SETTLE_SECONDS`. They also wait up to `UNSTABLE_WAIT` for *unstable* members, against
-which there is some evidence, but not enough for an eviction. This is the cut detection of Rapid
-(Suresh et al., 2018). No removal waits longer than `MAX_DELAY`. A broken link without a death waits
-slightly longer than `SETTLE_SECONDS`, in case a death turns out to be the cause.
+Each membership change rebuilds the ring. If four workers are killed together, their exits are
+reported one by one, and removing each immediately would rebuild the ring four times. The delay
+depends on the evidence in the failure detector's `Verdict`:
+
+* One worker has certainly died, for example because its process has exited. It is removed
+  immediately, unless the TCP probe of another disconnected member is in progress (`PROBE_WAIT`).
+* Several workers have certainly died. The removal waits for further deaths (`BURST_WAIT`).
+* A death is only inferred, for example from missed heartbeats and a broken link. The removal waits
+  until the set of failed workers has been stable for `SETTLE_SECONDS`. It also waits up to
+  `UNSTABLE_WAIT` for *unstable* members, against which there is some evidence, but not enough for
+  an eviction. This is the cut detection of Rapid (Suresh et al., 2018).
+* A link has broken, but no worker has died. The rebuild waits for `REBUILD_DELAY`, in case a death
+  turns out to be the cause.
+
+No removal waits longer than `MAX_DELAY`.
 """
 
 from __future__ import annotations
@@ -77,8 +85,8 @@ def is_removal_due(
         return is_stable
     if waited < PROBE_WAIT and _has_pending_probes(log_state, local, verdict, now):
         return False
-    has_paused = now - removal.changed_at >= _burst_wait(verdict)
-    has_waited_enough = has_paused or waited >= MAX_BURST_WAIT
+    has_burst_ended = now - removal.changed_at >= _burst_wait(verdict)
+    has_waited_enough = has_burst_ended or waited >= MAX_BURST_WAIT
     return has_waited_enough or not _is_burst(log_state, local, verdict, now)
 
 
@@ -106,9 +114,9 @@ def removal_deadlines(local: LocalObservations, verdict: Verdict) -> list[float]
 def removable_workers(log_state: LogState, verdict: Verdict) -> frozenset[str]:
     """Return the workers that have died, finished or left, and must be removed from the ring.
 
-    After the run has completed, a finished worker only counts if it finished in an earlier
-    generation. Its new neighbors would otherwise wait for a worker that has already left the
-    training loop.
+    After the last step, the workers finish one by one, which needs no membership change. However,
+    suppose that worker A finishes in generation 5, and the death of B then leads to generation 6,
+    which still lists A. The neighbors of A would wait for it to connect, so A must be removed.
     """
     if not log_state.has_completed():
         return verdict.gone
@@ -140,7 +148,8 @@ def _has_pending_probes(
 def _is_burst(log_state: LogState, local: LocalObservations, verdict: Verdict, now: float) -> bool:
     """Return whether several workers have failed and more failures are likely.
 
-    The loss of a single node is excluded.
+    If the dead workers are exactly the members on one node, and that node is known to be down, its
+    loss explains all deaths, and no further death is expected.
     """
     if len(verdict.dead) <= 1:
         return False

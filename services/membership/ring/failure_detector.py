@@ -4,6 +4,9 @@ A worker is declared dead after one conclusive observation, such as a process ex
 independent inconclusive observations. A single inconclusive observation only marks the worker as
 suspected. `failure_batching` decides when dead workers are removed.
 
+For example, a worker that misses heartbeats may only be holding the GIL, so it is suspected. If a
+ring neighbor also loses its connection to that worker, the worker is declared dead.
+
 *Phi* rates a sender's silence: at phi = n, a healthy sender would be silent for that long with a
 probability of 10**-n (see `phi_accrual`). The thresholds are, in ascending order:
 

@@ -65,7 +65,9 @@ def next_order(
 ) -> tuple[Member, ...]:
     """Return the ring order and roles after removing the workers in `gone` and adding `joiners`.
 
-    `current` holds the workers that have the training state.
+    For example, if B dies in the ring [A, B, C] with the spare S, the result is [A, S, C]. Spares
+    fill the vacancies up to `max_active` first, then `joiners` do, and the remaining joiners become
+    spares. `current` holds the workers that have the training state.
     """
     staying = [member for member in members if member.worker not in gone]
     spares = _with_role(staying, "spare")
@@ -217,6 +219,7 @@ def _search_order(
     for first in starts:
         order = [first]
         taken = {first.worker}
+        # `stack[i]` holds the successors of `order[i]` that have not been tried yet.
         stack = [choices(first, taken)]
         while stack and remaining_steps:
             remaining_steps -= 1

@@ -5,6 +5,10 @@ intervenes and no step commits. After several attempts, the largest connected gr
 continues and the other workers are evicted. They rejoin as soon as they can sync from a member. A
 node that is evicted repeatedly is treated as flapping.
 
+For example, if only the link between A and B fails in the ring [A, B, C, D], the order [A, C, B, D]
+avoids that link, and no worker is evicted. If D can connect to no other worker, every order fails,
+so A, B and C continue without D.
+
 The number of consecutive failed attempts before an eviction depends on the evidence:
 
     All failed links involve previously evicted workers.       TRIES_IF_EVICTED_BEFORE
@@ -73,7 +77,11 @@ def surviving_partition(
 def _choose_eviction(
     group: Sequence[Member], link_history: LinkHistory, workers: Mapping[str, Worker]
 ) -> Member:
-    """Choose a member without the state, then with the most failed links, then the newest."""
+    """Choose the member to evict from a group that cannot form a ring.
+
+    Members without the training state are evicted first. Ties go to the member with the most failed
+    links, and then to the member that registered last.
+    """
     failed_links = link_history.among([member.worker for member in group]).failed_links
 
     def priority(member: Member) -> tuple[bool, int, int]:

@@ -108,7 +108,11 @@ def _propose_without_ring(
 def _propose_resume(
     state: MembershipState, verdict: Verdict, candidates: Sequence[Worker], now: float
 ) -> WorldChanged | None:
-    """Return a new ring that continues from the training state of responsive workers, if it can."""
+    """Return a new ring that continues from the training state of responsive workers, if it can.
+
+    For example, a joining worker has copied the state, and all members die before it is admitted.
+    The new ring then continues from that worker's copy.
+    """
     log_state = state.log_state
     responsive = [
         worker for worker in candidates if not is_suspect(log_state, state.local, worker, now)
@@ -195,6 +199,11 @@ def _is_repair_due(
 
 
 def _must_resume_to_save(log_state: LogState, verdict: Verdict) -> bool:
+    """Return whether a paused ring must run again so that leaving workers can save a checkpoint.
+
+    For example, a job with ``--nnodes 2`` has lost a node and is paused. If the remaining node is
+    then preempted, the steps since the last checkpoint would be lost with its workers.
+    """
     if not log_state.is_paused:
         return False
     return needs_final_checkpoint(log_state, log_state.members_except(verdict.gone))
@@ -324,7 +333,9 @@ def _should_announce_wait(
 
 
 def final_membership(state: MembershipState) -> WorldChanged | None:
-    """Return the last `WorldChanged` event of an ended run, unless it needs none or has it.
+    """Return the last `WorldChanged` event of a run that has ended.
+
+    The result is ``None`` if the run never had a membership, or if the event is already in the log.
 
     The event still lists all workers, so that none of them concludes that it was evicted.
     """

@@ -1,4 +1,19 @@
-"""Accepts or rejects the workers that register for a job in ring mode."""
+"""Accepts or rejects the workers that register for a job in ring mode.
+
+A worker keeps its ID across restarts, and its *incarnation* number distinguishes its successive
+lifetimes. `on_registered` handles these cases:
+
+* The ID is new. The worker is accepted if its run configuration (`terms`) and its data match the
+  job's. It then waits until a membership change admits it to the ring.
+* The ID has a higher incarnation on the same node, for example because its agent has restarted it.
+  The same checks apply, and the previous incarnation counts as dead.
+* The ID is in use by any other live process. The new worker is rejected.
+* The same incarnation registers again. If it was evicted, it must sync the training state and be
+  admitted again. If it is still live, only its details, such as its broker connection, are updated.
+
+A rejection is only recorded here, in `refusals`. The next tick publishes it as `WorkerRefused`,
+which `on_refused` then receives from the event log.
+"""
 
 from __future__ import annotations
 
@@ -212,7 +227,9 @@ def on_refused(log_state: LogState, event: WorkerRefused) -> LogState:
     log_state = frozen.replace(log_state, compatibility=updated)
     worker = live_incarnation(log_state, *process)
     if worker is None or process in log_state.compatibility.refusals:
-        return log_state  # The rejection was for a different process with this ID.
+        # The worker has already ended, or it was rejected when it registered. In the second case, a
+        # live worker with the same ID and incarnation is a different process, and must remain.
+        return log_state
 
     detail = "data or results differ from the other workers'"
     evidence = make_evidence("verification", event.worker, "peers", detail)

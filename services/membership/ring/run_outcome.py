@@ -82,9 +82,11 @@ def _end_after_stop(log_state: LogState, stop: JobStopRequested) -> JobFinished:
 
 
 def _after_last_node(log_state: LogState) -> JobFinished | None:
-    """End a run whose last agent has exited by itself.
+    """Return the event that ends a run without remaining nodes, or ``None`` if it stays open.
 
-    An agent that was asked to leave only interrupts the run.
+    The run completes if the scripts have exited without ever registering a worker. It fails if the
+    last agent has stopped restarting its failed workers, unless a lost node may still return. If
+    the last node was preempted or drained, the run stays open, so that new nodes can resume it.
     """
     last = log_state.last_exit
     if last is None or log_state.present_nodes:
@@ -100,9 +102,11 @@ def _after_last_node(log_state: LogState) -> JobFinished | None:
 
 
 def count_missing_nodes(log_state: LogState, local: LocalObservations, now: float) -> int:
-    """Return for how many nodes the other nodes are waiting.
+    """Return how many more nodes a waiting job needs to reach the minimum of ``--nnodes``.
 
-    A node whose workers are starting is not missing.
+    A node counts as soon as its agent responds, even if its workers are still starting. The result
+    is 0 while workers train or process work items of `reknit.lease`. It is also 0 if no node
+    responds, because an interrupted run occupies no machines and need not time out.
     """
     is_leasing = any(
         process in log_state.live_process_nodes for process in log_state.leasing_workers
@@ -143,8 +147,8 @@ def failure_of(log_state: LogState, alive: Collection[Member]) -> JobFinished | 
     if root.log:
         description += f" (log: {root.log})"
 
-    # A worker raises in a step only after the earlier steps are committed, but their records may
-    # be lost.
+    # An exception in step 50 proves that 50 steps were committed, even if the workers have exited
+    # before they could report the last of those steps.
     last = fatal.failures[-1]
     steps = last.step if last.cause == "exception" else 0
     reason = f"{description}; {fatal.reason}"
@@ -168,7 +172,8 @@ def _find_fatal_failures(log_state: LogState) -> _FatalFailures | None:
         _repeated_step_failure,
         _repeated_divergence,
     )
-    # Failures in leased shards only count toward the restart limit.
+    # The shards service handles the failures in work items of `reknit.lease`. Here, they only count
+    # toward the restart limit.
     failures = tuple(failure for failure in log_state.failures if not failure.leased)
     if failures:
         without_leases = dataclasses.replace(log_state, failures=failures)
@@ -185,7 +190,8 @@ def _before_the_first_step(log_state: LogState) -> _FatalFailures | None:
     failures = [failure for failure in log_state.failures if _is_startup_error(failure)]
     if not failures:
         return None
-    # No worker has started a training loop, so the job may only use leases.
+    # Without a run configuration, no worker has started a training loop. The script may only use
+    # `reknit.lease`, so the message does not mention steps.
     if log_state.terms is None:
         return _FatalFailures(failures, "not retrying, because the script would fail again")
     return _FatalFailures(failures, "not retrying, because the script failed before the first step")

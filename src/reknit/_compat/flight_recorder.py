@@ -151,7 +151,8 @@ def pending_collectives() -> list[PendingCollective]:
             # hang.
             collective = _parse_entry(entry)
             is_finished = entry["retired"] or entry["state"] == "completed"
-            # The point-to-point operations of a batch are never retired.
+            # torch never marks the sends and recvs of a batch as finished ("retired"). Such an
+            # entry therefore counts only if NCCL's counters confirm that its group is still busy.
             is_busy_nccl_group = dump["is_nccl"] and str(entry["pg_id"]) in busy_groups
             is_reliable = not collective.is_p2p or is_busy_nccl_group
             if is_reliable and not is_finished:

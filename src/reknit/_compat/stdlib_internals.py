@@ -133,7 +133,11 @@ def serve_forks(listener: int, alive: int, key: bytes) -> None:
 
 
 def reserve_exit_code(child: process.BaseProcess) -> None:
-    """Stop ``multiprocessing`` from reading a child's exit status when it starts a process."""
+    """Stop ``multiprocessing`` from consuming a child's exit status before `read_exit_code`.
+
+    ``Process.start`` polls all earlier children, and the status of a forkserver's child can be read
+    only once.
+    """
     process._children.discard(child)
 
 

@@ -4,6 +4,10 @@ reknit accepts every new release of torch. Instead of comparing version numbers,
 functions of ``torch_internals`` on small inputs and checks the results, so that a change in torch
 affects only the feature that needs the API. Importing this module does not import torch.
 ``reknit doctor`` runs it as a program.
+
+To use a new private API, wrap it in ``torch_internals``, write a probe that calls the wrapper, and
+add a `Feature` to `FEATURES`. Code that has a fallback checks `Feature.problem`, and code that has
+no fallback calls `Feature.require`.
 """
 
 # ruff: noqa: PLC0415
@@ -52,7 +56,7 @@ class Feature:
         return ""
 
     def require(self) -> None:
-        """Run the probe of a feature that nothing can replace.
+        """Run the probe, and raise if it fails. Use this if the caller has no fallback.
 
         Raises:
             UsageError: If the feature is unavailable.
@@ -261,6 +265,11 @@ def _probe_unreduced_gradients() -> None:
 
 
 def _probe_bucket_order() -> None:
+    """Check that DDP's bucket order can be read after a rebuild, and can be set in advance.
+
+    The first model rebuilds its buckets itself, into one bucket with the bias before the weight
+    ("1 0"). The second model is given two buckets ("0, 1"), and must not rebuild them again.
+    """
     import torch
     import torch.distributed as dist
 

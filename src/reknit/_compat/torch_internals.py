@@ -201,6 +201,10 @@ def set_state_dict_metadata(state: Any, metadata: Any) -> None:
 # --- DistributedDataParallel ---
 # A bucket order lists the indices of the parameters in each bucket, in the format of DDP's logging
 # data: "3 2, 1 0".
+#
+# DDP rebuilds its buckets once, in the order in which the first backward pass produced the
+# gradients. The buckets affect the rounding of the all-reduce. A resumed script would run its first
+# step with the initial buckets, so it needs the saved order for bitwise identical results.
 
 
 def bucket_configuration(model: Any) -> str:
@@ -241,7 +245,7 @@ def bucket_order(model: Any) -> str:
 def is_view(tensor: Any) -> bool:
     """Return whether a tensor is a view.
 
-    A gradient in a bucket is one, and a new gradient from autograd is not.
+    A gradient that is stored in a DDP bucket is a view. A new gradient from autograd is not.
     """
     return getattr(tensor, "_base", None) is not None
 
@@ -292,7 +296,12 @@ def stop_loader_processes(loader: Any, iterator: Any) -> None:
 
 
 class _PersistentIterator:
-    """Replaces the iterator that a ``DataLoader`` with persistent workers resets in each epoch."""
+    """A substitute for ``DataLoader._iterator``. See `set_persistent_iterator` for the arguments.
+
+    With ``persistent_workers=True``, ``iter(loader)`` calls ``_reset`` on the stored iterator and
+    returns it. Through this class, a script's plain ``for batch in loader`` reuses the worker
+    processes that reknit has started for that loader.
+    """
 
     def __init__(self, iterator: Any, next_epoch: Callable[[], None], owner: Any) -> None:
         self.iterator = iterator
@@ -376,10 +385,11 @@ def worker_info(info: Any) -> Iterator[None]:
 
 
 def accelerator_use() -> tuple[object, ...]:
-    """Return a value that changes when this process takes accelerator memory, or () without any.
+    """Return the index and the reserved bytes of each device on which this process has a context.
 
-    Loading the driver takes none, but creating a context does. If torch cannot tell, each
-    initialized device counts.
+    Comparing two results shows whether the code in between has allocated accelerator memory.
+    Loading the driver allocates no memory, but creating a context does. If torch cannot report the
+    contexts of an initialized accelerator, all of its devices are listed.
     """
     torch = sys.modules["torch"]
     accelerator = torch.accelerator.current_accelerator()

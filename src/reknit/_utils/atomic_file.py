@@ -28,12 +28,19 @@ _MAX_WRITE = 8 * 1024 * 1024
 class DurableFile:
     """A context manager that writes a file atomically, or discards it on an exception.
 
-    With `direct`, whole pages bypass the page cache (`O_DIRECT`) where possible. This uses less CPU
-    time and evicts no cached data, but reading the file soon afterward is slower.
+    The constructor opens a temporary file, and only leaving the ``with`` block closes it.
 
-    After a call of `sync`, an `OSError` leaves the temporary file in place. A retry passes the size
-    at that call as `resume_at`, and continues at `written`, which is 0 if the temporary file was
-    lost.
+    A large write can be resumed. Suppose that the caller writes 100 MB, calls `sync`, and later
+    gets an `OSError`. Because of the `sync`, the temporary file is kept. This process can create
+    a new `DurableFile` with the synced size as `resume_at`. It must continue at the offset
+    `written`, which is `resume_at`, or 0 if the temporary file was lost.
+
+    Args:
+        path: The final path of the file.
+        mode: The permissions of the file.
+        direct: Whether whole pages bypass the page cache (`O_DIRECT`) where possible. This uses
+            less CPU time and evicts no cached data, but reading the file soon afterward is slower.
+        resume_at: The number of bytes to keep from an earlier attempt.
     """
 
     def __init__(

@@ -37,9 +37,15 @@ def resolve(future: Future[T], work: Callable[[], T]) -> None:
 class BackgroundWriter:
     """A thread that runs I/O operations in order. It starts with the first operation.
 
+    Any thread may queue operations, and queuing never waits for I/O. If the queue is full, `offer`
+    drops its operation, whereas `submit` and `call` exceed the limit.
+
+    A writer is never closed. Its daemon thread runs until the process exits, so call `flush` before
+    exiting, or queued operations are lost. A forked child starts with an empty queue.
+
     Args:
         name: The name of the thread.
-        max_bytes: The size of the queue.
+        max_bytes: The total size of the queued operations at which the queue is `full`.
     """
 
     def __init__(self, name: str, max_bytes: int = 4 << 20) -> None:
@@ -119,6 +125,7 @@ class BackgroundWriter:
         while True:
             with self._changed:
                 self._changed.wait_for(lambda: self._queue)
+                # The operation stays queued while it runs, so that `flush` waits for it.
                 operation, size = self._queue[0]
             self._busy_since = time.monotonic()
             try:

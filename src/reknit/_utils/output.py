@@ -170,7 +170,8 @@ class Screen:
     On a terminal, lines scroll above a status line that holds the progress bar.
 
     A background thread does the writing, so a blocked terminal (Ctrl-S, a pager) never blocks the
-    run. If more than 100,000 lines are queued, the oldest are dropped and counted.
+    run. If more than 100,000 lines are queued, the oldest are dropped and counted. The constructor
+    starts the thread, and the owner must call `close`, or the last lines may be lost at exit.
 
     Callers add lines to `_queued_lines` and set the desired `_status` while holding `_changed`.
     Only the background thread uses `_drawn_status`, the status line that is currently on the

@@ -1,13 +1,19 @@
 """Reads the stored events and ledger records as one sequence, which may be abridged.
 
+The broker stores two streams. The *ledger* holds the frequent records of committed steps, and the
+*event log* holds all other events. A stream that the broker has lost is created again under a new
+name, as a new *incarnation* whose sequence numbers start at 1.
+
 An *abridged* read keeps startup fast in a long job. The last `RECENT_MESSAGES` of each stream are
 *recent*, and the read keeps these messages:
 
-    periodic events   Only the recent ones. For the `STANDING_KINDS`, whose latest value remains in
-                      effect, it also keeps each job's latest event.
+    periodic events   These accumulate in a long run, such as `checkpoint.deleted`. Only the recent
+                      ones are kept. For the `STANDING_KINDS`, such as `checkpoint.committed`, each
+                      job's latest event remains in effect, and is kept regardless of its age.
     ledger records    The recent ones, and each job's latest record.
-    lasting events    All other events, except those of *settled* attempts in restart mode, whose
-                      failures no longer affect a decision. A `Cut` marks where those attempts end.
+    lasting events    All other events, except those of *settled* attempts in restart mode: launches
+                      of the ranks so long ago that their failures no longer affect a decision. A
+                      `Cut` marks where those attempts end.
 
 For example, if a job has a submission and 1,000 ledger records, an abridged read delivers the
 submission and the last 256 records.
@@ -80,6 +86,16 @@ class ReadPosition:
 
 class Backlog:
     """One read of the stored messages that match some subject filters.
+
+    Create an instance for each read. Call `read` to deliver the stored messages, or `find_end` to
+    skip them. A subscription can then continue after `log_end` and `ledger_end` without a gap or a
+    duplicate. The instance only borrows the streams, and needs no cleanup.
+
+    Args:
+        event_log: The stream of events.
+        ledger: The stream of ledger records.
+        filters: The NATS subjects to read, in which `*` stands for all jobs.
+        deadline: The `time.monotonic()` value until which requests to the broker are retried.
 
     Attributes:
         log_end: The end of the event log, once `find_end` or `read` has returned.
@@ -247,7 +263,11 @@ class _LastingEventReader:
         return [event for event in events if cut.keeps(_kind(event), event.seq)]
 
     async def _fetch_spare_announcements(self, subject: str, cut: Cut) -> list[StoredMessage]:
-        """Return the `node.ready` events from before the cut that `cut` still needs."""
+        """Return the `node.ready` events of the spares that have been waiting since before `cut`.
+
+        A spare may have announced its idle processes days ago. Without that event, the reader would
+        not know that the node is available.
+        """
         events = [
             await self._event_log.next(subject, seq, self._deadline)
             for seq in cut.spare_announcements

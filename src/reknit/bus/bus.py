@@ -7,6 +7,10 @@ Example::
     bus.post(job, event)  # Publishes in the background, and retries during broker outages.
     await bus.follow(callback, job=job)  # Delivers stored events, then new ones, in order.
 
+The broker stores two streams: the *ledger* for the frequent records of committed steps, and the
+*event log* for all other events. `Bus` selects the stream when it publishes, and merges the two
+when it reads. Heartbeats are not stored.
+
 docs/architecture.md describes the design. The main parts are `connection` (core NATS), `event_log`
 (the JetStream stream), `envelope` (event encoding), `follow` (subscribing to events) and `outbox`
 (publishing in the background).
@@ -84,6 +88,13 @@ class FollowFrom(enum.IntEnum):
 
 class Bus:
     """An asyncio NATS client for a job's events, heartbeats and service requests.
+
+    Create a bus with `connect`. It owns its connection, its subscriptions and the queue of `post`,
+    and it reconnects automatically. To shut it down, call `flush` and then `close`.
+
+    If the broker restarts with an empty disk, the subscriptions deliver the new event log from its
+    beginning. A caller that derives state from events must discard that state at this point; see
+    `add_new_log_callback`.
 
     This class is not thread-safe. Use it only on the event loop that connected it, or use
     `BusThread`.
@@ -294,9 +305,10 @@ class Bus:
     async def _last_undecodable_seq(self, subject: str, after: int, deadline: float) -> int | None:
         """Return the sequence number with which a failed compare-and-set can be retried.
 
-        Subscribers skip undecodable messages, so one of them would block every later
-        compare-and-set. If all messages on `subject` after sequence number `after` are undecodable,
-        the result is the latest one's number, or else None.
+        Suppose that message 7 is the latest valid event on `subject`, and message 9 is undecodable.
+        Subscribers skip message 9, so they would pass ``expect_last=7`` and fail forever. For
+        ``after=7``, this method returns 9. It returns None if no message follows `after`, or if a
+        valid event does, which is a real conflict.
         """
         stream = self._stream_of(subject)
         latest = None
