@@ -1,6 +1,7 @@
 """The client of the event log, which is the JetStream stream that stores all events.
 
-The sample ledger is a second stream, for which a second instance of the same client is used.
+The sample ledger, a second stream that records the committed training steps, uses a second
+instance of the same client.
 
 The name of the stream contains a random *incarnation*. A lost log is never repaired: a client
 creates a new stream, and the broker rejects all appends that expect the old one.
@@ -257,6 +258,10 @@ class EventLog:
 
     async def _resolve_conflict(self, pending: _PendingAppend, refused: JetStreamError) -> int:
         """Return the sequence number of a rejected compare-and-set that had already succeeded.
+
+        Suppose that the broker stores a message with `expect_last=7` as number 8, but the
+        acknowledgment is lost. The broker rejects the retry, because the subject is now at 8. The
+        message ID of number 8 shows whether this client or a competing client has won.
 
         Raises:
             StaleWorld: If the next message after `expect_last` is not this one.

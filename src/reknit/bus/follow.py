@@ -146,14 +146,14 @@ class LogSubscription:
         self._task: asyncio.Task[None] | None = None
         self._stopped = False
 
-        # Whether the backlog that preceded this subscription may have omitted events.
+        # Whether the caller's initial read may have skipped old events to save time. See `backlog`.
         self.is_abridged = is_abridged
         # Number of times that the event log has been replayed.
         self.replay_count = 0
-        # Set once the stored events of the current incarnation have been delivered.
+        # Set once the stored events have been delivered, and cleared by `restart`.
         self.caught_up = asyncio.Event()
 
-        # Each incarnation of the event log gets a new cursor.
+        # `restart` replaces the cursor when the broker has lost its event log and has a new one.
         self._cursor = _DeliveryCursor()
 
         # A heap of undelivered live messages: (sequence number, tiebreaker, message).
@@ -213,7 +213,7 @@ class LogSubscription:
         self._replay_requested.set()
 
     def restart(self) -> None:
-        """Deliver a new incarnation of the event log from its beginning."""
+        """Start again at the first event, because a new event log has replaced a lost one."""
         self._cursor = _DeliveryCursor()
         self.caught_up.clear()
         self._live_buffer.clear()
@@ -314,7 +314,7 @@ class LogSubscription:
                     pause = _MIN_RETRY_PAUSE
                     last_error = None
                     continue
-                # The replica is lagging.
+                # A live message has revealed an event that the replay did not return.
                 _log.debug("the replay was incomplete; retrying", last=self.last)
             except Unauthorized as error:
                 if not self._first_replay.done():

@@ -1,6 +1,16 @@
 """Delivers events and ledger records, which are stored in two streams, as one sequence.
 
-Each record carries the position of the event log at its publication, which determines its place.
+The broker stores the records of committed training steps in the *sample ledger*, and all other
+events in the *event log*. The two streams have independent sequence numbers, but subscribers need
+one order. Suppose that a subscriber misses these messages during a disconnect::
+
+    event log:   world.changed                 job.finished
+    ledger:                      steps 0-99
+
+It should receive the steps before the end of the job. `MergedSubscription` therefore queues the
+records, and delivers each event after the queued records that precede it. `streams.precedes`
+defines that order.
+
 One NATS subscription receives the live messages of both streams, so that their order is kept.
 Both classes extend the hooks that `LogSubscription` documents.
 """
@@ -52,10 +62,19 @@ class RecordSubscription(LogSubscription):
 
 
 class MergedSubscription(LogSubscription):
-    """A subscription to the event log that inserts the ledger records which follow `backlog`.
+    """A subscription to the event log that also delivers the records of the sample ledger.
 
+    `Bus.follow` creates and starts it. It owns a `RecordSubscription`, which it starts and stops.
     Records wait while the event log is being replayed. Events are delivered even if the sample
     ledger is unavailable.
+
+    Args:
+        connection: The connection to the broker.
+        event_log: The client of the event log.
+        ledger: The client of the sample ledger.
+        filters: The NATS subject filters for both streams.
+        sink: Receives each event and each record.
+        backlog: The caller's initial read. Records are delivered from where that read ended.
     """
 
     def __init__(

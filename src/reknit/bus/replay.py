@@ -1,4 +1,9 @@
-"""Reads a JetStream stream in order to its end, through a temporary consumer."""
+"""Reads a JetStream stream in order to its end, through a temporary consumer.
+
+A *consumer* is JetStream's server-side cursor. `replay` creates one, reads as many messages as were
+pending at its creation, and deletes it. The client normally pulls the messages in batches. In a
+cluster, or with credentials for only one job, the broker pushes them instead.
+"""
 
 from __future__ import annotations
 
@@ -173,7 +178,11 @@ async def _delete(connection: Connection, stream: str, consumer: str) -> None:
 
 
 class PendingReads:
-    """Tracks reads of the event log, so that they can be aborted when their broker fails."""
+    """Tracks reads of the event log, so that a leader election can abort them.
+
+    A read from a failed leader would otherwise wait for its timeout. Each read runs in an
+    `asyncio.timeout` without a deadline, which `interrupt` causes to expire.
+    """
 
     def __init__(self) -> None:
         self._timeouts: set[asyncio.Timeout] = set()

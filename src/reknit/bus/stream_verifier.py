@@ -7,7 +7,7 @@ A broker can lose its store, or restart from an old copy of it. Each creation of
 * The stream has a new name. The client adopts it, and calls `on_replaced`.
 * It has the known name, and the events that this client has seen. Nothing changes.
 * It has the known name but lacks such events, so it is an *outdated copy*. The client deletes and
-  replaces it, or refuses to use it if the client is restricted or the broker is clustered.
+  replaces it. In a cluster, or with credentials for only one job, the client raises instead.
 """
 
 from __future__ import annotations
@@ -174,7 +174,8 @@ class StreamVerifier:
         """Return whether the broker has started from an outdated copy of the known log."""
         if info["config"]["name"] != self.name:
             return False
-        # Only a cluster can regain events.
+        # A copy that was found to be outdated stays outdated on a single broker. In a cluster, a
+        # broker that has the missing events may return, so the check is repeated.
         if self._outdated_stream == self.name and not self._connection.clustered:
             return True
         if info["state"]["last_seq"] >= known_seq:
@@ -192,7 +193,12 @@ class StreamVerifier:
         return True
 
     async def _has_reused_numbers(self) -> bool:
-        """Return whether other clients appended to an outdated copy during a disconnect."""
+        """Return whether other clients appended to an outdated copy during a disconnect.
+
+        Suppose that this client has read event 100, and the broker restarts from a backup that ends
+        at 90. If other clients append 20 events first, the log appears to be long enough. Only the
+        timestamp shows that its event 100 is not the event that this client has read.
+        """
         if self._witness is None or is_restricted(self._connection):
             return False
 

@@ -1,4 +1,11 @@
-"""Commits a checkpoint by writing its manifest."""
+"""Commits a checkpoint by writing its manifest.
+
+The workers write the data files first. `commit` checks their sizes, gives the checkpoint the next
+number in the job's commit order, and writes `manifest.json`, which makes it visible to readers.
+
+Only the run that holds the job's latest *term*, a numbered period of ownership, may commit. If a
+new run takes over the job during a commit, that commit raises `Fenced`. See `run_record`.
+"""
 
 from __future__ import annotations
 
@@ -66,8 +73,9 @@ def _commit_manifest(
     """Check a draft, assign its number in the commit order, and write its manifest.
 
     Several processes may commit the same checkpoint, so an existing manifest is reused. It is
-    replaced only if it is damaged, or if readers ignore it because another term has written it too
-    late.
+    replaced only if it is damaged, or if it was written after its term had ended. For example, a
+    run continues in term 4 after the loss of its broker, and a delayed commit of term 3 then writes
+    the manifest. Readers ignore that manifest, so term 4 has to write it again.
     """
     path = root / draft.job / draft.directory
     if (path / MANIFEST).exists():

@@ -86,7 +86,8 @@ def candidates(listed: Sequence[Listed], selection: RunSelection = LATEST_RUN) -
         UnsupportedFormat: If one of those runs has a checkpoint of another format.
     """
     eligible = [item for item in listed if not item.is_excluded]
-    # An abandoned checkpoint may be the only link from a run to the runs that it was resumed from.
+    # A checkpoint that a rollback has abandoned is never loaded. Its manifest is still needed,
+    # because it may be the only one that names the ancestors of its run.
     abandoned = [item for item in listed if item.is_abandoned]
     manifests = readable_manifests(eligible + abandoned)
 
@@ -132,7 +133,7 @@ def _sort_by_preference(
 ) -> list[Listed]:
     """Order checkpoints by their run. The sort is stable, so each run's latest one stays first."""
     owners = lineage & {run_of_listed(item) for item in listed}
-    # The nearer an ancestor is, the more ancestors it has itself.
+    # If run c resumed b, which resumed a, then b has more ancestors than a, and is preferred.
     depth = {owner: len(ancestry(manifests, owner)) for owner in owners}
 
     def preference(item: Listed) -> tuple[bool, bool, int]:
@@ -292,9 +293,10 @@ def read_latest_on_all_ranks(
                 f"the ranks found different checkpoints in {checkpoint_dir}",
                 hint="use a --checkpoint-dir that all nodes share, or an object store",
             )
-        # Retry without the choice with the highest step, with which the names start. Across runs,
-        # that may not be the preferred choice. However, all ranks reject the same name, and each
-        # round rejects a new one, so the loop ends.
+        # If rank 0 has loaded step 200, and rank 1 has fallen back to step 100, all ranks retry
+        # without step 200. Directory names sort by step. If the checkpoints belong to different
+        # runs, the highest step may not be the damaged one. The loop still ends, because all ranks
+        # reject the same new name in each round.
         rejected.add(max(names))
 
 

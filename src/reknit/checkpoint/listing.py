@@ -5,8 +5,9 @@ highest `number`, which counts a job's checkpoints in commit order. The step can
 a run may roll back, and the time cannot be used because clocks differ. The `lineage` module
 determines which runs' checkpoints are eligible.
 
-A *term* is a period in which one run and one broker own the job's checkpoints. The next owner
-records which checkpoints were still uncommitted, so that a late commit of them is ignored.
+A *term* is a period in which one run and one broker own the job's checkpoints. Suppose that run A
+stalls while it saves step 200, and run B takes over the job from step 100. B records that step 200
+is uncommitted. If A then writes its manifest, the checkpoint is *late*, and a resume ignores it.
 """
 
 from __future__ import annotations

@@ -176,8 +176,8 @@ def commit_locally(address: str, draft: Manifest) -> None:
     if (local / MANIFEST).exists() or not _is_complete(local, draft):
         return
     (local / NOT_UPLOADED).touch()
-    # Reuse the store's highest number. The checkpoint then sorts after the stored ones by
-    # generation and step, and before any that the store commits later.
+    # Only the store assigns new numbers, so reuse its highest one. If that is 7, the generation
+    # and the step break the tie with the store's checkpoint 7, and a future checkpoint 8 is newer.
     write_manifest(
         local,
         msgspec.structs.replace(draft, number=_recorded_number(local.parent), created=time.time()),
@@ -225,7 +225,7 @@ def prune_cache(job_directory: Path, keep: int) -> None:
     as long as it is the latest complete one of that run.
     """
     per_run: Counter[str] = Counter()
-    # Another worker on this node is cleaning up concurrently.
+    # Another worker on this node may delete the same directories concurrently.
     with contextlib.suppress(FileNotFoundError):
         cached = []
         for path in job_directory.iterdir():
@@ -241,7 +241,7 @@ def prune_cache(job_directory: Path, keep: int) -> None:
                 continue
             is_superseded = per_run[run] > keep and path != latest_complete.get(run)
             if is_superseded or not (path / NOT_UPLOADED).exists():
-                # First, so that a partial copy is never loaded.
+                # Delete the manifest first, so that a partially deleted copy is never loaded.
                 (path / MANIFEST).unlink(missing_ok=True)
                 shutil.rmtree(path, ignore_errors=True)
 

@@ -123,8 +123,8 @@ class Manifest(Record, frozen=True):
     # True if a failing job wrote the checkpoint from its last snapshot. That state may have caused
     # the failure, so the checkpoint does not count toward `--keep`.
     after_failure: bool = False
-    # The directories of the earlier trainings' final checkpoints, which a resume from this
-    # checkpoint also reads.
+    # A script can run several trainings in sequence, such as pretraining and fine-tuning. A resume
+    # also reads the final checkpoints of the earlier trainings, whose directories are listed here.
     requires: tuple[str, ...] = ()
     # The runs that `run` was resumed from, even if their checkpoints are deleted.
     earlier_runs: tuple[str, ...] = ()

@@ -1,10 +1,13 @@
 """Derives the layout of the whole state from the parts that the ranks of restart mode have saved.
 
-A *part* is the data that one rank has written. A *segment* is a sequence of tensors, which may be
-divided into *slices* that are stored in different parts.
+In restart mode, each rank writes one *part* of a checkpoint. The tensors that are identical on a
+set of ranks form a *segment*, of which each of those ranks stores one *slice*. For example, with
+DDP on two ranks, each part contains half of the weights. A part also has a `Description`, which
+lists the rank's tensors and non-tensor values.
 
-The work grows with ranks times tensors, so neither a commit nor a resume derives the layout. All
-functions are pure.
+Readers such as `reknit.load` need the state as one flat buffer. `Segments` maps the offsets of that
+buffer to the parts, and `build_layout` locates each tensor in it. This takes time proportional to
+ranks times tensors, so neither a commit nor a resume derives the layout. All functions are pure.
 """
 
 from __future__ import annotations
@@ -39,7 +42,7 @@ class StoredPart(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     See `worker/state/snapshots/parts.py`.
     """
 
-    slices: tuple[Slice, ...] = ()  # The last one includes the description.
+    slices: tuple[Slice, ...] = ()  # The last slice includes the rank's `Description`.
     description_offset: int = 0
     description_size: int = 0
     description_digest: int = 0
@@ -94,7 +97,10 @@ class Segments:
 
 
 def build_layout(first: Description, others: Iterable[Description], segments: Segments) -> Layout:
-    """Return the layout of rank 0's state, including the shards of the other ranks."""
+    """Return the layout of rank 0's state, including the DTensor shards of the other ranks.
+
+    `first` is the description of rank 0, and `others` yields those of the remaining ranks.
+    """
     shards, has_all_parameters = _collect_shards(first, others, segments)
     entries = sorted(
         (entry for tensor_shards in shards for entry in tensor_shards.values()),

@@ -2,18 +2,25 @@
 
 All functions are pure.
 
-The retention policy keeps the latest n checkpoints, the best one by `--keep-best`, and those that
-are protected with `reknit checkpoints pin`. A checkpoint with NaN or Inf weights does not count
-toward n, and is kept only while it is the latest of all. The same holds for a checkpoint that a
-failing job wrote from its last snapshot. The final checkpoint of an earlier training of the script
-is kept for as long as a remaining checkpoint requires it. The policy also keeps one checkpoint from
-before each recorded loss spike, and the first checkpoint of each interval of `--keep-every`.
+The retention policy keeps these checkpoints:
 
-A *regular* checkpoint is one that counts toward n. A *late* one was committed after its run's
-*term*, the period in which that run owned the job's checkpoints. A resume ignores it.
+* The latest checkpoint, and the latest `--keep` *regular* ones. A checkpoint is regular unless it
+  has NaN or Inf weights, or a failing job wrote it from its last snapshot.
+* The best checkpoint by `--keep-best`, and the first one of each interval of `--keep-every`.
+* One checkpoint from before each recorded loss spike, so that the user can roll back.
+* Those that are protected with `reknit checkpoints pin`.
+* Those that a remaining checkpoint `requires`. If a script pretrains and then fine-tunes, a resume
+  of the fine-tuning also reads the final checkpoint of the pretraining.
 
-Only checkpoints of the current run, and those that it was resumed from, are deleted. A new run
-under an old job name therefore never deletes what an unrelated run saved.
+For example, a run with `--keep 2` has saved the steps 10, 20, 30 and 40, and step 40 contains NaN.
+Only step 10 is deleted. After a regular checkpoint of step 50, the steps 20 and 40 are deleted too.
+
+A run deletes checkpoints only within its *lineage*, which is the run and the runs that it was
+resumed from. A new run under an old job name therefore never deletes what an unrelated run saved.
+
+A checkpoint is *late* if it was committed after its *term*, the period in which its run owned the
+job's checkpoints. It is *abandoned* if the user has rolled back to an earlier checkpoint. A resume
+ignores both kinds, and separate rules delete them once newer checkpoints exist.
 
 The value of `--keep-best`, called `goal` here, has the form `min:val_loss` or `max:accuracy`. It
 names a metric of `ring.evaluate`, optionally prefixed with the name of the evaluation: `val_loss`
@@ -54,7 +61,7 @@ def snapshot_interval(cost: float) -> float:
 def passed_multiple(step: int, previous: int, interval: int) -> bool:
     """Return whether a multiple of ``interval`` is in the range ``(previous, step]``.
 
-    An interval of 0 has none.
+    An interval of 0 is disabled, so the result is False.
     """
     return interval > 0 and step // interval > previous // interval
 
@@ -180,6 +187,7 @@ def find_deletable(
     kept = _protected(managed, related, keep=keep, goal=goal, keep_every=keep_every)
     pinned = usable_manifests(item for item in listed if item.pinned)
     kept |= {manifest.checkpoint for manifest in pinned}
+    # If runs B and C both resumed run A, B must not delete a checkpoint of A that is C's best.
     for manifest in usable:
         is_other_branch = manifest.run not in runs
         if is_other_branch and manifest.best_ancestor is not None:
@@ -244,7 +252,11 @@ def find_kept_for_spikes(listed: Sequence[Listed]) -> set[str]:
 def _before_spikes(
     protectors: Sequence[Manifest], lineage: Sequence[Manifest], keep: int
 ) -> set[str]:
-    """Return the checkpoints that `protectors` reserve for a rollback after a loss spike."""
+    """Return the IDs of the checkpoints to keep for a rollback after a loss spike.
+
+    The manifests in `protectors` name the steps before the spikes. If one names step 250, and
+    `lineage` has checkpoints of the steps 100, 200 and 300, step 200 is kept.
+    """
     steps = {step for manifest in protectors for step in manifest.steps_before_spikes}
     # A spike that has not been detected yet would need a checkpoint from before the last normal
     # loss. With `--keep 1`, reserving that checkpoint would permanently double the disk usage.

@@ -1,7 +1,8 @@
-"""Stores the terms of a job next to its checkpoints.
+"""Records in the checkpoint directory which run owns a job's checkpoints.
 
-A *term* is the period in which one run may commit and delete checkpoints. `reknit.job.run.terms`
-has the rules.
+A job can have two live runs, for example if it is submitted again while its old nodes are only
+suspended. Ownership is therefore divided into numbered *terms*, and only the run with the latest
+term may commit and delete checkpoints. `reknit.job.run.terms` has the rules.
 
     <checkpoint_dir>/<job>/run-records/
         00000002.json           the record of term 2; creating it claims the term
@@ -10,8 +11,9 @@ has the rules.
         leases/00000002-<id>    one for each launcher, which renews it and removes it at its exit
         marks/<run>             lets a node check that it shares the run's directory
 
-A claim creates its record and then lists the checkpoints. A commit writes its manifest and then
-reads the records. At least one of them therefore sees the other, however long either is delayed.
+Suppose that run B claims term 2 while run A commits a checkpoint in term 1. B creates its record
+and then lists the checkpoints. A writes its manifest and then reads the records. However long
+either run is delayed, B finds the committed checkpoint, or A finds term 2 and raises `Fenced`.
 """
 
 from __future__ import annotations
@@ -61,7 +63,12 @@ class RunRecords:
     A process that commits or deletes checkpoints checks `held_term`. All state is in the storage,
     so any number of instances can exist.
 
-    Each method may block, or raise `OSError` or a `ReknitError`.
+    Each method may block, or raise `OSError` or a `ReknitError`. An `event_log` argument is the
+    caller's `Bus.event_log_id`, which distinguishes two brokers that control the same run.
+
+    Args:
+        root: The checkpoint directory of all jobs.
+        job: The name of the job.
     """
 
     def __init__(self, root: StoragePath, job: str) -> None:
@@ -109,11 +116,15 @@ class RunRecords:
         return None
 
     def mark(self, run: str, *, has_term: bool = True) -> None:
-        """Mark this as the directory to which a run's term refers, before the run is requested."""
+        """Create a marker file, with which other processes check that they share this directory.
+
+        The same path can be a different local directory on each node. `has_term` is False for a run
+        that claims no term, because it was submitted without a job name while another run was live.
+        """
         _overwrite(self._mark_path(run, has_term=has_term), b"")
 
     def is_marked(self, run: str, *, has_term: bool = True) -> bool:
-        """Return whether this is the directory that the launcher which requested the run sees."""
+        """Return whether the file that `mark` has created for a run is visible to this process."""
         return exists(self._mark_path(run, has_term=has_term))
 
     def standing(self, spec: JobSubmitted, event_log: str) -> terms.Standing:
@@ -128,7 +139,8 @@ class RunRecords:
     def claim(self, spec: JobSubmitted, event_log: str) -> bool:
         """Claim a run's term and end all earlier ones.
 
-        Return False if it is superseded. Each launcher calls this.
+        Every launcher of the run calls this method, which is idempotent. It returns False if
+        another run or broker has taken over the job.
         """
         record = msgspec.structs.replace(RunRecord.of(spec), event_log=event_log)
         if self.standing(spec, event_log) == "claimable":
@@ -152,7 +164,10 @@ class RunRecords:
         return True
 
     def held_term(self, run: str, event_log: str) -> int | None:
-        """Return the term in which a run may commit and delete, or None if it has no term here.
+        """Return the term in which a run may commit and delete checkpoints.
+
+        The result is None if the run claims no term, or if its launcher has not marked this
+        directory. Ownership is not enforced in those cases.
 
         Raises:
             Fenced: If another run or event log holds the latest term, or the run's claim is

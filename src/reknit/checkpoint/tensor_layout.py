@@ -126,7 +126,10 @@ def chunk_span(total: int, chunk_bytes: int, chunk: int) -> tuple[int, int]:
 def split_range(
     bounds: Sequence[int], offset: int, target: memoryview
 ) -> Iterator[tuple[int, int, memoryview]]:
-    """Split `target`, which is for the bytes from `offset` on, at the ascending `bounds`.
+    """Split a read of `len(target)` bytes at `offset` into one read for each interval of `bounds`.
+
+    With the bounds [0, 100, 200], a read of 30 bytes at offset 90 yields `(0, 90, target[:10])` and
+    `(1, 0, target[10:])`.
 
     Yields:
         The number of an interval, the offset within that interval, and the corresponding piece of

@@ -255,11 +255,14 @@ def open_broker_for_reading(home: Home, job: JobDirectory) -> Iterator[OpenBroke
 def _lock_unless_served(
     directory: ControlDirectory, job: JobDirectory, stack: contextlib.ExitStack
 ) -> bool:
-    """Hold a broker's lock until `stack` closes, or return False if a lasting broker has it."""
+    """Lock a broker's directory until `stack` closes, and return True.
+
+    Return False if `reknit run` or `reknit up` holds the lock, and therefore runs the broker.
+    """
     deadline = time.monotonic() + READER_TIMEOUT
     while not stack.enter_context(directory.lock_broker(READ_ONLY_HOLDER, wait=0.3)):
         # Another read-only command may stop its temporary broker at any time, so wait for its lock
-        # instead of connecting. Any other holder runs a lasting broker, which can be shared.
+        # instead of connecting to that broker.
         if not directory.holder().startswith(READ_ONLY_HOLDER):
             return False
         if time.monotonic() > deadline:

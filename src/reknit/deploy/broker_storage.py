@@ -1,6 +1,8 @@
 """Keeps the embedded broker's event log writable while the state directory is full or hangs.
 
-See docs/design/state-directory.md.
+The event log belongs in the broker's *store*, a subdirectory of reknit's state directory. That may
+be an NFS home directory with a quota. After one failed write, nats-server accepts no events until
+it is restarted, so it works on a local copy if possible. See docs/design/state-directory.md.
 """
 
 from __future__ import annotations
@@ -181,8 +183,9 @@ class BrokerStorage:
     def _is_complete(self, working: Path) -> bool:
         """Return False if a cleanup of TMPDIR has deleted a part of the working directory.
 
-        A block that the server has purged since the last copy looks the same. The store is then
-        used too, which loses the events since that copy instead of risking a gap in the log.
+        The working directory must have every event log file that the store has. The check also
+        fails if nats-server itself has deleted a file since the last copy. The next server then
+        starts from the store, which loses the uncopied events instead of risking a gap in the log.
         """
         return working.is_dir() and set(log_files(self._store)) <= set(log_files(working))
 
@@ -249,8 +252,9 @@ class _Contents:
 
 
 def _metadata_key(metadata_file: Path) -> tuple[bool, str]:
-    """Return a key that also matches the file's counterpart in a new incarnation of its stream."""
-    # The directory's name changes with the incarnation, so identify only which stream it holds.
+    """Return a key that also matches the file's counterpart in a recreated stream."""
+    # A recreated stream has a new random directory name, so the key only distinguishes the two
+    # kinds of stream: the event log and the sample ledger.
     is_ledger = metadata_file.parent.name.startswith(LEDGER.prefix)
     return is_ledger, metadata_file.name
 

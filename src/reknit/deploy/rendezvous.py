@@ -1,6 +1,7 @@
 """Implements the rendezvous for torchrun's flags.
 
-One node starts the NATS broker, and the other nodes wait for it.
+With `--rdzv-endpoint node0:29400`, node0 starts the NATS broker on that port, and the other nodes
+wait for it. Each launcher calls `locate` to determine its role, and then `connect`.
 
 All nodes derive the broker's passwords from a shared secret. The broker's server name, which NATS
 sends to every client before authentication, contains the job's name and a hash of the ID that the

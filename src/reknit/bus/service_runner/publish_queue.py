@@ -29,7 +29,13 @@ class _Entry(NamedTuple):
 class PublishQueue:
     """Publishes a service's events to the event log in order.
 
-    Failures are logged, and the service may retry.
+    The owner runs `run` as a task, calls `enqueue` on the same event loop, and awaits `all_done`
+    before it cancels the task. An event that cannot be published is logged and dropped. The service
+    queues it again if the event is still needed.
+
+    Args:
+        bus: The connection to the broker, which the caller closes.
+        span: The name of the tracing span that is recorded for each published event.
     """
 
     def __init__(self, bus: Bus, span: str) -> None:

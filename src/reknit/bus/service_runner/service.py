@@ -185,8 +185,8 @@ class Service(Generic[S]):
     decide: Callable[[S, ReducerInput], Decision[S]]
     # The events that the reducer needs, which must include the area `job`.
     areas: tuple[str, ...] | None = None
-    # A service starts from an abridged log. If this is set, the whole log is then replayed in the
-    # background.
+    # To start quickly, a service reads an *abridged* log, which omits some old events (see
+    # `bus.backlog`). If this is set, the whole log is then replayed in the background.
     history: HistoryHooks[S] | None = None
     # Seconds between ticks. The default is half the heartbeat interval.
     tick: float = 0.125
@@ -392,7 +392,9 @@ class Runner(Generic[S]):
     async def _replay_all(self) -> dict[str, S]:
         """Return the states that result from the unabridged log, up to the last delivery.
 
-        A second runner reduces the events. It never becomes live, so it publishes nothing.
+        A second runner reduces the events. It never becomes live, so it publishes nothing. If this
+        runner is at event 900, the second runner reads up to event 900. It then applies the events
+        that this runner has received meanwhile, so that both states cover the same period.
         """
         replica = Runner(self._service, self._bus)
         last_event = self._seq

@@ -1,4 +1,11 @@
-"""Loads a checkpoint as ordinary state dicts."""
+"""Loads a checkpoint as ordinary state dicts.
+
+A checkpoint is read as one flat buffer of tensor data, and a *skeleton* with everything else. The
+skeleton contains each saved state dict, with an index in place of each tensor. For example,
+`state_dicts` converts a checkpoint of `State(model=model, optimizer=optimizer)` to::
+
+    {"model": {...}, "optimizer": {...}, "reknit": {"step": 100, "models": ["model"], ...}}
+"""
 
 from __future__ import annotations
 
@@ -155,7 +162,7 @@ def _assemble(restored: Restored, saved: SavedTensor) -> torch.Tensor:
         for entry, offset in saved.shards
     ]
     first_shard, _ = shards[0]
-    if not saved.shape:
+    if not saved.shape:  # Only a sharded tensor records a global shape.
         return first_shard
 
     whole = first_shard.new_empty(saved.shape)

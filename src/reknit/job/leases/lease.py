@@ -1,7 +1,8 @@
 """The state of one lease, and its transitions. All functions are pure.
 
-A lease divides the items of a source into numbered *shards*, and grants them to workers. Each shard
-is in exactly one of these fields of `LeaseState`::
+A *lease* is the work queue behind one `reknit.lease` loop. It divides the loop's items into
+numbered *shards*, and grants them to workers. Each shard is in exactly one of these fields of
+`LeaseState`::
 
     new_shards          It has never been granted.
     assignments         It was granted to a worker.
@@ -12,6 +13,13 @@ is in exactly one of these fields of `LeaseState`::
 
 New shards, returned shards and shards to retry can be granted. A failed shard becomes a returned
 one if a user requeues it, or if a new run resumes the lease.
+
+Each grant has a *fencing token*, which the worker repeats in its reports. Suppose that worker A
+receives shard 3 with token 7, and then freezes. Its assignment becomes *reassignable*, and worker B
+receives shard 3 with token 8. If A later reports shard 3 as completed, the report is ignored. If A
+reports before the grant to B, A keeps the shard.
+
+Sets of shards are `Spans` of half-open ranges: `((0, 2), (5, 6))` contains the shards 0, 1 and 5.
 """
 
 from __future__ import annotations
@@ -225,7 +233,7 @@ def _return_shards(lease: LeaseState, shards: Spans) -> LeaseState:
 def count_failure(lease: LeaseState, number: int, reason: str) -> LeaseState:
     """Record a failed attempt to process a shard.
 
-    A worker that is processing it keeps it.
+    If the shard has already been granted to another worker, that assignment remains valid.
     """
     if ranges.contains(lease.completed_shards, number):
         return lease

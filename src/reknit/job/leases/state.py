@@ -1,5 +1,6 @@
 """Derives the state of a job's leases from the event log. All functions are pure.
 
+A *lease* is the work queue behind one `reknit.lease` loop, and a *shard* is a group of its items.
 The module `lease` has the transitions of a single lease. This module applies them when workers
 request or report shards, when workers fail, and when a new run starts.
 
@@ -7,6 +8,13 @@ Assignments have no timeout, because agents report the failures of their workers
 worker that has exited are requeued immediately. If the worker may still be alive, for example
 because its node is unreachable, its shards become available to other workers, but its results are
 accepted until the shards are reassigned.
+
+A shard can be released before the cause is known. For example, a script raises on shard 3:
+
+1. The worker leaves its loop, and publishes `ShardsReported` with `left` set. Shard 3 is requeued,
+   and is remembered in `Leases.interrupted_shards`.
+2. `WorkerFailed` reports the exception, which counts as one failed try of shard 3. After an exit
+   with an external cause, such as a preemption, the shard would keep all its tries.
 """
 
 from __future__ import annotations
@@ -122,6 +130,8 @@ def apply_event(state: Leases, event: Event) -> Leases:  # noqa: C901, PLR0911, 
             # A new incarnation proves that all earlier ones have exited.
             return _release_dead_worker(state, event.worker, event.incarnation - 1)
         case ProcessStateChanged() if event.is_stopped or not event.is_stuck:
+            # SIGSTOP makes a worker's shards reassignable, and SIGCONT reverts that. A worker in
+            # uninterruptible sleep, such as a slow disk read, keeps its shards.
             is_stopped = event.is_stopped
             return _set_reassignable_in_all_leases(
                 state, lambda holder: holder.worker == event.worker, is_reassignable=is_stopped
@@ -156,8 +166,9 @@ def _reset_for_new_run(state: Leases, event: JobSubmitted) -> Leases:
     for name, lease in state.leases.items():
         # The end of the earlier run does not count as a failure of the interrupted shards.
         released, _ = release_holders(lease, lambda _holder: True)
-        # The retried shards may all fail again, which must not look like a broken script if other
-        # shards have succeeded. Without retries, the new run has to show that its script works.
+        # While `has_succeeded` is False, repeated failures fail the run as a broken script. If 95
+        # shards are complete and the new run retries 5 corrupt ones, their failures must not have
+        # that effect. Without earlier failures, the new run must complete a shard first.
         has_succeeded = bool(lease.completed_shards and lease.failures)
         kept[name] = dataclasses.replace(
             requeue_failed(released), failures={}, has_succeeded=has_succeeded
@@ -230,7 +241,7 @@ def _on_reported(state: Leases, event: ShardsReported) -> Leases:
 def _forget_interrupted_shard(
     state: Leases, event: LeaseLoopChanged | ShardsReported
 ) -> Mapping[str, tuple[str, int]]:
-    """Forget the shard that a worker was processing when it stopped, because it runs again."""
+    """Return `interrupted_shards` without the event's worker, which is running a loop again."""
     return {
         worker: shard
         for worker, shard in state.interrupted_shards.items()

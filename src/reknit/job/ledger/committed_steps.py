@@ -2,6 +2,11 @@
 
 Workers report committed steps in `shards.committed` events, which this module calls records. The
 `run_histories` module describes how records are combined.
+
+A *slot* is the index of a micro-batch within a step, and a *generation* numbers the membership
+changes. A record states, for example: "In generation 2, the steps 10 to 19 were committed. Worker A
+computed the slots 0 to 3, and worker B the slots 4 to 7." Its `chains` field holds the rolling hash
+after each of those steps.
 """
 
 from __future__ import annotations
@@ -280,8 +285,9 @@ class StepHistory:
                 self.merge_old_spans(self._unmerged_spans)
             return True
 
-        # Cut the overlap wherever a span starts, ends or starts to differ. Each piece then has
-        # either one report, which is kept, or an old and a new one, of which one is chosen.
+        # Cut the overlap wherever a span starts, ends or starts to differ. For example, an old span
+        # [0, 10) and a new span [8, 12) become [0, 8), [8, 10) and [10, 12). Only the middle range
+        # has two reports, between which `_resolve` chooses.
         start = bisect.bisect_right(self.spans, new.first, key=lambda span: span.end)
         end = bisect.bisect_left(self.spans, new.end, key=lambda span: span.first)
         overlapping = self.spans[start:end]
@@ -313,6 +319,11 @@ class StepHistory:
 
     def _resolve(self, old: StepSpan, new: StepSpan) -> tuple[StepSpan, bool]:
         """Choose which of two reports of the same steps to keep, and record any conflict.
+
+        * The same workers and results: the record was published twice, and `old` is kept.
+        * Equal hashes from different workers and rings: the steps were recomputed after a
+          membership change, and the report of the later ring is kept.
+        * Anything else is a contradiction. The report of the later ring, or else `old`, is kept.
 
         Returns the chosen report, and whether `new` is accepted as a valid recomputation. A
         conflicting report is never accepted, even if it is kept.
@@ -357,7 +368,11 @@ class StepHistory:
         self._merge_threshold = len(self.spans) + self._unmerged_spans
 
     def restore(self, event: CheckpointRestored, seq: int) -> None:
-        """Record that training resumed from a checkpoint, and discard the steps after it."""
+        """Record that training resumed from a checkpoint, and discard the steps after it.
+
+        If generation 3 restores step 100, the steps from 100 on that generations 1 and 2 committed
+        are discarded. Steps of generation 3 are kept, even if their record precedes this event.
+        """
         restore = LedgerRollback(event.generation, event.step)
         self.restores.append(restore)
         self.verified_steps = max(min(self.verified_steps, event.step), event.verified_steps)

@@ -1,6 +1,11 @@
 """An interruption of training, and its division into phases.
 
-Times are Unix times on the broker's clock.
+The goodput report attributes lost time to *incidents*. For example, a rank crashes after step 120,
+and the job resumes from step 100. That incident can have these phases::
+
+    detection -> stopping -> waiting_for_nodes -> setup -> restoring -> setup -> repeated_steps
+
+It ends when the job has completed step 120 again. Times are Unix times on the broker's clock.
 """
 
 from __future__ import annotations
@@ -255,6 +260,8 @@ def _periods(incidents: Sequence[Incident], until: float) -> Iterator[tuple[floa
     """Return the start of each incident together with the start of the next one."""
     starts = [incident.start for incident in incidents[:1]]
     for previous, incident in itertools.pairwise(incidents):
+        # If the job failed again before it completed a step, no new step marks the start of the
+        # second incident. The first incident then lasts until the second failure was noticed.
         has_trained = previous.has_first_step or previous.has_recovered
         start = incident.start if has_trained else incident.noticed
         starts.append(max(starts[-1], start))

@@ -1,8 +1,12 @@
 """Builds the timeline of a job from its events, across the runs that resume each other.
 
-This module handles the start and the end of each run. `restart_mode` and `ring_mode` handle the
-events in between. The end of one run and the start of the run that resumes it form one incident,
-whose kind is corrected as later events explain it.
+A timeline is a list of *incidents*, the periods in which the job made no progress. This module
+handles the start and the end of each run. `restart_mode` and `ring_mode` handle the events in
+between.
+
+The gap between two runs is one incident. For example, Slurm preempts a job at 10:00 and starts it
+again at 10:30. The new submission labels the incident as a `preemption`, and counts the 30 minutes
+as `waiting_for_nodes`. The incident ends when the new run has regained the lost progress.
 
 Example::
 
@@ -108,7 +112,8 @@ def _apply_run_end(timeline: Timeline, event: JobFinished, status: Status, at: f
     """End the timeline, and label its last incident with the reason for the end of the run."""
     attempt = timeline.attempt
     has_nodes = any(node.up for node in status.nodes.values())
-    # A live node reports the exits of its ranks, which disrupts the attempt before the run ends.
+    # A live node reports the exits of its ranks before the run ends. If the ranks still appear to
+    # be running, their nodes must have disappeared without a report.
     has_open_attempt = attempt is not None and not attempt.disrupted
     is_abandoned = not has_nodes or has_open_attempt
     if is_abandoned and event.outcome == "stopped":

@@ -1,6 +1,7 @@
 """Derives the incidents of a job in restart mode from its events.
 
-Each attempt lies between two incidents:
+An *attempt* is one launch of all ranks, and an *incident* is a period without progress. Each
+attempt lies between two incidents:
 
 1. A running `world.changed` starts the attempt. Its milestones (`setup`, `restore`, `first_step`
    and `repeated_steps`) complete the incident from which it recovers.
@@ -8,7 +9,15 @@ Each attempt lies between two incidents:
    kind `unexplained`. Later events correct its kind, its cause and its start.
    `_OVERRIDES` defines which evidence takes precedence.
 
-The events of these stages can overlap, so a late milestone amends the previous incident.
+For example, a crash of one rank causes these events::
+
+    WorkerExited       opens an incident, and labels it as a `failure`
+    LastStepReported   moves the start of the incident back to the end of the last step
+    WorkerFailed       names the root cause and its node
+    WorldChanged       starts the next attempt
+    MilestoneReached   ends the incident once the lost steps have been repeated
+
+The events of the two stages can overlap, so a late milestone amends the previous incident.
 """
 
 from __future__ import annotations
@@ -56,12 +65,15 @@ _ALL_KINDS: frozenset[Kind] = frozenset(get_args(Kind))
 # The kinds that each observation replaces. An incident of any other kind keeps its label.
 _OVERRIDES: dict[_Evidence, frozenset[Kind]] = {
     _Evidence.GRACEFUL_STOP: frozenset({"unexplained"}),
+    # A resize or an operator's rollback first looks like any other graceful stop. Only the next
+    # attempt shows why the ranks were stopped.
     _Evidence.CHANGED_RANKS: frozenset({"planned restart"}),
     _Evidence.OPERATOR_ROLLBACK: frozenset({"planned restart", "preemption"}),
     # Further exits are a consequence of a known failure or rollback.
     _Evidence.UNEXPECTED_EXIT: _ALL_KINDS - FAILURES - {"rollback"},
     # The first report of a fault names its cause.
     _Evidence.NUMERICAL_FAULT: _ALL_KINDS - {"rollback"},
+    # The root cause is a diagnosis of the whole attempt, so it replaces any provisional label.
     _Evidence.ROOT_CAUSE: _ALL_KINDS,
 }
 
@@ -312,6 +324,7 @@ def _apply_milestone(
         case "setup":
             incident = dataclasses.replace(incident.enter("restoring", at), recovered_at=None)
         case "restore":
+            # If no rank has reported its last step, a count of 0 does not prove that none was lost.
             has_last_step = incident.last_step is not None or incident.kind == "start"
             is_known = has_last_step or event.repeated_steps > 0
             repeated_steps = event.repeated_steps if is_known else None

@@ -1,7 +1,9 @@
 """Derives the incidents of a job in ring mode from its events.
 
-Each membership change is an incident. The records of committed steps tell when it started and
-ended. They are published in batches, so a record may arrive after later membership changes.
+An *incident* is a period without progress, and each membership change causes one. It lasts from the
+last step of the old ring of workers until the new ring has regained that progress. Both times are
+derived from `StepsCommitted` events (*records*). Workers publish them in batches, so a record may
+arrive after later membership changes.
 
 An incident passes through these stages:
 
@@ -90,8 +92,8 @@ def _apply_membership_change(
 
 
 def _kind_of_change(world: WorldChanged, status: Status, node: str) -> Kind:
-    # The departure of the last worker is not a planned change, because no ring is left to finish a
-    # step.
+    # A removal without evidence of a failure is a graceful departure. It lacks the `planned` flag
+    # if the last worker leaves, because no ring remains to reconfigure at a step boundary.
     has_left = bool(world.removed) and not world.evidence
     has_only_grown = bool(world.added) and not world.removed
     if world.planned or has_left or has_only_grown:

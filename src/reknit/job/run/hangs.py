@@ -1,5 +1,12 @@
 """Diagnoses hangs in restart mode: which ranks wait in a collective, and for which ranks.
 
+A rank that makes no progress reports a `Stall`. The reports determine the *suspects*:
+
+* Ranks 0 to 2 wait in `all_reduce`, and rank 3 is in no collective. Rank 3 is the suspect.
+* Ranks 0 to 2 wait in `all_reduce`, and rank 3 has called `broadcast` instead. The minority, rank
+  3, is the suspect.
+* All ranks wait in the same call, or all are idle. All ranks are suspects, so no node is blamed.
+
 The monitor raises an alert from this diagnosis. The membership service uses it for
 ``--stuck-after``, and to find the root cause after a collective has timed out. See
 docs/design/hangs.md.
@@ -44,8 +51,9 @@ def find_hang(stalls: Sequence[Stall | None], nodes: Sequence[str], timeout: flo
     waiting = {rank: stall for rank, stall in _waiting(stalls).items() if not stall.open_ended}
     if not waiting:
         return _find_idle_hang(stalls, nodes, timeout)
-    # Creating a communicator is slow in a large job, and also waits for the ranks that still import
-    # their packages.
+    # A `connecting` rank waits for NCCL to create a communicator. That is slow in a large job, and
+    # includes waiting for ranks that still import packages, so the timeout is longer. The normal
+    # timeout applies if some rank has finished starting and has been inactive for that long.
     has_inactive_rank = any(_is_inactive(stall, timeout) for stall in stalls)
     connect_timeout = timeout if has_inactive_rank else timeout * FIRST_STEP_FACTOR
     overdue = []
@@ -124,7 +132,11 @@ def _describe_absence(absent: Sequence[int], waiting: Mapping[int, Stall]) -> st
 
 
 def _blocking_ranks(waiting: dict[int, Stall], size: int) -> dict[int, Stall]:
-    """Return the ranks of the groups in which all members wait, or else all waiting ranks."""
+    """Return the ranks of the groups in which all members wait, or else all waiting ranks.
+
+    Suppose that ranks 0 and 1 are stuck in their tensor-parallel group, and rank 2 waits for rank 0
+    in a data-parallel group. Rank 2 is only a victim, so the result has the ranks 0 and 1.
+    """
     counts = Counter((stall.group, stall.members) for stall in waiting.values())
     blocking = {
         rank: stall
@@ -171,8 +183,8 @@ def _compare_calls(waiting: dict[int, Stall], size: int) -> tuple[list[int], str
         )
         return list(calls), text
 
-    # A rank at a different position may be healthy, and have completed the collective in which its
-    # peers are stuck.
+    # The minority is blamed only if all ranks are at the same call number of the same group. A rank
+    # in collective #13 may be healthy, and wait for a majority that is stuck in collective #12.
     positions = {(stall.group, stall.members, stall.sequence) for stall in waiting.values()}
     has_unknown_position = any(stall.open_ended or stall.connecting for stall in waiting.values())
     is_comparable = len(positions) == 1 and not has_unknown_position

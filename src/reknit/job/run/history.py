@@ -1,5 +1,15 @@
 """The rules for an operator's rollbacks and skipped steps.
 
+For example, an operator reacts to a loss spike with `--rollback-to 100 --skip-steps 101-120`:
+
+1. The options become a `HistoryRequest`, which waits in `History.pending`.
+2. The ranks apply the request when they start, and `HistoryChanged` reports the result. That event,
+   or `HistoryChangeRefused`, removes the request from `pending`.
+3. A `RecordedChange` next to the checkpoints preserves the change for later runs. They skip the
+   same steps, and do not resume from the *abandoned* checkpoints after step 100.
+
+A run's *lineage* consists of the run and the runs that it was resumed from.
+
 All functions are pure. See docs/design/rollback.md.
 """
 
@@ -71,7 +81,7 @@ def with_records(history: History, run: str, changes: Sequence[RecordedChange]) 
 def of_lineage(changes: Sequence[RecordedChange], runs: Collection[str]) -> list[RecordedChange]:
     """Return the changes that concern a lineage, given some of its runs.
 
-    A run that starts from scratch has none.
+    No earlier change applies to a run that starts from scratch.
     """
     return [change for change in changes if not set(change.runs).isdisjoint(runs)]
 
@@ -112,8 +122,10 @@ def without_repeated_rollback(
 ) -> HistoryRequest | None:
     """Return the part of a `reknit run` request that the lineage has not applied yet.
 
-    The options may have been left in a batch script, so only a new `--resume RUN` repeats a
-    recorded rollback.
+    Suppose that `--rollback-to 100` remains in a batch script, and the scheduler requeues the job
+    at step 500. A second rollback would discard 400 good steps, so it is removed from the request.
+    The result is then None, unless the request has new steps to skip. To repeat a rollback on
+    purpose, the user passes `--resume RUN` with a run that no such rollback has named.
     """
     if request.rollback_to is None:
         return request

@@ -1,6 +1,11 @@
 """Decides whether a node starts a run, joins one, or exits. All functions are pure.
 
-The first matching row applies. A ring *can be rejoined* once any node has joined it.
+A *job* is a name under which *runs* follow each other. Every node executes the same `reknit run`
+command (its *launcher*), so the first node starts a run, and later nodes join it. A node that the
+scheduler restarts after the run has completed must exit instead of training again.
+
+The first matching row applies. A run *can be rejoined* if it is in ring mode and has had a node.
+Such a run continues under the same ID even after all of its nodes have left.
 
     The job's latest run                                        Decision
     ----------------------------------------------------------  -----------------------
@@ -40,8 +45,8 @@ class JoiningNode:
     node: str
     # Whether the user chose the name. Otherwise a suffix is added if the name is taken.
     is_name_explicit: bool = False
-    # The scheduler-assigned run ID, or empty. If it equals a run's own ID, the node never starts a
-    # later run.
+    # The value of `--run-id` or the scheduler's ID, such as `slurm-123.0`, or empty. If it is the
+    # reknit ID of a run, the node was started only for that run, and exits if the run has ended.
     identity: str = ""
     # The node found the broker through torchrun's rendezvous flags.
     rendezvous: bool = False
@@ -58,7 +63,8 @@ class StartDecision:
 
     spec: JobSubmitted
     expect_last: int
-    # The platform repeats a command whose `--resume never` has already been applied.
+    # True if the scheduler has requeued a command with `--resume never` (`spec.fresh`). Applying
+    # that option again would discard the progress since the first start.
     is_fresh_already_applied: bool = False
     # ID of the open run that the new run cancels.
     canceled_run: str | None = None
@@ -219,13 +225,22 @@ def _join_open_run(
 
 
 def _replaces_host_of_other_job(spec: JobSubmitted, joining: JoiningNode) -> bool:
-    """Return whether a run's survivors have found the broker of a node with a different script."""
+    """Return whether this node's broker has received the run of a different script.
+
+    Suppose that the node with the broker of `a.py` fails, and a user starts `b.py` at the same
+    address under the same job name. The surviving nodes of `a.py` reconnect and register their run
+    with the new broker. The node of `b.py` must not join that run.
+    """
     is_replacement = joining.hosts_broker and spec.continuation is not None
     return is_replacement and _base_name(spec.script) != _base_name(joining.spec.script)
 
 
 def _was_cut_off(run_state: RunState, joining: JoiningNode) -> bool:
-    """Return whether the node may have left the ring before the end, or replaces such a node."""
+    """Return whether the node may have left the ring before the end, or replaces such a node.
+
+    For example, node B fails, and node A completes the run. When B or its replacement starts, it
+    must exit. The same command on A, which has seen the end (`done`), requests a new run.
+    """
     assert run_state.spec is not None
     if run_state.mode != "ring" or _command_difference(run_state.spec, joining.spec):
         return False

@@ -91,6 +91,9 @@ def is_stale_leave(
 ) -> bool:
     """Return whether a `node.left` event does not apply to the node's current agent.
 
+    For example, a node's agent joins at sequence 10 and is killed. Its replacement joins at 20. A
+    delayed report about the agent of sequence 10 must not mark the node as gone.
+
     Args:
         event: The report that an agent has left.
         join_seq: The stream sequence at which the current agent joined, or None if it is unknown.

@@ -1,8 +1,18 @@
 """The rules by which one run at a time owns a job's checkpoints. All functions are pure.
 
-A *term* is the period in which one run, controlled by one event log, may commit and delete
-checkpoints. Leases keep a new submission away from a term that is alive. Safety does not depend on
-them. See docs/design/runs.md.
+A user can submit a job twice, and a network partition can leave one run with two brokers, each
+with its own event log. Ownership is therefore divided into numbered *terms*. In each term, one run,
+controlled by one event log, may commit and delete checkpoints. For example:
+
+1. Run A claims term 1 by creating a `RunRecord` in the checkpoint directory. Each of its launchers
+   renews a *lease* file there every `RENEW_SECONDS`.
+2. A second submission sees the renewals, and is refused.
+3. The nodes of A are suspended. A third submission sees no renewal for `EXPIRY_SECONDS`, and claims
+   term 2 as run B.
+4. A resumes, but can no longer commit, because term 1 is not the latest.
+
+Leases only prevent the takeover of a healthy run. The terms alone protect the checkpoints. See
+docs/design/runs.md.
 """
 
 from __future__ import annotations
@@ -55,7 +65,8 @@ def term_status(latest: RunRecord | None, spec: JobSubmitted, event_log: str) ->
     # over.
     follows_own_term = latest.run == spec.run
     follows_older_run = latest.term < (spec.continuation.first_term or 0)
-    # This same log had opened another run, and has withdrawn it in favor of the continuation.
+    # A replacement node opened a new run on this broker before the surviving nodes reconnected.
+    # The membership service has withdrawn that run in favor of the continuation.
     follows_withdrawn_run = latest.event_log == event_log
     may_claim = follows_own_term or follows_older_run or follows_withdrawn_run
     return "claimable" if may_claim else "superseded"
@@ -64,10 +75,11 @@ def term_status(latest: RunRecord | None, spec: JobSubmitted, event_log: str) ->
 def decide_registration(
     record: RunRecord | None, spec: JobSubmitted
 ) -> Literal["now", "defer", "completed"]:
-    """Decide when a survivor registers its run with a new event log, given the run's record.
+    """Decide when a node that has lost its event log registers its run with the new log.
 
-    The first registration determines the next term. A node that has missed a term would request one
-    that is taken, so it defers to the nodes that took part in that term.
+    The first node to register determines the next term. Suppose that this node was disconnected in
+    term 3 (`spec`), and the run has since continued in term 4 (`record`). This node would request
+    term 4 again and fail the run, so it defers to the nodes that know of term 4.
     """
     if record is None or spec.term is None:
         return "now"
@@ -79,8 +91,9 @@ def decide_registration(
 def is_late(checkpoint: str, unfinished: Container[str]) -> bool:
     """Return whether readers ignore a checkpoint, because its term ended before its commit.
 
-    A commit checks its term only after its files exist, so the claim of the next term lists every
-    late checkpoint.
+    `unfinished` lists the checkpoint directories that had no manifest when the next term was
+    claimed. A directory that is created later cannot be committed in the old term, because a commit
+    checks its term before it writes the manifest.
     """
     return checkpoint in unfinished
 

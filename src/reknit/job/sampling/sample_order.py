@@ -8,6 +8,10 @@ micro-batches as possible. Batch normalization cannot train on a single sample, 
 remaining sample is either paired with a sample from the previous step or added to another
 micro-batch.
 
+For example, an epoch of 22 samples with `slots=2` and `micro_batch=4` has three steps, whose
+micro-batches have the sizes (4, 4), (4, 4) and (3, 3). A *slot* is the index of a micro-batch
+within its step. The number of workers does not affect the schedule.
+
 An `IndexedSchedule` selects the samples in this way. If a custom sampler or a stream selects them,
 a `CountedSchedule` only counts the micro-batches.
 """
@@ -379,6 +383,7 @@ class CountedSchedule(SampleSchedule):
 
 
 def _stored_length(schedule: SampleSchedule) -> int:
+    """Return the dataset length for a run configuration, in which a stream has the length 1."""
     return 1 if schedule.samples is None else schedule.samples
 
 

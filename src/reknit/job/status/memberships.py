@@ -1,6 +1,12 @@
 """Updates a job's status with membership changes. All functions are pure.
 
-`worker_states` describes the states through which a worker passes.
+A `WorldChanged` event lists the workers (*members*) of a new generation. In ring mode, workers join
+and leave while the remaining members continue. In restart mode, the event starts or ends an
+*attempt*, which is one launch of all ranks. A restarted worker keeps its name, and has a higher
+*incarnation*. `worker_states` describes the states through which a worker passes.
+
+`now` is the monotonic time at which an event was received, and `wall` is the Unix time at which it
+was published.
 """
 
 from __future__ import annotations
@@ -48,7 +54,8 @@ def apply_ring_change(status: Status, world: WorldChanged, now: float, wall: flo
         if worker is None:
             continue
         if worker.incarnation > before.get(name, worker.incarnation):
-            # The removed incarnation has already been replaced by a newer one.
+            # The agent restarted the worker before this event removed the old process. Record the
+            # loss, but do not mark the new process as dead.
             lost[name] = world.reason
         elif worker.state not in ("leaving", "finished"):
             lost[name] = world.reason
@@ -61,6 +68,7 @@ def apply_ring_change(status: Status, world: WorldChanged, now: float, wall: flo
     running_since = status.running_since
     if world.status == "running" and not status.has_running_world:
         running_since = now
+    # A loss is reported until the worker has rejoined, or other workers have replaced it.
     lost = {name: reason for name, reason in lost.items() if name not in members}
     is_full = 0 < status.requested_workers <= len(members)
     if is_full or world.status == "finished":

@@ -1,4 +1,11 @@
-"""Derives the state of a job's nodes from the event log. All functions are pure."""
+"""Derives the state of a job's nodes from the event log. All functions are pure.
+
+Each node has an *agent*, the process that starts its workers. A node is up from `AgentJoined` until
+`AgentLeft`. If the node becomes unresponsive, the membership service publishes `AgentLeft` with
+`lost` set. A lost node may only have been disconnected, so it can return without joining again.
+
+`wall` is the Unix time at which an event was published, and `seq` is its sequence number.
+"""
 
 from __future__ import annotations
 
@@ -48,12 +55,15 @@ def with_node(
                 unhealthy=unhealthy,
                 join_count=join_count,
             )
-            # A repeated announcement comes from the same agent, whose workers are still running.
+            # An agent reregisters after the broker has lost its event log, and its workers keep
+            # running. Any other join is from a new agent, which has none of the old workers.
             if not event.is_reregistration:
                 status = _mark_workers_dead(status, event.node, "its agent was restarted")
         case AgentLeft():
             live = live_workers(status, event.node)
             if event.lost:
+                # Only a worker that has joined the job refutes the loss. A worker that was still
+                # starting when its node failed would otherwise keep the node up indefinitely.
                 live = [worker for worker in live if _has_joined(status, worker)]
             if lifecycle.is_stale_leave(event, node.join_seq or None, has_live_process=bool(live)):
                 return status

@@ -201,6 +201,7 @@ def _apply_run_event(  # noqa: C901, PLR0911, PLR0912 - One case per event type.
         case CheckpointRestored():
             return ring_progress.apply_restore(status, event)
         case MilestoneReached(milestone="restore"):
+            # The restore has undone the later steps, including their loss spikes.
             spikes = tuple(spike for spike in status.loss_spikes if spike.step <= event.step)
             return frozen.replace(
                 status,
