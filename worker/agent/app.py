@@ -274,7 +274,7 @@ class Agent:
             areas=subscriptions.for_agent(context.mode),
             abridged=True,
         )
-        # The first `node.ready` must state whether this node needs a plan.
+        # The first `node.ready` must state whether this node's standbys depend on their rank.
         self._standby_driver.dispatch_status()
         self._dispatch(StartupCompleted(time.monotonic()))
         self._tasks.start(self._standby_driver.maintain(lambda: self._state, self._reporter))
@@ -304,9 +304,10 @@ class Agent:
                     self._world = event
 
     def _authorize_commits(self, event: Event) -> None:
-        """Let the ranks commit checkpoints for the current log once it confirms their attempt.
+        """Let the ranks commit checkpoints for the current event log if it lists their generation.
 
-        During a partition, two logs can each start an attempt.
+        A network partition can leave a job with two brokers, each of which starts ranks. Ranks that
+        are unknown to the current log must not commit on its behalf.
         """
         match event:
             case WorldChanged(run=self._context.run, generation=self._ranks.generation):

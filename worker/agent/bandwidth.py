@@ -36,7 +36,12 @@ _PURPOSE = "bandwidth"
 
 
 class Bandwidth:
-    """Measures the download bandwidth from other nodes, and serves their probes."""
+    """Measures the download bandwidth from other nodes, and serves their probes.
+
+    The agent calls `open` first, and publishes the returned address in its `AgentJoined` event.
+    It then calls `on_event` for each event, `measure` for each heartbeat, and `close` last. A
+    background thread runs the probes and updates `measured`. A failed probe is not retried.
+    """
 
     def __init__(self, context: RunContext) -> None:
         self.measured: dict[str, float] = {}  # Bytes per second by node. Replaced, never mutated.

@@ -1,7 +1,9 @@
 """Reports dead ring workers directly to the surviving workers.
 
-This is the fallback whenever no membership change arrives: the broker may be down or electing a
-leader, or no membership service may be running. The agent does not need to know the cause.
+Normally, the membership service removes a dead worker by publishing a new generation of the
+membership. If a worker crashes while the broker or that service is down, no such event arrives,
+and the ring would remain broken. The worker's agent therefore connects to each survivor and reports
+the death, so that the survivors can rebuild the ring without that worker.
 """
 
 from __future__ import annotations
@@ -46,8 +48,8 @@ class DeathNotices:
     def forked(self, worker: str, pid: int, lock: LivenessLock | None) -> None:
         """Start tracking a new worker process, so that its death can be reported.
 
-        A process without a liveness lock is not tracked, because its membership generation is
-        unknown.
+        The worker records its membership generation in its liveness lock. A process without a lock
+        is not tracked, because a death can be reported only for a known generation.
         """
         if lock is not None:
             self._living[pid] = worker, lock

@@ -2,8 +2,17 @@
 
 The base forkserver is the one from `multiprocessing`. This module adds a parent process that kills
 orphaned workers (see `orphan_guard`), pipes for stdout and stderr, and an exit status that remains
-correct if the forkserver is killed. In restart mode, the base forkserver has not imported torch,
-and forks further ones that have (see `shared_forkserver`).
+correct if the forkserver is killed.
+
+In ring mode, the base forkserver imports torch and forks all workers. In restart mode, a script may
+set environment variables before it imports torch, so the base forkserver must not import it.
+*Shared* forkservers (see `shared_forkserver`) import torch for the scripts that can inherit it::
+
+    agent
+      orphan guard
+        base forkserver                    forks the ranks that import torch themselves
+          shared forkserver for `TORCH`    forks the ranks that inherit torch
+            further shared forkservers     one for each larger set of inherited modules
 """
 
 from __future__ import annotations
@@ -175,7 +184,8 @@ class Forkserver:
                 )
             self._start(process, shared)
         except BaseException as error:
-            # A standby is retried without a recovery, and the workers may still be running.
+            # A standby is a process that is forked ahead of a restart. Its failed fork is retried
+            # later, and must not trigger a recovery, because the workers may still be running.
             if spec.standby is None and isinstance(error, EOFError | ConnectionError):
                 self._lost = True
             out.close()
@@ -205,8 +215,8 @@ class Forkserver:
     def ensure_shared_running(self, modules: tuple[str, ...]) -> None:
         """Start the forkserver that imports ``modules`` if necessary.
 
-        The base forkserver forks the one for torch, which forks all further ones. This may
-        therefore start the one for torch first. Raises the errors of ``fork``.
+        All other shared forkservers are children of the forkserver for `TORCH`, which is therefore
+        started first. Raises the same errors as ``fork``.
         """
         if self.is_running(modules):
             return

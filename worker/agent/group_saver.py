@@ -1,6 +1,8 @@
-"""Starts a saver on each node that holds parts of a snapshot, which then outlives the agents.
+"""Coordinates the nodes that save an in-memory snapshot as a checkpoint before an agent exits.
 
-A *saver* is a process that writes a node's parts of a snapshot as a checkpoint, without the script.
+In restart mode, a snapshot is distributed across nodes. If a node is preempted while the ranks
+hang, all nodes with a snapshot must therefore take part in the save. Each of them starts a *saver*,
+a process that writes the node's parts of the snapshot without running the script.
 
 The agents use their snapshot connections for this, because the broker may have been lost or
 stopped. ``decision/saving.py`` decides when to save. See "Saving without the script" in
@@ -54,8 +56,8 @@ class _Join(msgspec.Struct, frozen=True, tag=True):
 
 
 _Request = _Probe | _Lead | _Join
-# A node accepts any request by replying with the generation of its latest snapshot. None means that
-# it does not take part: it has no snapshot, declines, or does not reply in time.
+# A node accepts any request by replying with the generation of its latest snapshot. The reply is
+# None if the node has no snapshot, declines the request, or times out.
 _Reply = int | None
 
 
@@ -92,7 +94,7 @@ class GroupSaver(Saver):
         super().__init__(context, snapshots, fork, post)
         self._ranks = ranks
         self._loop = asyncio.get_running_loop()
-        self._running_save: _RunningSave | None = None  # None unless it is running.
+        self._running_save: _RunningSave | None = None
         self._leading = asyncio.Lock()
         snapshots.set_request_handler(self._on_request)
 
@@ -105,8 +107,8 @@ class GroupSaver(Saver):
         peers = self._snapshots.peers
         generations = await self._request_all(peers.addresses, _Probe())
         if any(generation > peers.generation for generation in generations.values()):
-            return None  # The job has trained without this node since.
-        # Another node may have had the snapshot saved in the meantime.
+            return None  # The ranks have restarted without this node, so its snapshot is outdated.
+        # A save that another agent requested may have completed during the probe.
         if not generations or not self._snapshots.is_unsaved(after_failure=after_failure):
             return None
 
@@ -165,15 +167,17 @@ class GroupSaver(Saver):
             return None
         match request:
             case _Lead():
-                # No requester gets a reply before its own saver has been started.
+                # A second requester waits here until the leader has started all savers. With an
+                # earlier reply, it would find no local saver and report a failure.
                 async with self._leading:
                     if self._running_save is None:
                         has_started = await self._lead(request)
                         if not has_started:
                             return None
             case _Join(group=group):
-                # Nodes that disagree about an unresponsive node choose different leaders. The
-                # lexicographically smallest leader takes precedence.
+                # If the probe of node "a" times out for only one requester, both "a" and "b" can
+                # become leaders. The smaller name takes precedence: a request from "a" replaces
+                # the saver that "b" has started, and a request from "b" is declined.
                 if self._running_save is not None and self._running_save.leader < group.nodes[0]:
                     return None
                 self._start(group, listener=None)

@@ -1,4 +1,16 @@
-"""Collects what the script imports, from the local workers and from other nodes."""
+"""Collects what the script imports, from the local workers and from other nodes.
+
+A *standby* is a process that repeats these imports in advance, so that a restart is fast. Some
+imports are valid only for the rank that recorded them::
+
+    import numpy
+
+    os.environ["CUDA_VISIBLE_DEVICES"] = os.environ["LOCAL_RANK"]
+    import transformers
+
+A standby with the same `StandbyRole` may repeat both imports, with the recorded environment. For
+any other role, `record.for_any_rank` keeps only the imports before the assignment.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +24,7 @@ from reknit.worker.process.preloading.record import ImportRecord
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class StandbyRole:
-    """What a process may already know about its place in the job when it imports packages.
+    """The rank-specific settings that a package could read during its import.
 
     Attributes:
         environment: The variables of a rank.
@@ -35,11 +47,16 @@ class Recording:
 
 
 class ImportRecords:
-    """The known imports of one version of the script."""
+    """The known imports of one version of the script.
+
+    Call `start_recording` when a local worker starts the script, and update the returned
+    `Recording` with the worker's reports. Call `adopt` for each record in the event log. To discard
+    outdated imports, create a new instance.
+    """
 
     def __init__(self) -> None:
         self._recordings: dict[str, Recording] = {}  # By local worker.
-        # What the records that nodes have published have in common.
+        # The intersection of all records that were passed to `adopt`.
         self._published_record: ImportRecord | None = None
         # The latest result of `common`, and the records from which it was computed.
         self._common_cache: ImportRecord | None = None
@@ -89,7 +106,12 @@ class ImportRecords:
         return self._common_cache
 
     def record_for(self, worker: str, role: StandbyRole) -> ImportRecord:
-        """Return the most specific record that is valid for a worker in a role."""
+        """Return the imports that a worker's next process may perform in advance.
+
+        The worker's own recording takes precedence, because only it can include rank-specific
+        imports. A new worker uses the published record, or else the recording of a local worker
+        that has finished its imports. The result is empty if no such source exists.
+        """
         if worker in self._recordings:
             recording = self._recordings[worker]
             if recording.role == role:

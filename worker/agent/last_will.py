@@ -65,8 +65,8 @@ class LastWill:
     def enable(self, seq: int) -> None:
         """Enable the last will, given the sequence number of the agent's `node.joined` event.
 
-        The number is stored in the lock's shared `note`, which the guard reads after the agent's
-        death. While it is 0, the guard publishes nothing.
+        The number is stored in the lock's shared memory, which the guard reads after the agent's
+        death. While the number is 0, the guard publishes nothing.
         """
         self._lock.joined_seq = seq
 

@@ -1,4 +1,8 @@
-"""Finds and kills the orphaned child processes of a dead worker before its replacement starts."""
+"""Finds and kills the orphaned child processes of a dead worker before its replacement starts.
+
+For example, a subprocess that the script has started for an evaluation can outlive the worker, and
+keep GPU memory that the replacement needs.
+"""
 
 from __future__ import annotations
 
@@ -19,9 +23,11 @@ from .procfs import Table, descendants
 # --- Which process belongs to which worker ---
 # The *guard* is the ancestor of all workers that adopts their orphans. See `orphan_guard`.
 # A process belongs to a worker if it is in the worker's session, descends from the worker now or
-# did so at an earlier `observe`, or has the worker's ID in its environment. A process that left the
-# session and lost its parent before it was observed becomes a child of the guard. If it first
-# appears there just after a worker's death, it is attributed to that worker.
+# did so at an earlier `observe`, or has the worker's ID in its environment.
+#
+# A process can escape all three checks: the script calls `Popen(..., start_new_session=True,
+# env={})`, and the worker dies before the next `observe`. The guard then adopts that process, so
+# a new child of the guard without a known owner is attributed to the worker that has just died.
 
 
 class _ProcessId(NamedTuple):
@@ -40,7 +46,8 @@ class ProcessOwners:
     def __init__(self, worker_in_environment: Callable[[int], str | None]) -> None:
         self._worker_in_environment = worker_in_environment
         self._owners: dict[_ProcessId, str] = {}
-        # The orphans without an owner at a scan, which are not attributed to a later death.
+        # The orphans for which `observe` found no owner. They existed before any later death of a
+        # worker, so `orphans_of` does not attribute them to that worker.
         self._unowned: set[_ProcessId] = set()
 
     def observe(self, table: Table, workers: Mapping[str, int], guard: int | None) -> None:
@@ -181,7 +188,7 @@ class OrphanKiller:
         )
 
     async def wait_for_exit(self, worker: str | None) -> set[int]:
-        """Wait for the orphans of a dead worker, or with None of all dead workers, to exit.
+        """Wait until the orphans of a dead worker have exited. None selects all dead workers.
 
         Returns the PIDs that were still alive after `REAP_SECONDS`.
         """

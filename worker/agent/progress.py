@@ -69,7 +69,15 @@ class RateMeter:
 
 
 class RankProgress:
-    """What the agent knows about the progress of one rank process."""
+    """The step rate, metrics and idle time of one rank process.
+
+    There are two sources. A script that uses `reknit.State` writes its step to a shared counter,
+    which the agent passes to `observe_counter`. The rank's periodic reports, which contain its
+    number of collectives even without `State`, go to `observe_report`.
+
+    For each heartbeat, call `observe_counter` before `observe_idle_time`, so that a step that has
+    just ended counts as activity. Call `worked_seconds` after the rank has exited.
+    """
 
     def __init__(self) -> None:
         self.counter = CounterReading()
@@ -119,12 +127,14 @@ class RankProgress:
     def observe_idle_time(
         self, stall: Stall | None, now: float, stall_after: float
     ) -> Stall | None:
-        """Update the rank's idle time, and add it to ``stall`` once it exceeds ``stall_after``.
+        """Update the rank's idle time, and return the stall to report in its heartbeat.
 
-        A rank is idle while it neither completes a step nor starts a collective.
+        A rank is idle while it is in ``state.loop()``, is not saving, and neither completes a step
+        nor starts a collective. The time for which the whole node is suspended does not count.
 
-        The agent calls this for each heartbeat. The time for which the whole node is suspended does
-        not count.
+        ``stall`` is the rank's own report, if any. It is returned unchanged until the rank has been
+        idle for ``stall_after`` seconds. From then on, the result includes the idle time, even if
+        the rank cannot report a stall itself, as when it hangs while holding the GIL.
         """
         if self._loop_started_at is None or self.counter.is_saving:
             self._idle_seconds = 0.0

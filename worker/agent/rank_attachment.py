@@ -1,4 +1,8 @@
-"""The state of a run that outlives its ranks, and that `reknit.State` receives when it attaches."""
+"""Keeps the information about a run that new rank processes need after a restart.
+
+A rank *attaches* when its script uses `reknit.State`: it sends `Attach` to the agent. The reply,
+`Attached`, lists the node's snapshot files, the checkpoint settings and the run's progress.
+"""
 
 from __future__ import annotations
 
@@ -24,7 +28,7 @@ from .snapshot_store import SnapshotStore
 
 @dataclasses.dataclass(slots=True)
 class LocalAttempt:
-    """An attempt whose ranks this node has started."""
+    """An attempt (one launch of all ranks of the job) in which this node takes part."""
 
     events: RankEvents
     spec: JobSubmitted
@@ -33,7 +37,9 @@ class LocalAttempt:
     local_workers: Sequence[str]  # In rank order.
     rank_zero_worker: str
     numerical_checks: NumericalChecks
+    # The name and address of each node that runs no ranks, but may hold parts of a snapshot.
     snapshot_spares: tuple[tuple[str, str], ...]
+    # Whether a resize is waiting for a temporary restriction of the world size to end.
     is_resize_deferred: bool = False
 
     @property
@@ -48,7 +54,12 @@ class LocalAttempt:
 
 
 class AttachmentState:
-    """Collects the content of the `Attached` message for the ranks and savers of this node."""
+    """Collects the content of the `Attached` message.
+
+    `Ranks` keeps one instance across all attempts, and passes the job's events to `on_event`.
+    `for_rank` builds the reply to a rank. `for_node` builds the message for a saver, the process
+    that writes a snapshot as a checkpoint without the script.
+    """
 
     def __init__(self, run: str, snapshots: SnapshotStore) -> None:
         self._run = run
@@ -66,11 +77,12 @@ class AttachmentState:
                 self._servers[event.server] = event
             case ReductionServerLeft(run=self._run):
                 joined = self._servers.get(event.server)
+                # A new server may have joined under the same name before the old server left.
                 if joined is not None and joined.address == event.address:
                     del self._servers[event.server]
 
     def use_event_log(self, event_log: str) -> None:
-        """Set the event log on whose behalf the ranks commit checkpoints."""
+        """Set the ID of the event log, which fences the ranks' checkpoint commits."""
         self._event_log = event_log
 
     def record_resume_tests(self, worker: str, progress: agent_channel.ResumeTestProgress) -> None:

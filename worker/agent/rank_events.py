@@ -1,7 +1,8 @@
 """Publishes the reports of a node's ranks as events of the job.
 
-The broker stores only the first event with a given message ID. A report that many ranks make
-therefore gets the same ID on all nodes, and one that may recur gets a timestamp.
+The broker stores only the first event with a given message ID, so the ID determines which reports
+are duplicates. For example, if 64 ranks find the same NaN, all nodes use the same ID, and one event
+is stored. A report that may be repeated with new content has a timestamp in its ID.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from .decision.actions import Post
 
 
 class RankEvents:
-    """Publishes the reports of one attempt.
+    """Publishes the reports of one attempt (one launch of all ranks).
 
     Args:
         run: The ID of the run.
@@ -69,14 +70,20 @@ class RankEvents:
             counter.saving_before,
             counter.saving_after,
         )
-        # A report without an idle time must not suppress that of a rank which knows it.
+        # Reports with and without an idle time get different IDs. Otherwise, an incomplete report
+        # that arrives first would make the broker drop a complete report as a duplicate.
         lacks_idle_time = idle_seconds is None
         self._post_once(
             report, f"last-step-{report.run}-{report.generation}-{step}-{lacks_idle_time}"
         )
 
     def publish_sizes(self, message: agent_channel.SizesRestricted, *, is_rank_zero: bool) -> None:
-        """Publish the report of rank 0, or of a stopped rank, for which rank 0 may be waiting."""
+        """Publish the world sizes with which the script can train.
+
+        All ranks report the same sizes, so normally only the report of rank 0 is published. If the
+        current size is unusable (`ends_attempt`), the reporting rank waits to be killed. Any rank's
+        report is then published, because rank 0 may be waiting for that rank and never report.
+        """
         report = UsableSizesReported(self._run, self._generation, message.source, message.usable)
         message_id = f"sizes-{report.run}-{report.generation}"
         if message.ends_attempt:

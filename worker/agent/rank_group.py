@@ -27,6 +27,12 @@ _STACKS_PER_HEARTBEAT = 2
 class RankGroup:
     """Sends messages and signals to a node's rank processes, and collects their heartbeats.
 
+    `Ranks` adds an entry to `processes` after each fork, and removes it after the exit. A process
+    is idle until an *attempt*, one launch of all ranks of the job, starts the script in it.
+
+    Args:
+        running: The agent's table of processes, which must contain every worker in `processes`.
+
     Attributes:
         processes: The idle and the started processes, by worker name.
         attempt: The latest attempt, or None if this node has not started one.
@@ -62,16 +68,22 @@ class RankGroup:
                     agent_channel.send(process.channel, message)
 
     def send_deferred_signal(self, worker: str) -> None:
-        """Send the stop signal of one rank, if it was deferred."""
+        """Send a rank's stop signal, if it was held back so that the rank could save first."""
         self.processes[worker].stop.send_deferred_signal(self._running[worker])
 
     def prepare_rollback(self, report: NumericalFaultReported) -> None:
-        """Stop ranks that have a suspect state with SIGKILL, so that they cannot save it."""
+        """Use SIGKILL for the stop if a numerical fault, such as NaN, ends the current attempt.
+
+        With SIGTERM, a signal handler in the script could save the corrupted weights.
+        """
         if report.ends_attempt and report.generation == self.generation:
             self.use_sigkill_for_stop()
 
     def use_sigkill_for_stop(self) -> None:
-        """Replace the stop signal of all started ranks with SIGKILL, and send it if pending."""
+        """Make SIGKILL the stop signal of all started ranks.
+
+        A rank with a deferred signal is killed now. Any other rank runs until it is stopped.
+        """
         for worker, process in self.processes.items():
             if process.started_at is not None:
                 process.stop.use_sigkill()

@@ -43,14 +43,15 @@ class RankStop:
       `mark_saved`, `observe_loop` and `send_deferred_signal`. The rank then counts as outside its
       loop, so no SIGKILL follows the signal.
     - Forced stop: `request` sends the signal immediately.
-    - External SIGTERM: `observe_loop` records it, and `send_deferred_signal` sends it back to the
-      rank. The phase remains `NOT_REQUESTED`.
+    - External SIGTERM: a scheduler signals the rank directly, and `reknit.State` defers the signal.
+      If the script leaves its loop with that signal pending, `observe_loop` records it, and
+      `send_deferred_signal` sends it again. The phase remains `NOT_REQUESTED`.
     """
 
     def __init__(self, channel: socket.socket) -> None:
         self._channel = channel
         self._phase = StopPhase.NOT_REQUESTED
-        # The agent's stop signal, or an external SIGTERM that the rank has handed back.
+        # The agent's stop signal, or an external SIGTERM that must be sent again.
         self._deferred_signal: int | None = None
         self._loop = _OUTSIDE_LOOP  # The rank's latest report on `state.loop()`.
         self._uses_sigkill = False
@@ -100,7 +101,9 @@ class RankStop:
     def send_deferred_signal(self, running: WorkerProcess) -> None:
         """Send the deferred signal, if any, to the rank's process group.
 
-        SIGKILL directly follows a SIGTERM that would have ended the process without `State`.
+        If the script has no SIGTERM handler, it should exit immediately, as under torchrun. Inside
+        its loop, however, `reknit.State` installs a handler (`replaces_sigterm`), which cannot run
+        while the rank is blocked in a collective. SIGKILL therefore follows SIGTERM in that case.
         """
         number = self._deferred_signal
         self._deferred_signal = None
@@ -119,7 +122,6 @@ class RankStop:
         except ProcessLookupError:  # The process has not created its group yet, or has exited.
             running.signal(number)
         if number == signal.SIGTERM and self._loop.replaces_sigterm:
-            # A rank that is blocked in a collective would not run the handler.
             running.signal(signal.SIGKILL)
         if self._has_saved:
             with suppress(ConnectionError):
@@ -129,6 +131,10 @@ class RankStop:
 @dataclasses.dataclass(slots=True)
 class RankProcess:
     """The agent's handle of one restart-mode process, which is either idle or running a rank.
+
+    The agent creates the handle after the fork, and calls `mark_started` when it assigns a rank.
+    It then records the rank's messages with `attach` and the `observe_*` methods. The handle owns
+    both sockets and the step counter, which `close` releases after the process has exited.
 
     Attributes:
         channel: The control socket.
@@ -140,7 +146,7 @@ class RankProcess:
         unsaved_result: Why the final checkpoint is not durable.
         attached: The script uses `reknit.State`.
         step_counter_fd: The file descriptor of the step counter of `reknit.State`.
-        is_saving: It is writing a final checkpoint.
+        is_saving: The rank is writing a final checkpoint.
     """
 
     channel: socket.socket

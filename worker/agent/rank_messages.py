@@ -24,7 +24,19 @@ from .snapshot_store import SnapshotStore
 
 
 class RankMessageHandler:
-    """Turns each message into an update of a `RankProcess`, a reducer input or an event."""
+    """Turns each message into an update of a `RankProcess`, a reducer input or an event.
+
+    The agent's event loop calls `receive` when a rank's socket is readable. `Ranks` also calls
+    `receive_all` before it stops a rank or reports its exit, so that it acts on current
+    information. `agent_channel` documents the messages.
+
+    Args:
+        group: The rank processes of this node.
+        attachment: Builds the reply to a rank that starts to use `reknit.State`.
+        snapshots: Keeps the ranks' in-memory snapshot files open across restarts.
+        output: Prints warnings.
+        dispatch: Passes an input to the agent's reducer, `decision.decide`.
+    """
 
     def __init__(
         self,
@@ -99,6 +111,7 @@ class RankMessageHandler:
             case agent_channel.Looping():
                 process.observe_loop(message)
                 if not message.looping:
+                    # Outside `state.loop()`, the rank cannot save, so the signal need not wait.
                     self._group.send_deferred_signal(worker)
             case agent_channel.ReadyToStop():
                 process.stop.mark_saved()
@@ -143,6 +156,7 @@ class RankMessageHandler:
         process = self._group.processes[worker]
         self._attachment.record_resume_tests(worker, message)
         if message.running is not None:
+            # `--test-resume` simulates a crash, so the script's signal handler must not run.
             process.stop.use_sigkill()
             process.end_loop()
             self._group.send_deferred_signal(worker)
@@ -168,5 +182,6 @@ class RankMessageHandler:
         self._dispatch_soon(SnapshotsChanged(time.monotonic(), are_saving))
 
     def _dispatch_soon(self, trigger: Input) -> None:
-        # The reducer may be running now, because it asked to stop this process.
+        # The agent calls `receive_all` while it performs a `RequestExit` action. A direct call
+        # would start a new decision before all actions of the current decision were performed.
         asyncio.get_running_loop().call_soon(self._dispatch, trigger)

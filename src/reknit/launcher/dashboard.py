@@ -85,9 +85,10 @@ async def _find_monitor(reader: JobReader) -> tuple[str, Path] | None:
 
 
 def _leads_to_monitor(address: str, hostname: str) -> bool:
-    """Return False for a local address of another machine.
+    """Return whether connecting to `address` from this machine reaches the monitor on `hostname`.
 
-    On this machine, any user could listen on that port.
+    A monitor on another host may report `http://127.0.0.1:8000`. On this machine, any user could
+    listen on that port and would receive the token.
     """
     host = urlsplit(address).hostname or ""
     is_local = host in WILDCARDS or is_loopback(host)

@@ -1,8 +1,15 @@
 """Applies `--rollback-to`, `--skip-steps` and the job's recorded history to a new run.
 
-A scheduler repeats a command with the same options after a requeue. Rolling back again would
-discard the progress since the first rollback, so the options are compared with the changes that
-earlier runs have recorded in the checkpoint directory.
+A scheduler repeats a command with the same options after a requeue. For example:
+
+1. Run A reaches step 900, and the user submits a command with `--rollback-to 500`.
+2. That command starts run B, which records the rollback in the checkpoint directory. B saves step
+   700, and is then preempted.
+3. The scheduler repeats the command, which starts run C.
+
+C must resume B at step 700, because a second rollback would discard 200 steps. The options are
+therefore compared with the changes that are recorded for the *lineage*, the chain of runs that
+resumed each other. To roll back to step 500 again, the user adds `--resume B`.
 
 `starting_point` calls `select_run` before it chooses a checkpoint, and `with_history` afterwards.
 """
@@ -48,10 +55,10 @@ def select_run(
     A command that repeats the options of the unfinished previous run, as a requeue does, inherits
     that run's request. For a rollback, the first matching case determines `resume_run`:
 
-    - The job has no previous run: it is unchanged.
-    - The command names a run, and its rollback is neither repeated nor applied: the named run.
-    - The previous run or a predecessor has a checkpoint: the first such run in `last.runs`.
-    - Otherwise it is empty, as if no run had been named.
+    - If the job has no previous run, `resume_run` is unchanged.
+    - If `--resume RUN` is combined with a new rollback, `resume_run` remains RUN.
+    - Otherwise, `resume_run` is the first run in `last.runs` (the previous run and its
+      predecessors) that has a checkpoint. It is empty if no such run exists.
 
     Args:
         spec: The `JobSubmitted` event of the new run.
@@ -69,7 +76,7 @@ def select_run(
     named_run = spec.resume_run or None
     if last is not None and _repeats_request(last, request):
         spec = replace(spec, history_request=last.history_request)
-        named_run = None  # The previous run has already continued the named run.
+        named_run = None  # The previous run has already resumed the run that `--resume` names.
     if request.rollback_to is None:
         return spec
     if last is None:
@@ -77,8 +84,8 @@ def select_run(
     if named_run is not None and not _has_applied_rollback(spec, job, last, request):
         return replace(spec, resume=True)
 
-    # Use the previous run, or a predecessor if it has no checkpoint. A named run would lack the
-    # progress since an earlier rollback.
+    # This overrides `--resume`. If `--resume A --rollback-to 500` has already started run B,
+    # resuming A again would lose the progress of B.
     run = next((earlier for earlier in last.runs if earlier in saved), "")
     return replace(spec, resume=True, resume_run=run)
 

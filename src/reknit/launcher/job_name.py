@@ -61,8 +61,15 @@ class ReservedName:
 class JobNamer:
     """Chooses and reserves the name of a command's job.
 
-    Under Slurm, a claim file assigns this invocation to a job, so that the command receives the
-    same name after a requeue. `requeue.choose_claim` has the rules.
+    The first applicable source determines the name: `--job`, a Slurm claim, the rendezvous
+    endpoint, `--rdzv-id`, or the script's name with a random suffix.
+
+    A Slurm claim is a file that assigns this invocation to a job, so that the command receives the
+    same name after a requeue. It takes precedence over the rendezvous endpoint, which a requeue can
+    change. `requeue.choose_claim` has the rules.
+
+    Call `reserve` once. It may add a lock on the name to `locks`, which the caller must keep open
+    until the command exits.
     """
 
     def __init__(
@@ -150,7 +157,7 @@ class JobNamer:
 
 
 def encode_command(settings: Settings, script: Script) -> bytes:
-    """Serialize what determines the training.
+    """Serialize the parts of a command by which it is recognized after a requeue.
 
     Sizes and addresses are omitted, because a requeue can change them.
     """

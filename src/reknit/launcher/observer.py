@@ -143,10 +143,11 @@ class RunObserver:
 
     @property
     def was_removed(self) -> bool:
-        """Whether the latest drain on this node was neither caused by an alert nor a replacement.
+        """Whether the latest drain of this node or of one of its workers was a deliberate removal.
 
-        Users, host lists and the autoscaler request such drains. A preemption does too, but it
-        counts as a stop signal, which takes precedence in `exit_code`.
+        Users, host lists and the autoscaler request such drains. A drain for an alert or with
+        `--replace` does not count. A preemption also sets this flag, but `exit_code` gives
+        precedence to its stop signal.
         """
         return self._run.was_removed
 

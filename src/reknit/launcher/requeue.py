@@ -1,8 +1,14 @@
 """Matches an unnamed command of a requeued Slurm job with the job that it started earlier.
 
-A batch script can run the same command several times, as in `SEED=$seed reknit run train.py`. Each
-invocation therefore leaves a claim with hashes of its flags and environment, by which later
-invocations distinguish the experiments. `job_name` stores the claims; all functions here are pure.
+A batch script can run the same command for several experiments::
+
+    for seed in 1 2; do SEED=$seed reknit run train.py; done
+
+Each invocation therefore leaves a *claim*, which assigns it a job number and records hashes of its
+flags and environment. Here, the claims for jobs 1 and 2 differ in `SEED`. After a requeue, the
+invocation with `SEED=2` resumes job 2, even if variables such as `HOSTNAME` have changed.
+
+`claim_files` stores the claims. All functions in this module are pure.
 
 See docs/design/job-names.md.
 """
@@ -175,17 +181,19 @@ def _is_repetition(new: Invocation, old: Invocation) -> bool:
 
 
 def _jobs_before_requeue(new: Invocation, claims: Sequence[Claim]) -> set[int]:
-    """Return the jobs that match `new` in every variable in which identical commands differed.
+    """Return the jobs from before the requeue that `new` could resume.
 
-    The order of the commands proves nothing, because they may start concurrently, or the batch
-    script may skip some.
+    A requeue can change many variables, so this compares only the variables that distinguished the
+    earlier invocations from each other. The order of the invocations proves nothing, because the
+    batch script may start them concurrently, or skip some of them.
     """
     earlier = [claim for claim in claims if claim.invocation.requeues < new.requeues]
     distinguishing: set[str] = set()
     for first, second in itertools.pairwise(claim.invocation for claim in earlier):
         if first.requeues == second.requeues:
             differences = _differences(first, second)
-            # Placement counts only if the two invocations differed in nothing else.
+            # If two invocations differed in both SEED and CUDA_VISIBLE_DEVICES, compare only SEED,
+            # because a requeue can assign different GPUs. If only the GPU differed, compare it.
             distinguishing |= _without_placement(differences) or differences
 
     return {

@@ -81,7 +81,11 @@ def choose_starting_point(
 
 
 def _run_after_rollback(all_checkpoints: Sequence[Listed], run: str) -> str:
-    """Return `run`, or its predecessor if a rollback has abandoned all of its checkpoints."""
+    """Return `run`, or its predecessor if a rollback has abandoned all of its checkpoints.
+
+    For example, run B resumes run A at step 500, saves step 600, and is rolled back to step 400.
+    If B stops before it saves again, the checkpoint to resume from belongs to A.
+    """
     abandoned_runs = {
         run_of_listed(checkpoint) for checkpoint in all_checkpoints if checkpoint.is_abandoned
     }
@@ -162,7 +166,10 @@ def _resume_on_request(
 def _runs_to_read(
     spec: JobSubmitted, last: RunRecord | None, *, automatic: bool
 ) -> tuple[str, ...] | None:
-    """Return the runs that a command is expected to resume, or None if it could be any run."""
+    """Return the runs whose checkpoint formats must be supported, or None for all runs.
+
+    A command that starts at step 0 reads no checkpoint, so its result is an empty tuple.
+    """
     if spec.resume_run:
         return (spec.resume_run,)
     has_completed = last is not None and last.completed

@@ -268,7 +268,8 @@ class Submission:
             # The membership service has opened the run that this launcher requested.
             return JoinDecision(run_state.spec, launch.node, interrupted=False)
 
-        # A ring that any node has joined can be rejoined even if none of its launchers is left.
+        # In ring mode, an interrupted run can be rejoined even if all of its launchers have exited.
+        # Only a run that cannot be rejoined is checked for abandonment.
         is_known_abandoned = False
         alive: set[str] = set()
         if run_state.open:
@@ -286,8 +287,9 @@ class Submission:
             has_launcher=not is_known_abandoned,
         )
         if isinstance(decision, StartDecision) and decision.canceled_run and not is_known_abandoned:
-            # Ping again with a longer timeout before replacing the run. Its leases would prevent a
-            # wrong takeover only if this node shares its checkpoint directory.
+            # A busy launcher may have missed the first ping, so ping with a longer timeout before
+            # replacing its run. The run's lease files are not a sufficient protection, because
+            # this node may use a different checkpoint directory.
             alive = await responding_nodes(
                 bus, launch.job, run_state.nodes, timeout=_LIVENESS_TIMEOUT
             )
@@ -371,7 +373,8 @@ class Submission:
         """
         launch = self._launch
         await in_thread(wait_for_checkpoint_dir, launch.spec.checkpoint_dir, launch.job)
-        # A run that neither resumes nor replaces a run can start without a term if that is in use.
+        # If another run holds the term, a run that neither resumes nor replaces any run starts
+        # without a term, instead of being refused.
         is_independent = not (launch.auto_resume or launch.spec.resume or decision.canceled_run)
         term = await wait_for_next_term(
             launch, self._broker, self._screen.note, is_independent=is_independent

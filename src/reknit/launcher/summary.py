@@ -163,11 +163,11 @@ def _restart_mode_lines(summary: RunSummary) -> list[tuple[str, Color]]:
 
 
 def _with_resume_checks(summary: RunSummary, text: str, color: Color) -> tuple[str, Color]:
-    """Add a resume that differed and the result of `--test-resume` to the line of the outcome."""
+    """Append any resume mismatch and the result of `--test-resume` to the outcome's line."""
     status = summary.status
     ended = summary.outcome in {"completed", "failed", "stopped"}
-    # The line of a run that did not complete already has a reason, which is often the same
-    # difference.
+    # Omit the details unless the run completed, because the reason in `text` often describes the
+    # same mismatch.
     checks = summarize_checks(status, ended=ended, detail=summary.outcome == "completed")
     test = decisive_test(status)
     is_verified = test is not None and test.verdict == "verified"
@@ -212,7 +212,8 @@ def numerical_fault_advice(
         return []
     lines = []
     if fault.skip_steps is not None:
-        # A run without a checkpoint starts again, and would forget the steps that it skips already.
+        # Include the steps that are already skipped. Without a checkpoint, the next run starts at
+        # step 0 and does not inherit them.
         steps = str(status.history.skipped_steps | StepRanges.of([fault.skip_steps]))
         lines.append(
             f"to skip the data that leads to the fault: `{command({'--skip-steps': steps})}`"
@@ -248,7 +249,11 @@ def loss_spike_advice(
 
 
 def rollback_flags(status: Status, step: int) -> dict[str, str]:
-    """Return the flags that roll an ended run back, even if it has returned to that step before."""
+    """Return the flags of `reknit run` that roll an ended run back to `step`.
+
+    A second `--rollback-to` with the same step looks like a requeue and is ignored, unless
+    `--resume` names a new run. This function adds that flag if it is needed.
+    """
     flags = {"--rollback-to": str(step)}
     if status.spec is not None and step in status.history.rollback_steps:
         flags["--resume"] = run_of(status.saving.checkpoint) or status.spec.resume_run

@@ -1,8 +1,13 @@
-"""Waits for the leases of a job's previous term, and holds this launcher's own.
+"""Keeps two runs of a job from writing to its checkpoint directory at the same time.
 
 A term is the period in which one run, controlled by one event log, may commit and delete the job's
 checkpoints. Each launcher of that run renews a lease file in the checkpoint directory, which shows
-a competing command that the term is still in use. See docs/design/runs.md.
+a competing command that the term is still in use.
+
+For example, run A holds term 3 when the same job is submitted again as run B. B watches the leases
+in `wait_for_next_term`. If A keeps training and renews them, B is refused. If A is suspended, its
+leases expire, and B claims term 4. When A continues, its next renewal finds that it has been
+*superseded*, and its launcher requests the end of the run. See docs/design/runs.md.
 """
 
 from __future__ import annotations
@@ -121,7 +126,8 @@ async def read_own_record(spec: JobSubmitted, job: str) -> RunRecord | None:
 def _read_leases(spec: JobSubmitted, job: str) -> tuple[int, dict[str, LauncherLease | None]]:
     """Return the latest term and its leases, except those of local launchers that have died."""
     records = RunRecords.of(spec, job)
-    # A launcher writes its lease before its record, so read them in the other order.
+    # A launcher writes its lease before it claims a term. Reading the term first therefore
+    # guarantees that the lease of a newly claimed term is found.
     latest = records.latest_term()
     leases = records.leases(latest)
     return latest, {name: lease for name, lease in leases.items() if not _has_died(lease)}
@@ -200,9 +206,10 @@ class TermLease:
         self._task = asyncio.create_task(self._renew_until_released())
 
     async def wait_for_claim(self) -> None:
-        """Wait briefly for the claim.
+        """Wait until the first attempt to claim the term has ended, or has timed out.
 
-        During an outage of the storage, the ranks start without it.
+        Check `is_superseded` afterwards. During a storage outage, this returns without a claim, so
+        that training can start while the renewal task retries.
         """
         with contextlib.suppress(TimeoutError):
             await asyncio.wait_for(self._first_attempt_done.wait(), LISTING_TIMEOUT)
@@ -253,7 +260,8 @@ class TermLease:
             else:
                 is_failing = False
                 is_superseded = renewal == "superseded"
-                # The run may have been continued in a later term while the storage was read.
+                # If the broker lost its event log during `_renew`, a new log may have continued
+                # this run in the next term. A result about the old term must not end the run.
                 self.is_superseded = is_superseded and self._observe().event_log == event_log
                 if self.is_superseded:
                     self._on_superseded()

@@ -35,7 +35,11 @@ class StartRanks:
 
 @dataclass(frozen=True, slots=True)
 class PrepareStandbys:
-    """Action: prepare standbys for a planned layout, or without `workers` for the current one."""
+    """Action: start standbys, the processes that import the script's packages before a restart.
+
+    The fields describe the ranks after a planned resize. If `workers` is empty, the standbys are
+    prepared for the current ranks instead.
+    """
 
     nodes: tuple[str, ...]  # The node of each rank.
     workers: tuple[str, ...]  # This node's workers, in rank order.
@@ -48,7 +52,7 @@ class CheckHealth:
 
 @dataclass(frozen=True, slots=True)
 class SaveSnapshot:
-    """Action: write the latest snapshot as a checkpoint, unless one already has it.
+    """Action: write the latest in-memory snapshot as a checkpoint, unless it is already saved.
 
     A `SaveEnded` input follows.
     """

@@ -1,5 +1,9 @@
 """Decides what the agent publishes when a ring worker exits, and when it restarts the worker.
 
+A worker's process *registers* when it requests admission to the job. This distinguishes a broken
+script from a temporary failure. If the worker's first process raises `ImportError` before it has
+registered, it is not restarted. A worker that crashes during training is restarted with backoff.
+
 The membership service enforces the job-wide restart limit.
 """
 
@@ -88,7 +92,8 @@ def after_exit(
         reason = "not restarting it, because it failed before joining the job"
         return RestartDecision("given_up", delay_seconds=0.0, failures=failures, reason=reason)
 
-    # The membership service decides for how long the job retries.
+    # If the whole job is paused, all scripts may be failing for a shared reason, such as an outage
+    # of the dataset's storage. Keep restarting, because the membership service limits such retries.
     may_be_outage = is_script_error and paused
     keeps_failing_to_join = not registered and failures >= UNREGISTERED_LIMIT
     if keeps_failing_to_join and not may_be_outage:
@@ -112,8 +117,8 @@ def after_exit(
 def on_dying(state: AgentState, trigger: Dying) -> AgentDecision:
     """Publish that a worker process is terminating, before its exit status is available.
 
-    The event also lists the local workers that are dying at the same time. It has a single
-    `expected` flag, so it lists only those to which that value applies.
+    The event also lists the local workers that are dying at the same time. Its `expected` flag
+    applies to all of them, so a drained worker is not listed together with a crashed worker.
     """
     record = state.living_record(trigger.worker, pid=trigger.pid)
     if record is None or record.phase == "forking":
@@ -217,8 +222,9 @@ def _restart_or_retire(
 ) -> AgentDecision:
     """Decide what follows a worker's exit.
 
-    A crashed worker that already has a successor is dropped. Otherwise a worker that should still
-    run is restarted if the exit was unexpected, or if its agent has requested a respawn.
+    If a worker crashes during `reknit drain --replace`, it is not restarted, because its successor
+    is already starting. Otherwise, a worker that should still run is restarted if its exit was
+    unexpected, or if `respawn` is set, as for an evicted worker that failed to rejoin.
     """
     description = _describe_exit(record, trigger)
     if record.successor and not expected:

@@ -4,6 +4,11 @@ The check runs when the node starts, after the node has caused a failure, and pe
 long as it fails. It starts only when the node has idle processes, which means that all previous
 ranks have released their devices. The membership service assigns no ranks to the node in the
 meantime; see ``services/membership/restart/health.py``.
+
+An *attempt* is one launch of all ranks, and is identified by its generation. For example, if a
+local rank crashes in attempt 5, `note_event` sets `required_generation` to 5, and `reconcile`
+starts the check. If the check passes, `on_checked` sets `passed_generation` to 5, and the next
+``node.ready`` reports that number. If it fails, the agent publishes ``node.unhealthy`` and retries.
 """
 
 from __future__ import annotations
@@ -72,8 +77,8 @@ def on_checked(state: AgentState, checked: HealthChecked) -> AgentDecision:
     health = state.health
     if health is None or health.running_generation is None:
         return AgentDecision(state)
-    # The ranks of a failing run may be saving its snapshot, in which case `announced_members` still
-    # describes them.
+    # Clearing `announced_members` makes the agent publish a new `node.ready` once the node is
+    # healthy. During an attempt, the field lists the started ranks, and must be kept.
     if not state.in_attempt:
         state = state.with_restart(announced_members=())
     if checked.error is None:

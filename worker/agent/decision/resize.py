@@ -2,9 +2,13 @@
 
 See ``services/membership/restart/resize_plan.py``.
 
-If the script's packages may read the rank, the agent postpones a drain or a new target until all
-nodes have standbys for their future ranks. It postpones nothing after a signal, a failure or an
-alert.
+A *standby* is a process that imports the script's packages in advance, so that a restart is fast.
+A package may read `RANK` or `WORLD_SIZE` during its import, which makes the standby valid only for
+those values. If a user then drains one of three nodes, the remaining nodes need new standbys.
+
+In such a job, the agent holds back a drain (`DrainRequested`) or a new worker count (`TargetsSet`),
+and training continues until all nodes have their new standbys. Signals, failures and drains that
+an alert has caused are never delayed. The sequence is:
 
 1. The agent holds the event in `Resize.held_events`, and publishes `NodeResizing`.
 2. `ResizePlanned` arrives with the future layout, and the standbys start (stage `importing`).
@@ -48,6 +52,8 @@ def on_event(state: AgentState, received: EventReceived, handle: Handler) -> Age
         case ResizePlanned(run=state.run):
             return _on_planned(state, event, received.now, handle)
         case WorldChanged(status="running") if state.resize.plan is not None:
+            # A new attempt has started, so the plan is obsolete. Empty arguments select standbys
+            # for the current layout.
             cleared = replace(state, resize=replace(state.resize, plan=None))
             return handle(cleared, received).preceded_by(PrepareStandbys(nodes=(), workers=()))
 
@@ -64,7 +70,10 @@ def _may_wait(event: Event) -> bool:
 
 
 def _postpone(state: AgentState, received: EventReceived, handle: Handler) -> AgentDecision:
-    """Postpone an event if it changes the node's workers or follows a postponed event."""
+    """Hold an event if it changes the node's workers.
+
+    While any event is held, later drains and worker counts are held too, to preserve their order.
+    """
     held = (*state.resize.held_events, received)
     before = _future_workers(state, state.resize.held_events, handle)
     after = _future_workers(state, held, handle)
@@ -101,7 +110,10 @@ def on_standbys_checked(state: AgentState, checked: StandbysChecked) -> AgentDec
 
 
 def _end_imports(state: AgentState, now: float) -> AgentDecision:
-    """Stop waiting for the standbys. A joining node makes them its idle processes."""
+    """Stop waiting for the standbys.
+
+    A joining node kills its idle processes, so that the standbys take their place.
+    """
     resize = state.resize
     if resize.plan is None or resize.stage != "importing":
         return AgentDecision(state)

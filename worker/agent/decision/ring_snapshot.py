@@ -55,10 +55,11 @@ def observe(status: RingSaveStatus, event: Event, run: str) -> RingSaveStatus:
 
 
 def _on_restored(status: RingSaveStatus, event: CheckpointRestored) -> RingSaveStatus:
-    """Record a restore.
+    """Record the step from which the workers resume, depending on the source of their state.
 
-    A restore from memory does not show what is on disk. Any other restore without a checkpoint
-    ID means that the script has provided the state itself.
+    - An in-memory snapshot, which does not show what is on disk. `checkpoint_step` is unchanged.
+    - A checkpoint, whose step is known to be on disk.
+    - The script's own state, if the event has no checkpoint ID. That step also counts as saved.
     """
     status = replace(status, committed_step=min(status.committed_step, event.step))
     if event.memory:
@@ -74,6 +75,7 @@ def would_lose_steps(
 ) -> bool:
     """Return whether the snapshot has steps that neither a checkpoint nor another node has."""
     nodes = {member.node for member in world.members}
+    # If the ring continues without this node, its remaining members have the training state.
     is_handed_over = bool(nodes) and node not in nodes
     return snapshot_step > status.checkpoint_step and not is_handed_over
 
@@ -90,6 +92,9 @@ def note_heartbeat(
 
 
 def are_workers_saving(status: RingSaveStatus, workers: Collection[str], now: float) -> bool:
-    """Return whether the workers can save, in which case a saver would only compete with them."""
+    """Return whether the workers are expected to save, so that the agent need not start a saver.
+
+    That is the case if they have recently completed a step, or have all left the training loop.
+    """
     are_training = status.committed_at is not None and now - status.committed_at < _RECENT_STEP
     return are_training or status.finishing.issuperset(workers)

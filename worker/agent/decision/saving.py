@@ -1,5 +1,15 @@
 """Decides when an exiting agent saves the latest snapshot, and how long it waits for the save.
 
+A *snapshot* is a copy of the training state in the node's memory, so it is lost when the agent
+exits. After SIGTERM, the workers normally write a checkpoint at the end of their step. If they
+hang, run a long evaluation, or have crashed, the agent must save the snapshot instead:
+
+1. `on_snapshots_changed` sets `may_be_unsaved`, which keeps the agent from exiting.
+2. Once the agent is exiting, `reconcile` gives the workers time to save, and then returns
+   `SaveSnapshot`. That action does nothing if a checkpoint already contains the snapshot.
+3. `on_save_ended` lets the agent exit, unless the snapshots have changed again. If the deadline
+   passes first, `reconcile` abandons the save.
+
 See "Saving without the script" in docs/design/state.md.
 """
 
@@ -23,9 +33,12 @@ system that hangs.
 def note_event(state: AgentState, event: Event) -> AgentState:
     """Record checkpoint durations, and the events that determine how a snapshot is saved.
 
-    The snapshot is discarded in two cases. After a completed run, ring workers have already saved,
-    and a spare node has no current snapshot. After a worker's failure, the snapshot is not trusted
-    if a resume check has found a difference.
+    The snapshot is discarded in these cases:
+
+    - The run has completed in ring mode, where the workers have already saved the final state.
+    - The run has completed without this node, whose snapshot is therefore outdated.
+    - A worker has made the run fail, and steps that were repeated after an earlier resume gave
+      different results. The snapshot may then derive from an incorrectly restored state.
     """
     saving = state.saving
     match event:
@@ -102,7 +115,11 @@ def _may_workers_save(state: AgentState, exiting_since: float, now: float) -> bo
 
 
 def _deadline(state: AgentState, exiting_since: float) -> float:
-    """Return when to abandon the save. Only a drain or a signal limits it to the grace period."""
+    """Return the time at which to abandon the save.
+
+    A node that is drained or signaled must exit within its grace period. After a run has completed
+    or failed, the much longer `SAVE_TIMEOUT` applies.
+    """
     if state.phase == "draining":
         return exiting_since + state.config.grace
     if state.stop_signal_count:

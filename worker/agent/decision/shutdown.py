@@ -1,6 +1,13 @@
 """Shutdown logic for workers and the agent.
 
-Workers get a grace period to exit, and then receive SIGKILL.
+Workers get a grace period to exit, and then receive SIGKILL. For example, after a stop signal:
+
+1. `leave` sets the agent's phase to `draining`, and `request_exit` marks running workers `ending`.
+2. `enforce_deadlines` kills each worker that exceeds the grace period, and marks it `killed`.
+3. `exit_if_idle` publishes `node.left` and ends the agent once no worker or pending save remains.
+
+At the end of a run, `finish` replaces the first step. All functions are pure: they return the new
+state and the actions that the agent must perform.
 """
 
 from __future__ import annotations
@@ -223,6 +230,7 @@ def _exit_after_outcome(state: AgentState, now: float) -> AgentDecision:
     has_failed = any(record.result == "failed" for record in state.wanted_records)
     has_registered = any(record.ever_registered for record in state.wanted_records)
     if not has_failed and not has_registered:
+        # The scripts exited without ever joining the ring, so there is no training to wait for.
         return _end(replace(state, exit_reason="its scripts exited"), gave_up=state.has_failed)
 
     if state.linger_until is None:
@@ -265,7 +273,7 @@ def _abandon_worker(state: AgentState, record: WorkerRecord, now: float) -> Agen
 
 
 def _end(state: AgentState, *, gave_up: bool = False) -> AgentDecision:
-    """Publish `node.left` and exit. `gave_up` means that failed workers, not a stop, caused it."""
+    """Publish `node.left` and exit. Set `gave_up` if the node leaves because its workers failed."""
     done = state.phase != "draining" and state.exit_code == 0
     left = AgentLeft(
         node=state.node,

@@ -188,7 +188,8 @@ class Resize:
 class Health:
     """The state of the node's health check in restart mode. See `health.py`.
 
-    The generation of a check is that of the latest attempt that had started before it.
+    A check is identified by the generation of the latest attempt (launch of all ranks). If this
+    node causes the failure of attempt 5, it must pass a check with a generation of at least 5.
 
     Attributes:
         latest_attempt: The generation of the job's latest attempt, even if this node is not in it.
@@ -282,8 +283,8 @@ class RestartState:
     """The node's part in the attempts of restart mode. See `ranks.py`.
 
     The node announces its idle processes, starts them as the ranks of an attempt, and later stops
-    them. `attempt_generation` then returns to `NO_ATTEMPT`. The three flags of an attempt keep
-    their values until the next one starts.
+    them. `attempt_generation` then returns to `NO_ATTEMPT`. `are_ranks_stopping`, `attempt_failed`
+    and `has_untrusted_links` keep their values until the next attempt starts.
 
     Attributes:
         announced_members: The processes in the latest `node.ready`.

@@ -52,9 +52,18 @@ class GossipEvent:
 class UpdateHandler:
     """Applies and forwards membership updates, and times out suspected nodes.
 
-    The handler has no timer. It calls `schedule` with each time at which `time_out` or
-    `gossip_round` must run. It calls `degrade` when it has to refute a failure of the local node,
-    because that suggests that the local node is slow.
+    An update is ordered by its *epoch*, which identifies a node's process, then by its
+    *incarnation*, and then by its state. For example, if node B misses a ping, node A spreads
+    "B is suspect, incarnation 0". B refutes this with "B is alive, incarnation 1".
+
+    Args:
+        outbox: Provides the member list, and queues the outgoing packets.
+        now: The current monotonic time.
+        is_synced: Whether the member list is already complete. See `mark_synced`.
+        on_event: Receives the notifications for the agent.
+        schedule: Receives each time at which the caller must run `time_out` and `gossip_round`.
+            The handler has no timer.
+        degrade: Called when the local node refutes its own failure, which suggests that it is slow.
     """
 
     def __init__(
@@ -106,6 +115,7 @@ class UpdateHandler:
         before = self._view.get(update.name)
         is_suspect = update.state == MemberState.SUSPECT
         if is_suspect and before is not None and update.precedence == before.precedence:
+            # The suspicion is already known, but a further node may be confirming it.
             suspicion = self._suspicions.get(update.name)
             if suspicion is not None and suspicion.confirm(update.by):
                 self._broadcast(update, now)

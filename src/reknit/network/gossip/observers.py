@@ -1,14 +1,17 @@
 """Failure detection by observers, as in the Rapid protocol (Suresh et al., 2018).
 
-Nodes are arranged on K hash rings, and each node pings its successor on every ring. Each node
-therefore has K observers. An observer reports a node that has not replied for
-`Preset.silence_timeout` seconds, until a reply arrives.
+Nodes are arranged on K hash rings, and each node pings its successor on every ring. These
+successors are its *subjects*, and each node has K *observers*. An observer reports a subject that
+has not replied for `Preset.silence_timeout` seconds, until a reply arrives.
 
 Two thresholds classify a node: it is *unreachable* if the number of reports reaches the high
 threshold, and *unstable* if it reaches only the low threshold. Membership changes are delayed while
-any node is unstable, so that simultaneous failures are handled together. An observer that is itself
-unreachable or unstable counts as a report. In small jobs, nodes have fewer than K observers, and
-the thresholds are reduced accordingly.
+any node is unstable, so that simultaneous failures are handled together. In small jobs, nodes have
+fewer than K observers, and the thresholds are reduced accordingly.
+
+For example, let K be 5, with thresholds of 2 and 4. If a node fails together with two of its
+observers, it receives only 3 reports and would remain unstable. An observer that is itself
+unreachable or unstable, and has sent no report, therefore counts as having reported the node.
 """
 
 from __future__ import annotations

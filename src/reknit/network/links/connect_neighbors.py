@@ -44,7 +44,8 @@ class MembershipChangedError(ReknitError):
 class Neighbors:
     """A worker's connections to the previous and the next worker in the ring.
 
-    Both are None for a single worker.
+    Call `link` after each membership change, and `close` last. `previous` and `following` are None
+    before `link`, after `close`, and in a ring with a single worker. The caller owns the listener.
 
     Args:
         context: This worker's configuration.
@@ -78,7 +79,9 @@ class Neighbors:
     ) -> None:
         """Close the current links, connect to the next worker, and accept the previous one.
 
-        `without` names the failed workers of this generation, which `members` does not include.
+        `without` names the dead workers that the ring bypasses without a new generation, as during
+        a broker outage. `members` must not include them. Two workers can connect only if they pass
+        the same value of `without`.
         """
         self.close()
         if len(members) == 1:

@@ -6,7 +6,7 @@ interrupts all blocked calls.
 
 Between workers on the same host, large payloads are sent through shared memory, while headers and
 small payloads still use the socket. To avoid copies, the sender can compute a payload in place
-(`reserve`, `send_reserved`), and the receiver can read it in place (`payload`, `release`).
+(`reserve`, `send_reserved`), and the receiver can read it in place (`borrow_payload`, `release`).
 """
 
 from __future__ import annotations
@@ -70,9 +70,11 @@ class Link:
 
     Only one thread at a time may send, and only one may receive. `_cv` protects the queue that the
     caller shares with the sender thread. After `receive_header`, consume the payload with
-    `receive_into`, `receive_payload`, or `payload` and `release`, before reading the next header.
+    `receive_into`, `receive_payload`, or `borrow_payload` and `release`, before reading the next
+    header.
 
-    `abort` makes the link permanently unusable, and `close` also frees its resources.
+    The link owns the socket and the shared-memory segments that it is given. `abort` makes the
+    link permanently unusable, and `close` also frees these resources.
     """
 
     def __init__(

@@ -6,11 +6,17 @@ of the result is::
 
     ((g0 + g1) + g2) + ((g3 + g4) + g5)
 
-The order depends only on the block size, so the result is bitwise identical for any assignment of
-slots to workers. A worker can add the slots of a block as it computes them, and then needs only one
-buffer for that block. If a block is divided among workers, only the owner of its first slot can do
-so, and the partial sum of the *open* block is sent to the next worker together with the total of
-the preceding blocks.
+Floating-point addition is not associative. This order depends only on the block size, so the result
+is bitwise identical for any assignment of slots to workers.
+
+A *term* is a range of slots whose sum is a subexpression of that formula. A worker may add the
+slots of a term as it computes them, and then needs only one buffer for that term. Above, `g3 + g4`
+is a term, but `g2 + g3` and `g4 + g5` are not.
+
+A block is *open* while only some of its slots have been added. If worker A has slots 0 to 3, it
+sends two sums to worker B: the *total* `(g0 + g1) + g2`, and the open block `g3`. B adds `g4` and
+`g5` to the open block, and then adds that block to the total. The first block is never open,
+because its slots are added directly to the total.
 """
 
 from __future__ import annotations
@@ -40,7 +46,7 @@ class SlotSum:
     end: int
     # A flat buffer in host memory. Its gradient sections are unused if `on_device` is set.
     buffer: Buffer
-    # The bytes of the gradient sections, if the transport reduces them there.
+    # The bytes of the gradient sections, if the transport reduces them in device memory.
     on_device: torch.Tensor | None = None
 
     @property
@@ -55,7 +61,7 @@ class Blocks:
 
     # The number of slots per block.
     size: int = 1
-    # The number of slots that contain samples. The last block ends with them.
+    # The number of slots that contain samples. The last block ends there, even if it is not full.
     used: int = sys.maxsize
 
     def is_boundary(self, slot: int) -> bool:
@@ -67,7 +73,11 @@ class Blocks:
         return end > self.size and not self.is_boundary(end)
 
     def can_merge(self, left: range, right: range) -> bool:
-        """Return whether the canonical order adds the sum of `right` directly to `left`'s."""
+        """Return whether the sums of two terms may be added to form a larger term.
+
+        With a block size of 3, a complete block (slots 3-5) may be added to the total (slots 0-2),
+        and a single slot (5) may be added to the preceding slots of its block (3-4).
+        """
         if left.stop != right.start:
             return False
         if self.is_boundary(right.start):
@@ -79,7 +89,7 @@ class Blocks:
         return slots.start == 0 or self.can_merge(slots, range(slots.stop, slots.stop + 1))
 
     def first_term(self, slots: range) -> range:
-        """Return the longest prefix of a nonempty range whose sum is part of the canonical sum."""
+        """Return the longest term at the start of a nonempty range."""
         if slots.start == 0:
             if self.is_open(slots.stop):
                 return range(slots.stop - slots.stop % self.size)
@@ -89,7 +99,10 @@ class Blocks:
         return slots[:1]
 
     def split(self, slots: range) -> tuple[range, ...]:
-        """Divide a range's used slots into the fewest terms of the canonical sum."""
+        """Divide a range's used slots into the fewest terms.
+
+        With a block size of 3, slots 1-7 become the terms 1, 2, 3-5 and 6-7.
+        """
         terms = []
         rest = range(slots.start, min(slots.stop, self.used))
         while rest:
@@ -99,7 +112,7 @@ class Blocks:
         return tuple(terms)
 
     def sum(self, terms: Iterable[tuple[range, T]], add: Callable[[T, T, Target], T]) -> T:
-        """Add consecutive terms whose sum is part of the canonical sum.
+        """Return the sum of consecutive terms that together form a larger term.
 
         See `add` for the arguments.
         """
@@ -118,13 +131,11 @@ class Blocks:
         """Add further terms, and return the new total and the sum of the open block.
 
         Args:
-            total: The sum of the first block and of all complete blocks before the terms, or None
-                if there is none.
-            open_block: The sum of the slots before the terms that are in the same block, unless
-                that is the first one.
+            total: The total of the slots before `terms`, without the open block, or None.
+            open_block: The sum of the open block that `terms` continue, or None.
             terms: Consecutive ranges of slots, each with its sum.
-            add: Adds two values. The left one can be a term, so it must not be overwritten if the
-                terms are kept.
+            add: Called as `add(left, right, target)`, and returns the sum. `left` can be a value
+                from `terms`, so `add` must not overwrite it if the caller still needs that value.
         """
         for slots, value in terms:
             if slots.start < self.size:
