@@ -57,8 +57,14 @@ from .worker_process import WorkerProcess
 class Ranks:
     """Manages the rank processes of one node in restart mode.
 
-    A process passes through `ports.reserve`, `add` (idle), `start` (running the script), optionally
-    `stop`, and `on_exit`. A rank is *attached* once its script uses ``reknit.State``.
+    An *attempt* is one start of the script on all ranks, and is identified by its *generation*.
+    Each attempt uses new processes, for which the agent calls these methods in order:
+
+    1. `ports.reserve` binds a port, and `add` takes ownership of the forked, idle process.
+    2. `start` assigns the ranks, and each process runs the script. A rank is *attached* once its
+       script uses ``reknit.State``.
+    3. `stop` ends a rank early, for example because another rank has failed.
+    4. `on_exit` closes the connections to the process that has exited.
 
     `RankGroup` holds the processes, `RankMessageHandler` handles their control messages, and
     `AttachmentState` keeps what later attempts must know. All methods run on the event loop.
@@ -149,7 +155,11 @@ class Ranks:
                 self._group.send_to_attached(agent_channel.ServerChanged(event))
 
     def _release_superseded(self, checkpoint_generation: int) -> None:
-        """On a spare node, free the snapshots once a later attempt has committed a checkpoint."""
+        """Free this node's snapshots if a later attempt has committed a checkpoint.
+
+        For example, this node ran generation 3 and then became a spare. Its snapshots are obsolete
+        once generation 4, which runs on other nodes, has written a checkpoint.
+        """
         if self._context.mode == "restart" and checkpoint_generation > self._group.generation:
             for name in self._snapshots.paths():
                 self._snapshots.release(name)
@@ -160,6 +170,7 @@ class Ranks:
             return
         if isinstance(event, UsableSizesReported):
             if event.excludes(len(attempt.node_of_rank)):
+                # The script cannot train at this world size, so its signal handler must not save.
                 self._group.use_sigkill_for_stop()
         elif event.is_deferred != attempt.is_resize_deferred:
             attempt.is_resize_deferred = event.is_deferred
@@ -171,7 +182,7 @@ class Ranks:
         return self._group.generation
 
     def use_event_log(self, event_log: str) -> None:
-        """Set the event log on whose behalf the ranks commit checkpoints."""
+        """Pass the ID of the event log to the ranks, which fence their checkpoints with it."""
         self._attachment.use_event_log(event_log)
         self._group.send_to_attached(agent_channel.EventLogReplaced(event_log))
 
@@ -199,7 +210,8 @@ class Ranks:
             world: The membership change that assigns the ranks.
             spec: The event with which the job was submitted.
             keep_ports: Whether to keep the reserved ports bound, so that no TCPStore can listen on
-                them.
+                them. The agent sets this if the ranks would open unauthenticated connections
+                between the hosts of a secured cluster.
 
         Raises:
             UsageError: If the launch options cannot be applied to a rank.

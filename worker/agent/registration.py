@@ -49,11 +49,22 @@ class _Registered:
 class NodeRegistration:
     """Publishes `node.joined`, and reports its position in the log to the reducer.
 
-    `register` publishes the first registration, and waits for its sequence number. If the run is
-    opened again later, `on_event` repeats the registration in two steps, because it cannot wait:
+    The agent awaits `register` once at startup, and then passes every event to `on_event`.
 
-    1. It posts `node.joined`, and dispatches `RegistrationSent` with the position of the opening.
-    2. When the log delivers that `node.joined`, it dispatches `Registered` with its position.
+    The node must register again if the run is resubmitted, for example because the broker has
+    restarted with an empty disk. `on_event` is synchronous and cannot await the new sequence
+    number, so that takes two events:
+
+    1. `JobSubmitted` arrives with the sequence number 1. `on_event` queues `node.joined`, and
+       dispatches `RegistrationSent(1)`, so that the reducer accepts the events that follow.
+    2. That `node.joined` arrives with the number 4. `on_event` dispatches `Registered(4)`, and the
+       reducer announces the node's workers again.
+
+    Args:
+        context: The agent's configuration.
+        will: Publishes `node.left` if the agent dies. It needs the latest sequence number.
+        threads_per_worker: Determines the number of workers that the node reports as its capacity.
+        dispatch: Passes an input to the agent's reducer.
 
     Attributes:
         event_log: The ID of the log of the latest registration. `register` sets it first.
@@ -94,7 +105,7 @@ class NodeRegistration:
         return seq
 
     def on_event(self, bus: Bus, received: Received) -> None:
-        """Register with each event log that opens the run after this agent has started."""
+        """Register again if the run was resubmitted. `register` must have returned."""
         context = self._context
         registered = self._registered
         assert registered is not None

@@ -1,4 +1,4 @@
-"""Runs the saver of ring mode. `decision/saving.py` decides when, as it does in restart mode."""
+"""In ring mode, writes a node's in-memory snapshot as a checkpoint before its agent exits."""
 
 from __future__ import annotations
 
@@ -24,6 +24,14 @@ from .snapshot_store import SnapshotStore
 class RingSaver(Saver):
     """Saves this node's snapshot if neither a checkpoint nor another node has its steps.
 
+    Workers normally write checkpoints themselves, at a step boundary. Suppose that the only node is
+    preempted during a long evaluation, with a checkpoint of step 100 and a snapshot of step 140.
+    The workers reach no step boundary in time, so a separate *saver* process writes the snapshot.
+
+    The agent forwards events and heartbeats to this object, and calls `poll` on each tick. From the
+    results, `decision/saving.py` decides when the agent calls `save`. `Saver` describes the
+    positional arguments.
+
     Args:
         world: Returns the latest membership of the run.
         event_log: Returns the ID of the event log, which fences the commit.
@@ -47,14 +55,14 @@ class RingSaver(Saver):
         self._reported: tuple[int, bool] | None = None  # The last step and activity from `poll`.
 
     def on_event(self, event: Event) -> None:
-        """Follow the checkpoints of the run."""
+        """Track the run's checkpoints, and the run configuration that the saver needs."""
         self._saved = observe(self._saved, event, self._context.run)
         match event:
             case WorkerRegistered(run=self._context.run, node=self._context.node):
                 self._terms = event.terms
 
     def on_heartbeat(self, heartbeat: WorkerHeartbeat, now: float) -> None:
-        """Follow the activity of a local worker."""
+        """Track whether a local worker is still completing steps, and can therefore save."""
         self._saved = note_heartbeat(self._saved, heartbeat, now)
 
     def poll(self, workers: Collection[str], now: float) -> SnapshotsChanged | None:

@@ -33,7 +33,14 @@ ForkSaver = Callable[[Callable[[], None]], Awaitable[ForkServerProcess]]
 
 
 class Saver(abc.ABC):
-    """Starts this node's saver process, and retries it. A subclass determines which nodes write.
+    """Starts the *saver*, a process that writes an in-memory snapshot as a checkpoint.
+
+    Snapshots are lost when the agent exits. If the workers cannot write a checkpoint before then,
+    for example because they hang or have crashed, the agent awaits `save`.
+
+    This class owns the process and retries failed saves. A subclass implements `_try_to_save`,
+    which builds a request and passes it to `_run_process`. With `RingSaver` one node writes alone,
+    and with `GroupSaver` (restart mode) the nodes write together.
 
     Args:
         context: The agent's configuration.
@@ -60,9 +67,10 @@ class Saver(abc.ABC):
         self._has_given_up = False
 
     def on_event(self, event: Event) -> None:  # noqa: B027
-        """Observe an event.
+        """Observe an event of the job.
 
-        Ranks report their saves to the agent directly, so only ring mode needs observations.
+        Only `RingSaver` overrides this method, `on_heartbeat` and `poll`. In restart mode, the
+        ranks report their saves directly to the agent.
         """
 
     def on_heartbeat(self, heartbeat: WorkerHeartbeat, now: float) -> None:  # noqa: B027
@@ -75,8 +83,13 @@ class Saver(abc.ABC):
     async def save(self, *, after_failure: bool) -> str | None:
         """Make sure that a checkpoint has the latest complete snapshot.
 
-        Returns the reason if that has failed. After one such failure, later calls start no further
-        attempt, so None means only that there is no new failure to report.
+        Args:
+            after_failure: Whether a rank has made the run fail. The snapshot may contain the cause.
+
+        Returns:
+            The error message if the save has failed despite the retries, and otherwise None. After
+            such a failure, later calls do not try again, so None does not prove that a checkpoint
+            exists.
         """
         started_at = time.monotonic()
         while (problem := await self._try_to_save(after_failure=after_failure)) is not None:

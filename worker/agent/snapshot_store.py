@@ -40,8 +40,12 @@ class SnapshotStore:
     """Keeps snapshots of the training state in the agent, so that they outlive the workers.
 
     Each snapshot is an anonymous shared memory file. The kernel frees it when the agent and the
-    workers have exited. In restart mode, each rank creates its own files. In ring mode, all workers
-    of the node share two files.
+    workers have exited.
+
+    In restart mode, each rank creates its files and sends their descriptors to the agent, which
+    calls `hold`. After a restart, the new ranks open local files through `paths`, and fetch other
+    nodes' files from the server that `listen` starts. In ring mode, all workers of the node share
+    the two files that `ensure_shared_files` creates.
 
     The event loop and the threads that serve other nodes both use the files, so `_lock` guards
     `_files`.

@@ -35,7 +35,20 @@ _STANDBY_CHECK_SECONDS = 1.0
 
 
 class StandbyDriver:
-    """Selects the standbys that the node will need, and reports when they are ready."""
+    """Selects the standbys that the node will need, and reports when they are ready.
+
+    A *standby* is an idle process that has already imported the script's packages, so that it can
+    replace a worker quickly. The agent runs `maintain` as a background task. In restart mode, it
+    also calls `record_imports` before it starts the ranks, and `prepare` before a planned resize.
+
+    Args:
+        context: The agent's configuration.
+        standbys: Owns the standby processes. `maintain` closes it before returning.
+        ranks: Computes the environment variables of each rank.
+        workers: The node's worker processes.
+        forkserver: Forks new processes, which inherit the modules that it has imported.
+        dispatch: Passes an input to the agent's reducer.
+    """
 
     def __init__(
         self,
@@ -57,7 +70,8 @@ class StandbyDriver:
     async def maintain(self, get_state: Callable[[], AgentState], reporter: NodeReporter) -> None:
         """Keep the standbys up to date until the agent starts to exit.
 
-        This is not part of a tick, because a fork may wait for an import of torch.
+        This runs as a separate task because a fork may wait for an import of torch, which must not
+        delay the agent's periodic tick.
         """
         total = self._context.memory_bytes or total_memory()
 
@@ -79,7 +93,11 @@ class StandbyDriver:
         self._standbys.close()
 
     def _are_idle_processes_outdated(self) -> bool:
-        """Return whether a new process would inherit other modules than the idle ones have."""
+        """Return whether a new process would inherit different modules than the idle processes.
+
+        For example, a spare node forks its idle processes before another node reports that the
+        script imports torch. The reducer replaces them once a forkserver has imported torch.
+        """
         shared = self._standbys.shared_modules
         is_outdated = any(process.shared != shared for process in self._workers.forked.values())
         return is_outdated and self._forkserver.is_ready(shared)

@@ -25,9 +25,7 @@ from .import_records import ImportRecords, Recording, StandbyRole
 from .worker_process import ForkedProcess
 
 _RETRY_SECONDS = 5.0
-"""Seconds until a standby that has died is replaced, because whatever killed it may still be at
-work.
-"""
+"""Seconds before a dead standby is replaced. The cause, such as low memory, may persist."""
 
 
 @dataclasses.dataclass(slots=True)
@@ -94,8 +92,8 @@ class _ScriptImports:
         """Publish the record, if this node should, once the given workers have started up."""
         if not self._should_publish or self._has_published:
             return
-        # All nodes keep only what the published records have in common, so an incomplete one would
-        # last for the run.
+        # Nodes preload only the intersection of all published records. A module that is missing
+        # from an incomplete record would therefore stay excluded.
         if not roles or not self.records.have_started_up(roles):
             return
         common = self.records.common()
@@ -135,12 +133,16 @@ class _ScriptImports:
 class Standbys:
     """The standby processes of one node.
 
-    Each worker's standby is prepared for the role that the worker has now, or for one that
-    :meth:`plan_roles` has named.
+    A standby is an idle process that has already imported the script's packages. Packages may read
+    variables such as ``RANK`` on import, so each standby is prepared for a *role*: the variables,
+    device and CPUs of one worker. The agent calls these methods, all on its event loop:
 
-    A standby is an idle process that has already imported the script's packages. The agent calls
-    :meth:`start_recording` when a script starts, :meth:`maintain` periodically, and :meth:`take`
-    instead of forking a replacement. All methods run on its event loop.
+    1. :meth:`start_recording` when a worker starts the script, to receive that worker's imports.
+    2. :meth:`maintain` periodically. Once the workers have started up, it forks their standbys.
+    3. :meth:`take` when a worker needs a new process. The caller then owns the standby.
+
+    A standby normally has its worker's current role. Before a planned resize from 4 to 6 ranks,
+    :meth:`plan_roles` requests standbys with ``WORLD_SIZE=6`` instead.
 
     :attr:`status` alternates between ``preparing`` and ``ready``. ``off`` is final: preloading is
     disabled, memory has run low, or :meth:`close` was called.
@@ -174,10 +176,10 @@ class Standbys:
     @property
     def shared_modules(self) -> tuple[str, ...]:
         """The modules that a new process may inherit from its forkserver."""
-        # Ring mode's base forkserver has them.
+        # In ring mode, the default forkserver has already imported these modules.
         if self._context.mode == "ring" or not self._context.preload:
             return ()
-        # Libraries size their thread pools when they are loaded.
+        # Libraries size their thread pools on import, which must therefore follow the CPU binding.
         if self._context.ranks.numa_binding != "off":
             return ()
         common = self._imports.records.common()
@@ -187,7 +189,7 @@ class Standbys:
 
     @property
     def depends_on_rank(self) -> bool:
-        """Whether a change of the ranks slows a restart down without :meth:`plan_roles`."""
+        """Whether a preloaded package may read ``RANK``, so that a resize needs new standbys."""
         common = self._imports.records.common()
         if self._status == "off" or common is None:
             return False
@@ -239,9 +241,10 @@ class Standbys:
     def take(self, worker: str, device: int | None) -> ForkedProcess | None:
         """Hand over a worker's standby, even if it is still importing.
 
-        A ring worker must keep its ``device``.
+        Returns None if the worker has no live standby, or if the standby was prepared for a
+        different ``device``. Restart mode passes None, which matches any device.
         """
-        # The next standby must not slow down this start.
+        # Without a role, `maintain` forks no new standby that would slow down the worker's start.
         self._roles.pop(worker, None)
         if self._planned_roles is not None:
             self._planned_roles = {

@@ -57,6 +57,21 @@ class LaunchCallbacks:
 class WorkerLauncher:
     """Provides each worker with a process. All methods run on the agent's event loop.
 
+    The agent runs `fork` as a task for each `Fork` action of its reducer. `fork` activates the
+    worker's standby or forks a new process, and passes it to `agent.monitor`. A ring worker then
+    runs the script immediately. In restart mode, the process stays idle until `Ranks.start`.
+
+    Args:
+        context: The agent's configuration.
+        forkserver: Has imported the modules that new processes inherit.
+        factory: Performs the forks. Its `*_locked` methods require `factory.lock`.
+        workers: The node's workers, whose orphaned children must exit before a replacement starts.
+        ranks: Receives each new process in restart mode.
+        snapshots: Provides the snapshot files of ring workers.
+        publisher: Starts the trace of a ring worker's startup.
+        threads_per_worker: The number of intra-op threads.
+        agent: The callbacks into the agent.
+
     Attributes:
         standbys: The processes that are forked in advance, so that a worker starts faster.
     """
@@ -98,17 +113,21 @@ class WorkerLauncher:
         if listener is None:
             return
         context = self._context
-        is_seeded = context.seed >= 0  # Seeding imports torch before the recording starts.
+        # The store is forked from a forkserver with torch, which normally starts when a rank
+        # reports that it is importing torch. No rank reports that if seeding has imported torch
+        # before the script, or if preloading is disabled.
+        is_seeded = context.seed >= 0
         is_unrecorded = not context.preload and not context.ranks.no_python
         if is_seeded or is_unrecorded:
-            self._start_shared_forkserver(TORCH)  # No recorder will see the import of torch.
+            self._start_shared_forkserver(TORCH)
         self._factory.start_store(listener, on_error)
 
     async def fork(self, action: Fork) -> None:
         """Create a worker's process, and dispatch `Forked` or `ForkFailed`."""
         worker = action.worker
         is_rank = self._context.mode != "ring"
-        # In restart mode, the process may get the device of any previous rank.
+        # A dead worker's children may still hold its GPU. A ring worker waits only for those of its
+        # predecessor. A rank may get any device, so it passes None to wait for all orphans.
         predecessor = None if is_rank else worker
         if orphans := await self._workers.orphan_killer.wait_for_exit(predecessor):
             reason = f"PID {min(orphans)} may still hold its device"
@@ -176,7 +195,7 @@ class WorkerLauncher:
         )
 
     def _standby_spec(self, worker: str, role: StandbyRole, plan: StandbyPlan) -> WorkerSpec:
-        """Describe a worker's first process. The activation supplies the actual counters."""
+        """Return a standby's spec. Its activation replaces the fork count and the incarnation."""
         action = Fork(worker, fork_count=0, last_incarnation=0, device=role.device)
         return replace(self._worker_spec(action, incarnation=0), standby=plan)
 

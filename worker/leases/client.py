@@ -42,9 +42,13 @@ class LeaseClient:
     """Requests the shards of one lease from the shards service, and reports their results.
 
     The script's thread alternates between :meth:`take` and :meth:`finish`, and then calls
-    :meth:`close`. :meth:`release_shards` follows after a short delay, or earlier through
-    ``session.leases``. The bus thread runs ``_on_event`` and ``_tick``, so ``_condition``
-    guards all mutable fields.
+    :meth:`close`. The bus thread runs ``_on_event`` and ``_tick``, so ``_condition`` guards all
+    mutable fields.
+
+    :meth:`close` does not release unfinished shards. If the script raises an exception in shard 7,
+    the service must receive the failure report while this worker still holds shard 7, to count the
+    failure against that shard. :meth:`release_shards` therefore runs after a short delay, or when
+    the script opens its next lease or closes its session.
 
     Args:
         session: The session, which has the connection to the broker.
@@ -164,7 +168,7 @@ class LeaseClient:
                 self._publish(ShardProgress(), left=True)
 
     def _publish(self, report: ShardProgress | None, *, left: bool = False) -> None:
-        """Publish the buffered results, followed by the report. ``None`` means none is due."""
+        """Publish the buffered results and then ``report``. Do nothing if ``report`` is None."""
         if report is None:
             return
 
@@ -185,11 +189,7 @@ class LeaseClient:
         self._bus.post(context.job, event)
 
     def _tick(self) -> None:
-        """Report progress periodically, and release unfinished shards after the iteration ends.
-
-        The shards are returned after a delay. If the script has raised an exception, its failure
-        report must arrive first, so that the failure is attributed to the shard.
-        """
+        """Report progress periodically, and release unfinished shards shortly after `close`."""
         with self._condition:
             if self._closed_at is None:
                 self._publish(self._queue.report(time.monotonic()))

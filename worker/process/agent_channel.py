@@ -158,7 +158,11 @@ class Attached(msgspec.Struct, frozen=True, tag=True):
     snapshot_spares: tuple[tuple[str, str], ...] = ()
 
     def with_history(self, history: History) -> Attached:
-        """Return a copy with a new history, without the progress that its rollback abandons."""
+        """Return a copy with a new history of rollbacks and skipped steps.
+
+        After a rollback from step 900 to step 500, `reached_step` is 500, and a checkpoint of the
+        abandoned step 800 no longer counts as `latest_checkpoint`.
+        """
         attached = msgspec.structs.replace(self, history=history)
         if history.rollback is None:
             return attached
@@ -221,15 +225,15 @@ class CheckpointEnded(msgspec.Struct, frozen=True, tag=True):
 
 
 class ReplicationChanged(msgspec.Struct, frozen=True, tag=True):
-    """To the agent: why the rank's snapshots do not reach another node, or None if they do."""
+    """To the agent: copying the rank's snapshots to another node has failed or works again."""
 
-    error: str | None
+    error: str | None  # None if it works again.
 
 
 class ResultChanged(msgspec.Struct, frozen=True, tag=True):
-    """To the agent: why the job would lack its final checkpoint if the rank exited now, or None."""
+    """To the agent: whether the job would lack its final checkpoint if the rank exited now."""
 
-    error: str | None
+    error: str | None  # Why that checkpoint is not durable. None clears an earlier error.
 
 
 class ResumeCompared(msgspec.Struct, frozen=True, tag=True):
@@ -285,7 +289,7 @@ class Looping(msgspec.Struct, frozen=True, tag=True):
     """To the agent: whether the rank is in ``state.loop()``, where it can save before it stops."""
 
     looping: bool
-    # SIGTERM would end the rank immediately, if `State` did not defer that signal.
+    # The script has no SIGTERM handler, so `State` has installed one that defers the signal.
     replaces_sigterm: bool = False
     # The rank has left the loop with a deferred SIGTERM, which the agent sends again.
     sigterm_pending: bool = False

@@ -1,5 +1,9 @@
 """Process-wide access to the session, for signal handlers and failure reports.
 
+A *session* connects a ring-mode worker to its job. ``reknit.join()`` creates a ``Session``, and a
+script that only uses ``reknit.lease()`` gets a ``LeaseSession``. The flags in this module outlive
+the session, because they determine the worker's exit code and its response to a late SIGTERM.
+
 This module does not import torch.
 """
 

@@ -1,7 +1,9 @@
 """Snapshots the source of the script and the user's modules, so that all workers run the same code.
 
-The node's first worker calls `save_loaded` when the script reaches its training loop. A later
-worker calls `activate` before the script starts.
+Suppose that a user edits `model.py` during a run, and a worker then crashes. Its replacement must
+run the original code, like the surviving workers. The node's first worker therefore calls
+`save_loaded` when the script reaches its training loop, and a later worker calls `activate` before
+the script starts.
 
 A module is the user's if its file belongs neither to the standard library nor to an installed
 package.

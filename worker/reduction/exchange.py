@@ -1,5 +1,8 @@
 """Agrees with the other workers on the reduction servers to use, and transfers chunks through them.
 
+A reduction server receives a part of every worker's gradients, and returns the sum. Each worker
+makes these calls for one all-reduce:
+
     exchange.agree(slots, workload)                     # On all workers together.
     transfer = exchange.start(chunks, blocks, result)   # If `exchange.shares` is not empty.
     transfer.upload(chunk, terms)                       # For each chunk, in order.
@@ -10,8 +13,11 @@
 The caller then adds `transfer.chunks_of(failed)` again, through the remaining servers or without
 any.
 
-A *term* is the sum of some consecutive slots, which a worker uploads as one operand. A *round* is
-one server's share of a transfer: it adds the terms of each of its chunks, and returns the sums.
+A *slot* is the index of a micro-batch in a step, and a *chunk* is a byte range of the gradient
+buffer. A *term* is the summed gradient of consecutive slots, which a worker uploads as one operand.
+A *round* is one server's part of a transfer. For example, two workers own the slots 0-1 and 2-3,
+and two equally fast servers divide 64 chunks. With blocks of two slots, each round has 32 chunks,
+and adds two terms for each chunk.
 """
 
 from __future__ import annotations
@@ -87,6 +93,9 @@ class _WorkerGroup:
 
 class ServerTransfer:
     """The chunks of one buffer on their way through the reduction servers.
+
+    `ServerExchange.start` creates the transfer, and calls `begin` for each server. The caller then
+    calls `upload` for each chunk in order and, if `role.downloads` is set, `wait` for each chunk.
 
     Attributes:
         chunks: The chunks, in the order in which they must be uploaded.
@@ -234,7 +243,7 @@ class _Bandwidths:
     def _probe_server(self, server: str, zeros: Buffer, size: int) -> bool:
         """Add the first `size` bytes of `zeros` through a server.
 
-        They are both the terms and the sums.
+        The sums overwrite the uploaded buffer, which is safe because both contain only zeros.
         """
         shape = Shape((Section("f4", 0, size),))
         chunks = shape.chunks(plan.chunk_size(size, [None]))
@@ -256,8 +265,8 @@ class ServerExchange:
 
     Args:
         context: The worker's configuration.
-        pool: The connections to the servers.
-        report: Publishes a new choice. Only the first worker calls it.
+        pool: The connections to the servers. :meth:`close` closes it.
+        report: Publishes a new selection of servers. Only rank 0 calls it.
     """
 
     def __init__(
@@ -268,9 +277,8 @@ class ServerExchange:
         self._report = report
         self._automatic = context.reduction == "auto"
         self._current_group: _WorkerGroup | None = None  # Set by `use`.
-        self._current_agreement: _OfferAgreement | None = (
-            None  # Set by `agree`, and reset by `use`.
-        )
+        # Set by `agree`, and reset by `use`.
+        self._current_agreement: _OfferAgreement | None = None
         # Whether an agreement is due regardless of the connections.
         self._needs_agreement = not self._automatic
         self._bandwidths = _Bandwidths(self._start_probe)

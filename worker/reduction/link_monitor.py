@@ -25,7 +25,16 @@ _POLL_INTERVAL = 0.05
 
 
 class LinkMonitor:
-    """Waits for a condition or a call, unless a ring link closes or the membership changes."""
+    """Waits for a condition or a call, unless a ring link closes or the membership changes.
+
+    Create one monitor for each ring, and `close` it when the ring is rebuilt. The monitor neither
+    reads nor closes the links. Only one thread may wait at a time.
+
+    Args:
+        previous: The link from the previous worker, or None without a ring neighbor.
+        following: The link to the next worker, or None without a ring neighbor.
+        interrupted: Returns whether the membership has changed.
+    """
 
     def __init__(
         self, previous: Link | None, following: Link | None, interrupted: Callable[[], bool]
@@ -90,7 +99,11 @@ class LinkMonitor:
     def wait_until(self, condition: Callable[[], bool], seconds: float | None = None) -> bool:
         """Wait until `condition` is true, or return False after `seconds`.
 
-        Raises an error if the ring breaks.
+        The thread that makes the condition true should call `wake`.
+
+        Raises:
+            LinkBroken: If a ring link has closed.
+            MembershipChangedError: If the membership has changed.
         """
         deadline = math.inf if seconds is None else time.monotonic() + seconds
         while not condition():

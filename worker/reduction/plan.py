@@ -1,7 +1,15 @@
 """Decides whether the workers use reduction servers, and what each worker and server does.
 
-All functions are pure. Every worker calls them with the same offers, so all workers get the same
-plan.
+A reduction server receives some chunks (byte ranges) of every worker's gradients, and returns their
+sums. The workers all-gather one `WorkerOffer` each, and then plan in three stages:
+
+1. `candidates` selects the servers whose bandwidth the workers measure.
+2. `choose` divides the chunks in proportion to that bandwidth, so servers with 3 GB/s and 1 GB/s
+   get 75% and 25%. It selects no server unless that is predicted to speed up the all-reduce.
+3. `assign` maps each chunk to a server, and `roles` determines which workers upload and download.
+
+All functions are pure, so all workers derive the same plan from the same offers. A *slot* is the
+index of a micro-batch in a step, and a *term* is the summed gradient of consecutive slots.
 """
 
 from __future__ import annotations
@@ -36,9 +44,9 @@ _CHUNK_SECONDS = 0.002
 _MIN_SLOW_CHUNK = 16 << 10
 # One chunk is uploaded while the sum of the previous one returns.
 _MIN_WINDOW = 2
-# In chunks, while the bandwidth is unknown.
+# The window in chunks while the bandwidth is unknown. See `window`.
 _PROBE_WINDOW = 4
-# Several round trips in a data center.
+# A window holds this many seconds of data, which covers several round trips in a data center.
 _WINDOW_SECONDS = 0.01
 
 
@@ -112,10 +120,11 @@ class TransferRole:
     Each range is a term: the sum of these slots.
     """
 
+    # The terms that this worker sends to the servers.
     uploads: tuple[range, ...] = ()
-    # From the previous worker on this node.
+    # The partial sums that it receives from the previous worker on its node.
     incoming: tuple[range, ...] = ()
-    # To the next worker on this node.
+    # The partial sums that it sends to the next worker on its node.
     outgoing: tuple[range, ...] = ()
     # Whether the sums come from the servers, and not from the previous worker.
     downloads: bool = False
@@ -140,7 +149,7 @@ class Candidates:
     """The servers whose bandwidth is worth measuring."""
 
     servers: Sequence[str] = ()
-    obstacle: str | None = None  # Why there are none.
+    obstacle: str | None = None  # The reason, if `servers` is empty.
 
 
 def roles(offers: Sequence[WorkerOffer], blocks: Blocks, *, in_ring: bool) -> list[TransferRole]:

@@ -2,7 +2,7 @@
 
 Background threads open the connections and reopen them after a failure, so a training step never
 waits for a server to respond to a handshake. A server counts as failed if its connection closes or
-stays silent. No service decides that.
+delivers no data for `SILENCE_TIMEOUT` seconds. Each worker detects that by itself.
 """
 
 from __future__ import annotations
@@ -168,7 +168,12 @@ class ServerConnection:
 
 
 class ServerPool:
-    """Keeps a connection to each reduction server that has been offered to the run."""
+    """Keeps a connection to each reduction server that has been offered to the run.
+
+    `on_event` starts one thread for each server that joins. That thread owns the socket, and
+    reconnects until the server leaves or `close` is called. The all-reduce borrows the open
+    connections from `usable`. All methods are thread-safe.
+    """
 
     def __init__(self, context: WorkerContext) -> None:
         self._wake: Callable[[], None] = lambda: None

@@ -31,8 +31,12 @@ class _RecorderStatus(enum.Enum):
 class FlightRecorder:
     """Reads torch's flight recorder once a process group exists, and reports if that fails.
 
-    The first failed read disables it permanently. From then on, the methods that read the recorder
-    return ``None`` or an empty result.
+    The flight recorder is torch's log of recent collectives. The rank's reporting thread reads
+    :meth:`counters` several times per second, and passes the result to the methods that interpret
+    it. It calls the much slower :meth:`pending` only if the counters have stopped changing.
+
+    The recorder is a private API of torch, so the first failed read disables this object. From then
+    on, the methods that read the recorder return ``None`` or an empty result.
 
     Args:
         agent: The socket to the agent.
@@ -86,9 +90,9 @@ class FlightRecorder:
         return not any(group.unobservable_backends for group in self._groups)
 
     def members(self, name: str) -> tuple[int, ...] | None:
-        """Return a process group's ranks for ``Stall.members``, where None means any rank.
+        """Return a process group's ranks, for ``Stall.members``.
 
-        That applies both to an unknown group and to one that has all ranks.
+        Returns None if the group is unknown or contains all ranks.
         """
         all_ranks = next((group.ranks for group in self._groups if group.is_default), None)
         for group in self._groups:

@@ -1,4 +1,13 @@
-"""The entry point of a rank process, which waits for its rank and runs the script like torchrun."""
+"""The entry point of a rank process, which waits for its rank and runs the script like torchrun.
+
+The agent forks the process before the ranks are assigned. It reaches `_start` in one of three ways:
+
+- A plain process waits for the ``Start`` message, and sets variables such as ``RANK`` from it.
+- A *standby* first imports the script's packages, with the variables of the rank that it expects.
+  It then continues like a plain process.
+- If a standby is assigned different variables, its packages may have cached the wrong values. It
+  then executes a new interpreter, which enters at `continue_after_exec`.
+"""
 
 from __future__ import annotations
 
@@ -125,7 +134,10 @@ class _ActivatedStandby:
         return all(assigned.get(name) == value for name, value in self.expected.items())
 
     def missing_variables(self, assigned: Mapping[str, str]) -> dict[str, str]:
-        """Return the variables to set. An import's changes to the expected ones must persist."""
+        """Return the assigned variables that the standby did not set before its imports.
+
+        Setting the remaining variables again would undo any change that a package has made to them.
+        """
         return {name: value for name, value in assigned.items() if self.expected.get(name) != value}
 
 
@@ -184,7 +196,7 @@ def _wait_for_start(agent: socket.socket) -> agent_channel.Start:
 def _create_log_directory(environment: Mapping[str, str]) -> None:
     """Create the directory of this rank's error file.
 
-    The agent does not, because it must not wait for a disk.
+    The agent leaves this to the rank, because a slow disk must not block the agent's event loop.
     """
     if error_file := environment.get("TORCHELASTIC_ERROR_FILE"):
         # The agent receives errors through its channel, so the rank can train without it.

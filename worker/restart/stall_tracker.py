@@ -27,10 +27,14 @@ class _Activity(NamedTuple):
 
 
 class StallTracker:
-    """Classifies a rank's waits. All methods describe the latest call of :meth:`observe`.
+    """Determines whether a rank is stalled, from its collective counters and its Python stack.
 
     A rank is *stalled* if its collectives have not advanced for ``stall_after`` seconds, or for
-    half of torch's shortest timeout. ``Stall`` defines the flags of the result.
+    half of torch's shortest timeout. For example, if rank 1 hangs in its data loader, rank 0
+    reports a ``Stall`` that names its all-reduce, and rank 1 reports one without a collective.
+
+    The reporting thread calls :meth:`observe` every ``OBSERVATION_INTERVAL`` seconds. The other
+    methods describe the latest observation, and must not be called before the first one.
     """
 
     def __init__(self, recorder: FlightRecorder, stall_after: float) -> None:
@@ -96,7 +100,11 @@ class StallTracker:
         return Stall(seconds=seconds, starting=not self._has_started_to_connect)
 
     def short_stall(self, now: float, counters: list[dict[str, Any]]) -> Stall | None:
-        """Describe a stall without the slow lookup, in case another rank has a shorter timeout.
+        """Describe a stall that may still be too short for :meth:`stall` to report.
+
+        A rank with a shorter timeout may fail before this rank reports a stall, and the diagnosis
+        then needs this rank's state. Healthy ranks also pause this briefly, so this method avoids
+        the slow ``FlightRecorder.pending``.
 
         Each wait is marked as ``open_ended``, because it is too short to indicate a hang, and an
         unidentified operation could be a ``recv``.
@@ -131,7 +139,7 @@ class StallTracker:
         )
 
     def waits_in_collective(self, counters: list[dict[str, Any]]) -> bool:
-        """Return whether the rank waits in a collective. This may need the slow lookup."""
+        """Return whether the rank waits in a collective. This may read the recorder's entries."""
         if self._latest.initializing:
             return True
         if self._call is not None and self._call.is_collective:

@@ -39,6 +39,10 @@ class WaitSampler:
     A *gap* is the time between two collectives. An unusually long gap, such as an evaluation, is a
     *pause*. Once a gap has become a pause, its whole duration counts as paused.
 
+    For example, a rank alternates between 0.8 s of computation and 0.2 s in an all-reduce, so it
+    waits for 20% of each window. A straggler waits less than its peers, because it reaches each
+    collective last. A single gap of 5 s is far above the median of 0.8 s, and counts as a pause.
+
     Attributes:
         waits: The latest windows, or ``None`` until there are enough of them.
     """

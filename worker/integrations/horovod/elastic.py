@@ -1,4 +1,21 @@
-"""The API of ``horovod.torch.elastic``. A commit is one iteration of a ``reknit.State`` loop."""
+"""Implements ``horovod.torch.elastic`` with ``reknit.State``.
+
+A Horovod script looks like this::
+
+    @hvd.elastic.run
+    def train(state):
+        while state.step < 1000:
+            train_one_step()
+            state.step += 1
+            state.commit()
+
+
+    train(hvd.elastic.TorchState(model, optimizer, step=0))
+
+The decorated (*elastic*) function runs inside an endless ``State`` loop. Each ``commit()`` advances
+that loop by one iteration, which takes a snapshot. After a failure, the script restarts from its
+first line, and the loop restores the latest commit before ``train`` runs.
+"""
 
 from __future__ import annotations
 
@@ -146,7 +163,11 @@ class TorchState:
         return has_entered
 
     def _check_result_is_known(self) -> None:
-        """Raise ``StateError`` if the skipped call had returned something other than ``None``."""
+        """Raise ``StateError`` if the skipped call had returned something other than ``None``.
+
+        Suppose that a script runs ``lr = warm_up(state)``, and then fails in ``train(state, lr)``.
+        The restart skips ``warm_up``, so the script would silently continue with ``lr=None``.
+        """
         returned = self._state.elastic_returned
         if self._calls <= len(returned) and returned[self._calls - 1]:
             raise StateError(

@@ -21,7 +21,7 @@ from . import _compat
 
 @dataclasses.dataclass(frozen=True)
 class BatchUnits:
-    """The two sizes of a batch.
+    """Converts between planned batches and batches at the current world size.
 
     Attributes:
         run_plan: The world size and the batch settings that define the steps of the run.
@@ -32,7 +32,11 @@ class BatchUnits:
     script_plan: BatchPlan
 
     def is_converted_by_script(self, name: str) -> bool:
-        """Return whether the script has adapted a setting to the world size by itself."""
+        """Return whether the script has adapted a setting to the world size by itself.
+
+        For example, a script keeps its global batch with ``accumulate_grad_batches=8 // ranks``,
+        and passes ``limit_train_batches=400 // ranks``. That limit must not be converted again.
+        """
         adapts = self.script_plan.global_batch_size == self.run_plan.global_batch_size
         has_changed = self.script_plan.batch_counts.get(name) != self.run_plan.batch_counts.get(
             name
@@ -58,7 +62,10 @@ class BatchUnits:
 
 @dataclasses.dataclass(frozen=True)
 class ValidationSchedule:
-    """Validates after the same samples at any world size. Both numbers count planned batches."""
+    """Validates after the same samples at any world size.
+
+    ``interval`` and ``epoch_length`` count planned batches. An unknown length is None.
+    """
 
     units: BatchUnits
     interval: int
@@ -67,6 +74,7 @@ class ValidationSchedule:
     def apply(self, trainer: Any) -> None:
         """Make Lightning validate after the next batch if it completes an interval's samples."""
         started = _compat.started_batches(trainer)
+        # With `check_val_every_n_epoch=None`, Lightning counts the interval across epochs.
         spans_epochs = trainer.check_val_every_n_epoch is None
         epoch_length = None
         if math.isfinite(trainer.num_training_batches):

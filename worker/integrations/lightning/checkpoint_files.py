@@ -24,8 +24,13 @@ passes no path.
 class CheckpointFiles:
     """Tracks which checkpoint files exist at the current step.
 
-    A failed attempt may have written files after the snapshot. ``ModelCheckpoint`` must overwrite
-    these files when it repeats the saves, instead of appending ``-v1`` to their names.
+    Suppose that a run takes a snapshot at step 90, writes ``step=100.ckpt``, and fails. The resumed
+    run repeats step 100, where ``ModelCheckpoint`` would find that file and write
+    ``step=100-v1.ckpt``. To prevent this, the snapshot includes the paths that existed at step 90,
+    and a resumed callback's ``file_exists`` consults those paths instead of the disk.
+
+    Each ``fit`` creates an instance, and calls :meth:`install` during its setup. :meth:`read` runs
+    for each snapshot, and :meth:`load` on a resume.
 
     Args:
         trainer: The ``Trainer``, before ``fit`` has chosen the directories.
@@ -88,7 +93,11 @@ class CheckpointFiles:
                 setattr(callback, name, value)
 
     def is_latest(self, path: str) -> bool:
-        """Return whether a file is ``last.ckpt`` or the newest in a directory of the Trainer."""
+        """Return whether a file is ``last.ckpt`` or the newest in a directory of the Trainer.
+
+        A script that passes such a file as ``ckpt_path`` intends to continue the run, so reknit may
+        resume from its saved state instead. An older file may be a deliberate rollback.
+        """
         filesystem, local = url_to_fs(path)
         if not self._is_in_own_directory(local) or not filesystem.exists(local):
             return False

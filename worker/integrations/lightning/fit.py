@@ -109,7 +109,7 @@ class Fit:
         self._declared_world_size = declared_world_size
         self._files = CheckpointFiles(trainer)
         self._logs = CsvLogs(trainer, lambda: self._phase is _Phase.RESUMING)
-        # A property of the run, which Lightning's setup needs before the resume can start.
+        # Set by `_setup_environment`, because the setup needs it before `_loops` exists.
         self._has_saved_state = False
         # The sampler's epoch when the loader was opened. See `prefetched_sampler`.
         self._sampler_epoch: int | None = None

@@ -1,6 +1,16 @@
 """Converts the settings of a ``Trainer`` that count batches to the current world size.
 
-See docs/design/resizing.md. `batch_units` defines *planned* batches, with an example.
+A run's *planned* world size is the size for which its batch settings were written. Suppose that a
+run of 4 ranks continues on 2. A batch of all ranks now has half as many samples, so each setting
+that counts batches must double::
+
+                              4 ranks (planned)   2 ranks
+    accumulate_grad_batches   2                   4
+    limit_train_batches       100                 200
+    batches per validation    10                  20
+
+Some scripts cannot be converted, such as those with manual optimization. The ranks then report
+which world sizes are usable. See `batch_units` and docs/design/resizing.md.
 """
 
 from __future__ import annotations
@@ -53,7 +63,7 @@ class _Override:
 
 
 class BatchSettings:
-    """Keeps the samples of each optimizer step during one call of ``fit``.
+    """Overrides a Trainer's settings during one ``fit``, so that each step keeps its samples.
 
     :meth:`estimate_accumulation` runs before the ``setup`` hooks, and :meth:`adapt_to` for each new
     training loader. Both override settings of the Trainer. :meth:`check_accumulation` and
@@ -72,17 +82,17 @@ class BatchSettings:
         self._trainer = trainer
         self._handle = handle
         self._declared_world_size = declared_world_size
-        # It holds an estimate until the first loader exists, and then the final value.
+        # The accumulation is an estimate until the first loader exists.
         self._accumulation = _Override(trainer, _ACCUMULATION)
-        # It lasts until the next loader.
+        # The batch limit is computed again for each new loader.
         self._batch_limit = _Override(trainer, _LIMIT_TRAIN_BATCHES)
-        # It lasts until the end of `creating_loader`.
+        # The validation interval is overridden only inside `creating_loader`.
         self._validation_interval = _Override(trainer, _VAL_CHECK_INTERVAL)
         self._validation: ValidationSchedule | None = None  # None if Lightning's own is correct.
         self._expected_accumulation: int | None = None  # The value for the first loader.
         self._adaptation: _Adaptation | None = None  # None until the first loader exists.
 
-        # The script's batch size is unknown until then.
+        # The batch size is unknown until a loader exists, so the estimate assumes the saved size.
         planner = handle.batch_planner
         micro_batch_size = 1 if planner.saved is None else planner.saved.micro_batch_size
         self._estimate = self._choose_units(micro_batch_size)
@@ -113,7 +123,8 @@ class BatchSettings:
     def adapt_to(self, loader: Any) -> None:
         """Convert the settings for a new training loader.
 
-        At an unusable world size, this ends the attempt.
+        If they cannot be converted for the current world size, this call does not return: the rank
+        reports the usable sizes, and its agent stops it.
         """
         self._batch_limit.restore()
         if self._adaptation is None:

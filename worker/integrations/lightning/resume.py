@@ -20,11 +20,21 @@ from .trainer_state import FitPosition, TrainerState
 
 
 class FitResume:
-    """The stages of one resume, between which Lightning runs its hooks.
+    """Restores a ``Trainer`` in stages, between which Lightning runs the script's hooks.
 
-    :meth:`rewind_counters` runs first. If the saved ``fit`` had ended, :meth:`restore_ended_fit`
-    completes the resume. Otherwise :meth:`restore_objects` precedes the hooks of the saved epoch,
-    and :meth:`continue_epoch` follows them.
+    To resume at batch 40 of epoch 2, ``Fit`` calls these methods in order:
+
+    1. :meth:`rewind_counters`, so that Lightning starts epoch 2 as if it were new.
+    2. :meth:`restore_objects`, so that ``on_train_epoch_start`` sees the restored schedulers.
+    3. :meth:`continue_epoch`, which opens the loader at batch 40 and restores the state again. That
+       undoes the effects of the repeated hooks, such as resetting a metric.
+
+    If the saved ``fit`` had ended, :meth:`restore_ended_fit` replaces stages 2 and 3.
+
+    Args:
+        trainer: The ``Trainer``.
+        state: Holds the Trainer's saved state until the last stage.
+        loops: The loops of ``State``, which restore the model, optimizers and loader.
     """
 
     def __init__(self, trainer: Any, state: TrainerState, loops: TrainerLoops) -> None:
@@ -122,8 +132,8 @@ class FitResume:
 
 def placeholder_iterator(loader: Any) -> Iterator[Any]:
     """Return an empty iterator, which Lightning holds until the resume replaces it."""
-    # An empty loader draws the same seed, so that the following hooks get the same random numbers
-    # as before.
+    # In the original run, `iter(loader)` drew a seed from the global generator. An empty DataLoader
+    # also draws one, so the following hooks get the same random numbers as in that run.
     empty: Any = []
     if isinstance(loader, DataLoader) and loader.generator is None:
         return iter(DataLoader(empty))

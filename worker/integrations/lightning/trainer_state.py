@@ -143,15 +143,18 @@ class TrainerState:
         _compat.load_attributes(trainer, saved["attributes"])
         trainer.should_stop = saved["should_stop"]
         for name, metric in self._refresh_metrics().items():
-            # The metrics of a collection may share tensors, but a new collection would update each
-            # of them.
+            # A `MetricCollection` lets similar metrics share tensors. A new collection has not
+            # grouped its metrics yet, and would update a shared tensor once per metric.
             for attribute, value in copy.deepcopy(saved["metrics"].get(name, {})).items():
                 setattr(metric, attribute, value)
         _compat.load_results(trainer, saved["results"])
         self._saved = None
 
     def owners_of_modules(self) -> dict[str, Any]:
-        """Return the objects that may hold modules which this item does not save, by name."""
+        """Return the objects to search for unsaved modules, such as a callback's EMA model.
+
+        A callback that overrides ``state_dict`` or ``on_load_checkpoint`` saves its own modules.
+        """
         trainer = self._trainer
         with_hooks = {id(owner) for owner, _ in self._objects_with_hooks()}
         stateless = (

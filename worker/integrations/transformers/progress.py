@@ -62,9 +62,10 @@ class TrainerPosition:
     best_checkpoint: str | None = None
 
     def extended(self, global_step: int, steps_per_epoch: int) -> TrainerPosition:
-        """Return the position at which a run continues after it has finished here.
+        """Return the position at which a finished run continues with a higher ``max_steps``.
 
-        It has no `best_checkpoint`, which is identified again when the longer run finishes.
+        With 100 steps per epoch, a run that finished at step 250 continues in epoch 2, and skips 50
+        steps. `best_checkpoint` is cleared, and is identified again when the longer run finishes.
         """
         completed = global_step - self.first_step
         if completed >= steps_per_epoch:
@@ -162,7 +163,8 @@ class TrainerProgress:
 class CallbackStates:
     """The states of a Trainer's callbacks.
 
-    A callback may create the objects for its state in ``on_train_begin``.
+    This is separate from `TrainerProgress`, which is restored before the other callbacks run
+    ``on_train_begin``. A callback may create the objects for its state only in that hook.
     """
 
     def __init__(self, trainer: Any) -> None:

@@ -27,6 +27,10 @@ _STANDARD_ATTRIBUTES = (
 class BufferedGenerations:
     """The completions that TRL's online trainers generate once and then use for several steps.
 
+    For example, a ``GRPOTrainer`` generates completions in step 8 and trains on them until step 11.
+    A resume at step 10 needs these buffers, because the updated model would generate different
+    completions. After a restore, all ranks must call :meth:`discard_if_incomplete`.
+
     Args:
         trainer: The ``Trainer``.
         warn: Called with the reason why a resume may not be exact.
@@ -51,9 +55,9 @@ class BufferedGenerations:
         return {"layout": self._layout(), "buffers": buffers}
 
     def load_state_dict(self, saved: dict[str, Any]) -> None:
-        """Restore the buffers, unless the batches are now divided differently.
+        """Restore the buffers, unless the world size or another setting in `_layout` has changed.
 
-        TRL then fills them again.
+        If the buffers are not restored, TRL generates new completions.
         """
         if saved["layout"] == self._layout():
             vars(self._trainer).update(saved["buffers"])

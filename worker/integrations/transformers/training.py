@@ -22,9 +22,9 @@ from .subclass_state import BufferedGenerations, stateful_attributes
 
 RESUME_ARGUMENT = "resume_from_checkpoint"
 _NO_CHECKPOINT = "/dev/null"
-"""The Trainer starts in mid-epoch only if it has the path of a checkpoint.
+"""A placeholder path, because the Trainer starts in mid-epoch only if it has a checkpoint path.
 
-It finds no files below this one.
+This path contains no files, so the Trainer loads nothing from it.
 """
 
 
@@ -40,11 +40,16 @@ class Training:
     :meth:`before_epoch` and :meth:`run_epoch`, each step calls :meth:`start_step`, and
     :meth:`finish` ends the training.
 
-    After a restart, the Trainer still starts at epoch 0. :meth:`run_epoch` therefore replaces the
-    epoch's number and first batch with the saved ones.
+    After a restart, the Trainer's loop still starts at epoch 0. If the state was saved 30 steps
+    into epoch 2 of 5, :meth:`run_epoch` turns the Trainer's epoch 0 into the rest of epoch 2. It
+    adds 2 (``_epoch_offset``) to each later epoch, and stops the Trainer after three iterations.
 
     Args:
+        trainer: The ``Trainer``, which has created its optimizer and scheduler.
+        handle: The ``State`` that saves the Trainer.
+        requested_checkpoint: The script's ``resume_from_checkpoint``.
         skip_batches: Returns a loader without a number of leading batches.
+        replay: Whether a resume loads the consumed batches again.
 
     Attributes:
         resumes: Whether a saved state was found.
@@ -188,7 +193,11 @@ class Training:
             trainer.control.should_training_stop = True
 
     def _epoch_loader(self, epoch: _compat.Epoch) -> Any:
-        """Return the loader, without the batches that precede the start of this run."""
+        """Return the epoch's loader, without the batches that an earlier run has trained on.
+
+        Such batches exist if the run started from a Trainer checkpoint in mid-epoch, or extends a
+        finished run. ``State`` skips the batches that this run has consumed itself.
+        """
         loader = epoch.train_dataloader
         if skipped_steps := self._progress.position.skipped_steps:
             accumulation = self._trainer.args.gradient_accumulation_steps

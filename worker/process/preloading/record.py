@@ -1,4 +1,15 @@
-"""The imports that a worker has recorded, and the rules by which another process may use them."""
+"""The imports that a worker has recorded, and the rules by which another process may use them.
+
+Two kinds of processes import modules ahead of time, to speed up restarts. A *forkserver* imports
+the modules in `SHARED` once for all workers of a node. A *standby* is forked from it, repeats one
+worker's remaining imports, and waits to replace that worker. For example::
+
+    import torch  # The forkserver imports it.
+    import pandas  # The standby of any rank may import it.
+
+    os.environ["HF_HOME"] = f"/cache/{rank}"
+    import transformers  # Only this rank's standby imports it, with HF_HOME set.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +40,7 @@ class Import(msgspec.Struct, frozen=True, array_like=True):
     """An import of an installed module that was not nested in another such import."""
 
     module: str
-    # The script's changes up to that time. `None` removes a variable.
+    # The variables that the script had changed before this import. `None` marks a deleted variable.
     environment: dict[bytes, bytes | None] = {}
     # `sys.path` at that time, if the script had changed it.
     path: tuple[bytes, ...] = ()
@@ -62,9 +73,11 @@ class ImportRecord(msgspec.Struct, frozen=True):
 def extend(
     record: ImportRecord, imports: Iterable[Import] = (), shared: Collection[str] = ()
 ) -> ImportRecord:
-    """Add imports to a record. A later attempt reports only what its standby had not imported.
+    """Return a record with additional imports.
 
-    If an import now happens under other settings, the rest of the old record is dropped.
+    Old entries are kept, because a restarted worker does not report what its standby had imported.
+    If a module is reported again with a different environment or ``sys.path``, its entry is
+    replaced, and all later entries are dropped.
     """
     recorded = list(record.imports)
     names = {*record.shared, *shared}

@@ -1,5 +1,9 @@
 """Records a script's imports while it starts, with a meta path finder that is removed afterward.
 
+The agent passes the recorded imports to a *standby*, an idle process that repeats them so that it
+can replace this worker quickly. A worker calls `start` before the script, and `finish` once the
+script has started up.
+
 The finder leaves the search to the other finders. It only notes when an outermost import of an
 installed module starts and ends, which separates the effects of that import from those of the
 script's own code.
@@ -274,12 +278,17 @@ class _Recorder:
     def _can_be_repeated(self, before: _ProcessState, loaded: set[str]) -> bool:
         """Return whether the latest import would have the same effect before the script starts."""
         after = self._latest
+        # The import has used a GPU or created a process group, which a standby must not do.
         if after.resources != before.resources:
             return False
+        # For example, the script calls `random.seed(0)`, and then imports a package that draws a
+        # random number. A standby would reverse that order.
         if _changed(before.generators, after.generators) & self._used_generators:
             return False
+        # Likewise, the import has overwritten a variable that the script had set.
         if _changed(before.environment, after.environment) & self._script_environment.keys():
             return False
+        # The user's modules may have any side effect, so only the script may import them.
         return not any(_is_user_module(name) for name in loaded)
 
 

@@ -79,9 +79,10 @@ def stand_by(
 
 
 def _repeat(entry: Import, script_directory: str, agent: socket.socket) -> None:
-    """Import a module under the script's settings.
+    """Import a module with the environment and ``sys.path`` that the script had at that import.
 
-    Afterward, undo these, but keep what the import has changed.
+    The script's changes are undone afterward, because the script will make them again. Changes that
+    the module makes are kept, because the module will not run again.
     """
     replaced = {name: os.environb.get(name) for name in entry.environment}
     original_path = list(sys.path)
@@ -144,9 +145,9 @@ def _first_to_be_killed() -> Iterator[None]:
 
 @contextmanager
 def _low_priority_until_message(agent: socket.socket) -> Iterator[None]:
-    """Leave the CPUs to training.
+    """Run at low CPU priority until the block ends or the agent sends a message.
 
-    A standby that is activated in the middle of an import must not stay slow.
+    A thread waits for the message, because the activation can arrive during a long import.
     """
     done = threading.Event()
 

@@ -1,11 +1,19 @@
 """The ring all-reduce, which sums gradients in the canonical order (see `block_sum`).
 
-Ring positions are numbered from the worker that computes the first
-micro-batch. Let L be the position of the worker that computes the last micro-batch. The workers at
-positions 0 to L each add their gradients to a chunk's partial sum. The fully reduced chunk is then
-forwarded from position L until every worker has received it. Workers after position L have no
-micro-batches and only forward reduced chunks. Connections preserve order, so an out-of-order frame
-is a protocol error.
+Each micro-batch of a step has an index, its *slot*, and each worker owns a range of slots. Ring
+positions are numbered from the owner of the first slot to the owner of the last slot, position L.
+Workers after L have no slots. The gradient buffer is sent in chunks. With three workers that own
+one slot each (L = 2), every chunk takes this path::
+
+    0 -> 1   REDUCE   g0
+    1 -> 2   REDUCE   g0 + g1
+    2 -> 0   FINAL    (g0 + g1) + g2
+    0 -> 1   FINAL    (g0 + g1) + g2
+
+Connections preserve order, so an out-of-order frame is a protocol error.
+
+The canonical order groups the slots into blocks, such as (g0 + g1) + (g2 + g3). A worker whose last
+slot is 2 cannot add g2 to the total yet. It sends this *open block* in a separate frame.
 
 A control message is sent after the last chunk, so it can include information about the computed
 micro-batches. No worker commits the step before receiving this message. If L is 0, the only active
@@ -223,7 +231,7 @@ class Reduction:
         return self.shape if own_shape is None else own_shape()
 
     def _adopt_local_shape(self) -> bytes:
-        """Switch to this worker's shape. Return it encoded if it must be announced, or else b""."""
+        """Switch to this worker's shape, and return the announcement to send, or empty bytes."""
         shape = self.local_shape()
         if self.buffers.reshape(shape):
             self.announce_shape = True
@@ -599,7 +607,7 @@ class _ChunkExchange:
         """Return whether to add directly into the link's shared memory, which saves a copy."""
         if self._route.is_last:  # It must keep the sum as its result.
             return False
-        # The open block's frame would separate the reservation from the frame that uses it.
+        # Reserved memory must be sent as the link's next frame, but `OPEN_BLOCK` is sent first.
         if self._work.sends_open_block:
             return False
         is_only_term = self._route.is_first and len(sums) == 1

@@ -45,7 +45,13 @@ class GradientChunkSource(Protocol):
 
 @dataclasses.dataclass(slots=True)
 class LocalGradients:
-    """The sums of this worker's slots (micro-batches) in one attempt at a step."""
+    """The summed gradients of this worker's slots (micro-batches) in one attempt at a step.
+
+    With ``--overlap``, the all-reduce starts while the last backward pass is still filling the
+    buffers. `local_sums(4096)` then returns the whole buffers as soon as their first 4096 bytes are
+    final, and the caller must not read further. Without a `chunk_source`, every method waits for
+    the complete gradients.
+    """
 
     # Blocks until this worker's nonempty slots are computed, and returns their sums in order.
     wait_for_sums: Callable[[], Sequence[SlotSum]]
@@ -74,8 +80,9 @@ class LocalGradients:
         """Return this worker's sums once `end` bytes are ready.
 
         Args:
-            wait_for_chunk: Whether to wait for a source that is releasing individual chunks,
-                instead of returning None. While there is no such source, the call always blocks.
+            end: The number of leading bytes that the caller needs.
+            wait_for_chunk: If False, return None instead of waiting for a running backward pass to
+                produce these bytes. The call still blocks unless `chunk_source.partial` is true.
         """
         if self._complete_sums is not None:
             return self._complete_sums

@@ -1,4 +1,12 @@
-"""The collectives of a recovery: an all-gather, and a broadcast of a stored all-reduce result."""
+"""The collectives of a recovery: an all-gather, and a broadcast of a stored all-reduce result.
+
+A failure can interrupt an all-reduce after only some workers have committed the step. On the
+rebuilt ring, the workers compare their progress with `all_gather`. A worker that has the result
+then calls `send_result`, and the workers that lack it call `receive_result`.
+
+`Link.send` may only queue a frame. The *ticket* that it returns lets the caller find out when the
+frame has been sent, and its buffer may be reused.
+"""
 
 from __future__ import annotations
 

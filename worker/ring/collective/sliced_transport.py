@@ -1,6 +1,8 @@
 """The all-reduce of a ring whose workers share one host.
 
 Each *active* worker, which is one that computes micro-batches, adds one slice of all gradients.
+With two workers and 8 MiB of gradients, the first worker adds the first 4 MiB of both workers'
+buffers, and the second worker adds the rest. Each then copies the half that it lacks.
 
 A step has three all-gathers of small messages, and no worker waits for a message to pass around the
 ring and return:
@@ -94,8 +96,8 @@ class SlicedTransport:
     def __init__(self, buffers: SharedBuffers | None) -> None:
         self._buffers = buffers
         self._cpus = usable_cores()
-        # A rebuilt ring has new `Link` objects, so this one identifies the ring of `_agreement`.
-        # Without a link, there are no peers to agree with, as for a single worker.
+        # The incoming link when `_agreement` was made, or None without peers. A rebuilt ring has
+        # new `Link` objects, so a different link shows that the workers must agree again.
         self._link: Link | None = None
         self._agreement = _Agreement(_Mode.NOT_NEGOTIATED, {})
         # The previous ring's mappings. Unmapping is slow, so it waits until the second step.

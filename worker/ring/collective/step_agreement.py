@@ -4,6 +4,10 @@ Each worker that computed micro-batches adds its requests to the message (`merge
 computed the last micro-batch derives a decision from them (`decide`), which is sent to all workers
 with the all-reduce result. No external service or additional round trip is needed.
 
+For example, the workers a and b own the micro-batch indices (*slots*) 0-1 and 2-3, and a receives
+SIGTERM. Worker a sends `StepRequests` with itself in `leaving`. Worker b merges its own requests,
+and sends a `StepDecision` whose `owners` assign all four slots of the next step to b.
+
 All functions are pure. The encoded field names and the names of the two message classes are part of
 the wire format. So are the defaults, which the encoding omits: a digest of 0 was not computed.
 """
@@ -159,8 +163,9 @@ class StepRequests(msgspec.Struct, frozen=True, omit_defaults=True):
 class StepDecision(msgspec.Struct, frozen=True, omit_defaults=True):
     """The workers' joint decision at the end of a step, such as to take a checkpoint or to stop.
 
-    Check `commits` first. A committed step is the last one if `stop` is set. Any other step has
-    failed its `audit`, or has workers in `left_loop`.
+    Check `commits` first. It is false if redundant computation has found a mismatch (`audit`), or
+    if a script has left its loop, for example with ``break`` (`left_loop`). A committed step is the
+    last step of the run if `stop` is set.
 
     `decide` returns the decision for a step that no script has left. The ring protocol sets
     `left_loop` and `ends_run`, and the transport sets `chain_after`.
@@ -356,8 +361,8 @@ def _decide_leaves(
 
     Cases 2 and 4 do not apply if the job was asked to stop.
     """
-    # Find the workers that take the slots. Up-to-date idle ones replace the busy ones if those all
-    # leave.
+    # The busy workers that stay take the slots. If all busy workers leave, the idle workers whose
+    # state is up to date take them.
     remaining = [worker for worker in ring if worker not in requests.leaving]
     busy = busy_workers(ranges)
     staying = [worker for worker in busy if worker not in requests.leaving]

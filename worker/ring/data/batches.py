@@ -173,6 +173,10 @@ def _no_slots(_step: int) -> Sequence[int]:
 class Batches(abc.ABC):
     """A source of micro-batches that follows a sample schedule.
 
+    A *slot* is the index of a micro-batch in a step. The samples and the seed of a micro-batch
+    depend on its step and slot, but not on the worker. If a worker dies while it computes slot 3 of
+    step 10, another worker's ``fetch(10, 3)`` thus gives the same augmentations and dropout masks.
+
     In each step, the training thread calls `begin`, then `fetch` for each of its slots, and after
     the all-reduce `advance_after_commit` and `seed_after_micro_batches`. Other threads may call
     only the methods that are marked as thread-safe.
@@ -349,9 +353,10 @@ class DatasetBatches(Batches):
 def size_of(batch: Any, items: Sequence[Any]) -> int | None:
     """Return how many samples a batch collated from ``items`` has, or None if that is ambiguous.
 
-    The function compares the lengths of the batch's fields. If any field has one entry for each
-    item, no sample was dropped. Otherwise, if all fields have the same length, that length is the
-    size.
+    A collate function may drop samples, such as unreadable images, and the loss must be weighted
+    by the number that remain. If any field of the batch has one entry for each item, no sample was
+    dropped. Otherwise, all fields must have the same length. For 8 items, fields with the lengths
+    (8, 20) give 8, the lengths (7, 7) give 7, and (7, 20) give None.
     """
     if batch is None:
         return 0

@@ -1,4 +1,8 @@
-"""Detects that a script has modified its dataset, of which loader processes have copies."""
+"""Detects that a script has modified its dataset, of which loader processes have copies.
+
+For example, a script sets ``dataset.image_size = 256`` during training. Running loader processes
+would keep the old size, so the caller restarts them when `DatasetWatcher.poll` reports a change.
+"""
 
 from __future__ import annotations
 
@@ -52,7 +56,7 @@ class DatasetWatcher:
         self._dataset_changes = 0
 
     def poll(self) -> bool:
-        """Return whether they have changed since the previous call, or this is the first one."""
+        """Return whether the dataset or collate function has changed. True on the first call."""
         signature = _dataset_signature(self._roots)
         has_changed = signature != self._signature
         if has_changed and self._signature is not None:

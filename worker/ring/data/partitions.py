@@ -60,6 +60,10 @@ class PartitionReader:
     buffers the consecutive samples that precede its position. A request for an earlier sample
     reopens the partition, from a `ResumePoint` if possible.
 
+    For example, a worker takes over a failed worker's partition at sample 1000. With a resume point
+    at 960, the reader loads the dataset's saved state and discards 40 samples. Without a resume
+    point, it reads and discards 1000 samples.
+
     Args:
         open_partition: Opens the partition from a saved state, or from the start for None.
         seed_fn: Seeds the random number generators for the sample at a position.
@@ -108,7 +112,7 @@ class PartitionReader:
         if keep_from is None:
             keep_from = begin
         if resume_point is not None and (self._resume_differs or resume_point.position > begin):
-            resume_point = None  # It cannot shorten the way to `begin`.
+            resume_point = None  # It is unreliable, or lies beyond the first requested sample.
         if self._must_reopen(begin, resume_point):
             self._open(resume_point)
 
@@ -260,7 +264,9 @@ class Partitioner:
     def _splits_itself(self) -> bool:
         """Return whether the dataset uses ``get_worker_info()`` and leaves no partition empty.
 
-        A dataset with fewer files than partitions leaves some of them empty.
+        The method reads the first samples of partitions 0 and 1 with the same seed. If they are
+        equal, the dataset ignores the worker ID. It also reads the last partition, which is empty
+        if the dataset has fewer files than partitions.
 
         Raises:
             UsageError: If ``worker_init_fn`` splits the dataset without reading ``num_workers``.

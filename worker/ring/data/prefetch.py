@@ -46,7 +46,11 @@ class BatchKey(NamedTuple):
 
 
 _PLACEHOLDER = BatchKey(-1, -1, -1)
-"""The key of a request that only uses up the turn of a loader process."""
+"""The key of an empty request, which skips one loader process.
+
+A ``DataLoader`` sends requests to its processes round-robin, but each partition of a stream must
+stay in one process. If process 0 is next and only process 1 has work, process 0 gets this key.
+"""
 
 
 def keys_after(

@@ -3,6 +3,10 @@
 All workers must use the same sample order, regardless of when they join the job. ``SamplerOrder``
 therefore iterates over a copy of the sampler, with a seed that depends only on the epoch. If the
 script modifies its sampler between epochs, the change applies to the next epoch.
+
+A ring worker may compute the batches of any rank. A sampler with ``num_replicas=2`` is therefore
+run for both ranks, and their batches are interleaved. If rank 0 yields A and B, and rank 1 yields
+C and D, the epoch's order is A, C, B, D on every worker.
 """
 
 from __future__ import annotations
@@ -241,7 +245,9 @@ def _epoch_source(sampling: _Sampling) -> _FiniteEpochs | _InfiniteEpochs:
 class SamplerOrder:
     """Caches the micro-batches of each epoch, and gives all epochs the same number of them.
 
-    The constructor draws and validates the first epoch. Only `cached` is thread-safe.
+    The number of steps is fixed before training, but a sampler that batches by length may yield 100
+    batches in the first epoch and 102 in the second. `draw` then merges or splits batches to get
+    100. The constructor draws and validates the first epoch. Only `cached` is thread-safe.
 
     Attributes:
         count: The number of micro-batches in the first epoch, and thus in each one.
