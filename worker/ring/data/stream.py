@@ -1,9 +1,14 @@
 """Builds micro-batches from an iterable dataset.
 
-The dataset is split into one partition per slot (see ``partitions``). A *lane* is the index of a
-partition. If the dataset cannot be split, all slots share lane 0. A *resume point* is a saved state
-of the dataset, from which a worker can open a partition without rereading it. A *note* reports the
-progress of a lane to the other workers.
+A *slot* is the index of a micro-batch within its step. The dataset is split into one partition per
+slot (see ``partitions``), and a *lane* is the index of a partition. If the dataset cannot be split,
+all slots share lane 0.
+
+Suppose that worker A computes slot 2, and fails in step 500. Worker B takes over the slot, and must
+continue lane 2 at the same sample. For this purpose, A has occasionally sent its peers a *note*
+with a *resume point*, which is a saved state of the dataset. B loads the latest resume point, and
+skips the samples up to step 500. Without a resume point, B rereads the lane from its start. Notes
+also report a short micro-batch and the end of a lane, which only the reading worker can detect.
 
 The random seed for each sample depends only on the sample's position, so the result does not depend
 on which worker read the preceding samples.
@@ -325,7 +330,8 @@ class StreamBatches(Batches):
     def restore(self, position: Any, step: int) -> None:
         """Restore the dataset position that `export` saved.
 
-        If it is None, assume ``step`` is in the first epoch.
+        ``position`` is None if no position was saved, as when the script has loaded its own
+        checkpoint and passes ``done=step``. ``step`` is then assumed to be in the first epoch.
         """
         if position is None:
             self._guessed_step = step

@@ -1,7 +1,15 @@
 """The strategies that combine the values that the slots of a step leave in one module buffer.
 
-A strategy reserves *cells* in the flat buffer. Each slot writes its value to its own cells, the
-all-reduce sums them, and the strategy derives the buffer's new value from the sums.
+A *slot* is one micro-batch of a step, and the *flat buffer* is the memory that the all-reduce sums.
+A strategy reserves slices of that memory, called *cells*. Each slot writes its value to its own
+cells, and the strategy derives the module buffer's new value from their sums.
+
+For example, a buffer is [2, 2] before a step, and two equally large slots leave [4, 2] and [2, 8]:
+
+    Mean                     [3, 5]
+    FirstSlot                [4, 2]
+    MeanOfWriters            [4, 8]
+    CustomMerge with "last"  [2, 8]
 
 An average is right for a statistic and wrong for a queue, and only the user knows which one a
 buffer is. A buffer with several elements that gets `MeanOfWriters` may therefore change only after

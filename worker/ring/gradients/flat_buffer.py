@@ -112,8 +112,9 @@ class StepSummary(msgspec.Struct, frozen=True):
 class _TrainedParameters:
     """Detects changes in which of the trainable parameters the script trains.
 
-    A parameter counts as trained if it requires a gradient after the slot, or if it received
-    one during the slot.
+    A parameter counts as trained if it requires a gradient after the slot, or if it received a
+    gradient during the slot. The second case occurs in a GAN script that runs the discriminator's
+    backward pass, and then freezes the discriminator for the generator's backward pass.
 
     Attributes:
         trainable: The names and the parameters that could be trained.
@@ -151,7 +152,8 @@ class _TrainedParameters:
             self.trainable = self._tracked.trainable()
 
         has_gradient = [p.grad is not None for _, p in self.trainable]
-        # Without any gradient, the script has skipped this micro-batch.
+        # A slot without any gradient was skipped by the script, for example with `continue`. It
+        # does not show which parameters are trained, so the previous slot's flags are kept.
         if any(has_gradient) or len(has_gradient) != len(self._had_gradient):
             self._had_gradient = has_gradient
         flags = [

@@ -1,7 +1,9 @@
 """Combines the values that the micro-batches of a step leave in the buffers of the tracked modules.
 
-Every slot of a step starts from the *committed* buffers. One of the `buffer_strategies` then
-reduces the slots' values.
+A *slot* is one micro-batch of a step. Every slot starts from the *committed* buffers, which are
+their values at the start of the step. For example, if a worker computes slots 0 and 1, BatchNorm's
+``running_mean`` is reset between them. Slot 1 thus gives the same result as on a worker that has
+not computed slot 0. One of the `buffer_strategies` then combines the values of all slots.
 
 A buffer's *form* is its dtype and shape, and the *layout* lists the reduced buffers with their
 forms. A *transient* (non-persistent) buffer that the forward pass creates, or whose form it
@@ -385,7 +387,9 @@ def _form_and_committed(
     """Return a buffer's form and committed value in a new layout."""
     form = _form(tensor)
     if transient and previous is not None and _form(previous) != form:
-        # It may have grown on this worker only. The next slot reports that to all workers.
+        # For example, a table of position embeddings has grown for a long input on this worker
+        # only. All workers need the same layout, so the old form is kept. The next slot then
+        # reports `_Change.FORM`, and all workers mark the buffer as a cache in the same step.
         return _form(previous), previous
     if moment == "after_slot":
         return form, previous

@@ -135,6 +135,7 @@ class BackwardOverlap:
         if not self._enabled:
             return
         if self._abandoned_step == step:
+            # The script has left `for batch in step`, and now iterates over the same step again.
             # The new gradient may differ from the chunks that the abandoned attempt has sent.
             self._abandoned_step = None
             self._partial_slot.invalidate("overlap: the script repeats a micro-batch")

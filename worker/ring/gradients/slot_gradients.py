@@ -102,9 +102,12 @@ def add_gradients(layout: GradientLayout, views: Sequence[torch.Tensor], scale: 
     """Add what :func:`copy_gradients` would write to the views of a flat buffer."""
     for view, grad in zip(views, _current_gradients(layout), strict=True):
         if grad is None:
-            view.add_(0.0)  # This is not redundant, because it turns -0 into 0.
+            # A missing gradient counts as zeros. Adding them turns -0.0 into 0.0, as it would if
+            # a different worker had computed this slot and the all-reduce had added them.
+            view.add_(0.0)
         else:
-            # `alpha` would not round the product first.
+            # `add_(grad, alpha=scale)` may skip the rounding of the product, and would then not be
+            # bitwise identical to the sum of two copied gradients.
             view.add_(_scaled(grad, view.dtype, scale).to(view.device))
 
 

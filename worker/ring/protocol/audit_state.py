@@ -2,9 +2,14 @@
 
 ``collective.redundant_computation`` describes the checks, and evaluates their digests.
 
-An *attempt* is one computation of a compared micro-batch. A *reference* is an attempt that a
-joining worker recomputes in a *replay* while it catches up. That worker is *proven* once it has
-taken part in a comparison within the ring. ``join_audit`` shows the timeline of a join.
+A *slot* is one micro-batch of a step, and an *attempt* holds the digests from one computation of a
+slot. For example, worker A owns slot 3 in an audited step, and worker B computes that slot too.
+Both report an attempt. If the digests differ, the slot is *contested*: the step is not committed,
+and all workers with slots compute slot 3 several times to identify the faulty worker.
+
+A joining worker is also checked while it catches up. A member provides an attempt as a *reference*,
+and the joining worker recomputes that slot in a *replay*. The worker remains *unproven* until it
+has taken part in a comparison within the ring. ``join_audit`` shows the timeline of a join.
 """
 
 from __future__ import annotations
@@ -235,7 +240,8 @@ class AuditState:
         """Return how often this worker must compute each slot that the current step compares."""
         view = self._view
         step = self._view.step
-        # A skipped slot is contested even without an audit.
+        # This precedes the schedule, because a slot can be contested in any step: for example, if
+        # the script has caught an out-of-memory error and skipped the slot.
         if self._step == step and self._contested_slot is not None:
             if not view.own_slots():
                 return {}

@@ -73,7 +73,8 @@ class CheckpointRequests:
     def _reset_if_rolled_back(self, now: float, step: int) -> None:
         """Forget all checkpoints if a peer has restored a state that precedes the latest one."""
         if max(self.saved_steps, self._taken_steps) > step:
-            # Only that peer knows the correct counts. `follow` raises them from 0 again.
+            # For example, this worker knows of a checkpoint of 200 steps, but the peer has resumed
+            # the run from step 100. The next `follow` adopts the peer's counts.
             self.record_restore(now, num_steps=0, is_saved=True)
 
     def begin_step(

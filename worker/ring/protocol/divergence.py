@@ -25,7 +25,19 @@ from .weights_check import WeightsCheck
 
 
 class DivergenceHandler:
-    """Records the training thread's digests, and handles their comparison with those of peers."""
+    """Records the training thread's digests, and handles their comparison with those of peers.
+
+    Two comparisons can fail:
+
+    - Weights. Before this worker applies an all-reduce result, `verify_weights_or_recover` compares
+      its weights with those of the step's *owners*, the workers that have computed the result. For
+      example, a spare whose memory has flipped a bit detects that here, and fetches the state
+      again.
+    - Gradients. In an *audit*, two workers compute the same micro-batch. The all-reduce delivers
+      the verdict, which `Stepping` passes to `handle_passed_audit` or `handle_failed_audit`.
+
+    `RingProtocol` creates one instance, and owns the components that the constructor receives.
+    """
 
     def __init__(
         self,

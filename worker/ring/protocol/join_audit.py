@@ -6,15 +6,16 @@ digests. It is *proven* once it has taken part in a comparison within the ring.
 
 The timeline of a join is:
 
-    step     event                                        effect
-    100      A member copies its state.                   References.copied_step = 100
-    100-108  It provides references when checks are due.  Each has `since` = 100.
-             The joining worker reproduces them.          Replays.checked_since returns 100.
-    109      The ring assigns slots to that worker.       AuditSchedule.start_step = 110
-    110      It passes a check, and reports `since`.      AuditSchedule.start_step = 100
+    step     event                                         effect
+    100      A member copies its state.                    References.copied_step = 100
+    100-108  The member provides a reference per check.    Each has state_copy_step = 100.
+             The joining worker reproduces them.           Replays.checked_since returns 100.
+    109      The ring assigns slots to that worker.        AuditSchedule.start_step = 110
+    110      The worker passes a check, and reports 100.   AuditSchedule.start_step = 100
 
-The next checks are then in steps 116 and 132. After a missed or different replay, the worker has no
-`since` (None here, and `NO_STEP` in messages), so the checks are in 111, 112, 114 and so on.
+Checks are due 0, 1, 2, 4, 8, ... steps after `start_step`, so the next ones are in steps 116 and
+132. If the worker has missed a replay or computed different digests, `checked_since` returns None.
+`start_step` then remains 110, and the checks are in 111, 112, 114 and so on.
 """
 
 from __future__ import annotations
@@ -75,8 +76,9 @@ class AuditSchedule:
             # A planned join: the new worker has its first slots in the next step.
             self.start_step = step + 1
         elif decision.audit.credits_references:
-            # The new worker has reproduced all references since the step of its copy.
-            # The checks count from there, unless a later start has already been checked.
+            # The new worker has reproduced all references, so the checks count from the step of
+            # its copy. If a different worker has joined since that copy, its later start is kept,
+            # because that worker still needs its frequent checks.
             self.start_step = decision.audit.state_copy_step
             if self._checked_start is not None:
                 self.start_step = max(self.start_step, self._checked_start)

@@ -20,8 +20,9 @@ from .weights_check import WeightsCheck
 class _Validity(enum.Enum):
     """Whether the weights, together with the queued results, give the state of the run."""
 
-    MISSING = enum.auto()  # They do not lead to the step in progress.
-    UNCONFIRMED = enum.auto()  # They do, but the run may have continued differently.
+    MISSING = enum.auto()  # The worker has no state yet, or has discarded a corrupted state.
+    # The worker has a state, but the run may have continued differently, as after an eviction.
+    UNCONFIRMED = enum.auto()
     UP_TO_DATE = enum.auto()
 
 
@@ -46,6 +47,11 @@ class Joining:
     - Restore: if no member is up to date, one of them calls `provide_state`. Unless the state in
       its memory is the latest, its training thread restores one, and `accept_restored` follows.
     - Sync: it fetches a peer's copy, and queues the results of the steps that commit meanwhile.
+
+    For example, a sync starts at step 100, and the peer copies its state before step 102. The copy
+    arrives when the ring is at step 105. This worker is `up_to_date` from then on, but remains
+    `syncing` until its training thread has loaded the copy. That thread then applies the queued
+    results of steps 102 to 104.
 
     The validity describes the state that this worker can reach, and the sync phase describes what
     its training thread is waiting for. These are all transitions, where "-" means no change:
@@ -187,9 +193,11 @@ class Joining:
             self.restorable_step = max(self.restorable_step or 0, step)
 
     def provide_state(self) -> bool:
-        """Provide the state for a ring without one.
+        """Provide the state for a ring in which no member is up to date.
 
-        Returns True if it is in memory, and else requests a restore.
+        Returns:
+            True if the ring can continue from this worker's current weights. False if the training
+            thread must first restore a state, which this method requests.
         """
         # An untrained state always goes through a restore, which applies `--init-from`.
         is_trained = self.has_state and self._log.step > 0

@@ -18,18 +18,26 @@ from .step_log import StepLog
 
 
 class LoopStatus(NamedTuple):
-    """The fields of `StepRequests` from which the ring decides whether a `break` ends the run."""
+    """The fields of `StepRequests` from which the ring decides whether a `break` ends the run.
+
+    Suppose that worker A has trained since step 0, and worker B has joined at step 50. A `break` on
+    A ends the run. A `break` on B only removes B, because B's local variables, such as a counter
+    for early stopping, do not reflect the whole run. See `recovery_plan.decide_step`.
+    """
 
     left_loop: frozenset[str] = frozenset()  # The workers whose gradients the step lacks.
-    # The step at which the script entered its loop: `left_since` after a voluntary `break`, and
-    # `runs_since` while it is in the loop. Across workers, left_since=0 and runs_since=50 end the
-    # run, because the oldest script has left.
+    # The step at which the script entered its loop. It is reported as `left_since` after a
+    # voluntary `break`, and as `runs_since` while the script is still in the loop.
     left_since: int = NEVER
     runs_since: int = NEVER
 
 
 class Leaving:
     """Tracks which members are leaving, and decides when this worker may exit.
+
+    The workers that have micro-batches (*slots*) in a step add their requests to the step's
+    *control message*, from which the ring decides the next assignment. A spare has no slots, and
+    cannot add requests.
 
     A member normally leaves in three steps:
 
@@ -80,7 +88,7 @@ class Leaving:
         if not self.has_left_loop:
             return LoopStatus(runs_since=self._loop_start)
         if not self._log.own_slots():
-            return LoopStatus()  # The step lacks nothing.
+            return LoopStatus()  # This worker has no slots, so the step can commit without it.
         this_worker = frozenset({self._log.worker})
         if self.is_leaving:
             return LoopStatus(this_worker)  # The request to leave may have caused the `break`.
@@ -136,7 +144,12 @@ class Leaving:
         self.stopping = True
 
     def on_peer_leaving(self, event: ev.PeerLeaving) -> None:
-        """Request a checkpoint for a leaving spare, which cannot write the control message."""
+        """Request a checkpoint if a spare is leaving and too few nodes will remain.
+
+        For example, a job needs two nodes, and the node that has only a spare is preempted. The run
+        will pause, so it should save first. The spare cannot request that in the control message,
+        so its peers act on the announcement in the event log.
+        """
         members = {
             (member.worker, member.incarnation) for member in self._membership.ring_world.members
         }
@@ -169,7 +182,8 @@ class Leaving:
     def on_step_committed(self, committed: Committed) -> None:
         """After a step, report this worker as idle if it is leaving and is no longer needed."""
         decision = committed.decision
-        # A member without slots cannot repeat its request, so its peers do.
+        # Once a leaving member has no slots, it cannot add to the control message. Its peers
+        # therefore remember its request, and repeat it in each step through `leaving_workers`.
         self._leavers |= decision.leaving
         if decision.stop or self.stopping:
             return

@@ -17,12 +17,20 @@ from .output import ProtocolOutput
 class Membership:
     """One worker's view of the job's membership.
 
-    A generation passes through up to three attributes. A graceful change waits in `pending_world`
-    for a step boundary. It then becomes `world`, as any other change does immediately, which makes
-    the current ring `outdated`. `enter_ring` finally makes it `ring_world`.
+    A *generation* is a numbered list of members (`WorldChanged`) from the membership service.
+    Suppose that the ring trains in generation 4, and generation 5 adds a worker:
 
-    Failures that agents report directly take the same path within one generation: they appear in
-    `dead` first, and in `bypassed` once the ring is rebuilt.
+        after                   pending_world  world  ring_world  outdated
+        receive                 5              4      4           False
+        activate_pending_world  None           5      4           True
+        enter_ring              None           5      5           False
+
+    Only such a graceful change waits in `pending_world` for a step boundary. After a failure,
+    `receive` sets `world` directly, and aborts the step's all-reduce.
+
+    While the broker is unreachable, no generation can arrive, so agents report failed workers
+    directly. These workers appear in `dead`, and also in `bypassed` once `enter_ring` has excluded
+    them. The number of the generation does not change.
     """
 
     def __init__(self, config: Config, output: ProtocolOutput, incarnation: int) -> None:

@@ -204,7 +204,9 @@ class Recovery:
     def _start_from_leader(self, leader: str) -> None:
         """Let one member provide the state, because no member is up to date."""
         if self._membership.bypassed:
-            # A restore loses steps, and only a new generation can fence those.
+            # This ring was repaired without the broker, so it still has the old generation. A
+            # restore may roll back steps of that generation, and their repetitions could not be
+            # distinguished from them. The restore therefore waits for a new generation.
             self._stages.end_ring()
             return
 
@@ -217,7 +219,8 @@ class Recovery:
     def _agree_on_end(self, reports: Sequence[HandshakeReport], step: int) -> None:
         """Adopt a decision to end early that this worker has missed.
 
-        A copy of the state does not contain it.
+        For example, a script has ended the run with `break` before this worker joined the ring. A
+        copy of the state does not record that decision, so only the peers' reports show it.
         """
         log = self._log
         log.check_can_reach(step)
@@ -247,8 +250,8 @@ class Recovery:
             self._joining.confirm_state()
             # The all-reduce must not reuse the digest that the handshake has compared.
             weights.invalidate()
-            # A member that lacks the latest result keeps its slots of that step, because the sender
-            # may fail too.
+            # A member that lacks the latest result keeps its gradients of that step until the
+            # result arrives. If the sender fails too, the ring needs them to repeat the all-reduce.
             if this_worker not in plan.result_receivers:
                 self._log.assign(plan.step, plan.owners)
         else:

@@ -4,6 +4,11 @@
 invariants: an up-to-date worker is at most one all-reduce result behind any other worker, and a
 surviving worker keeps its micro-batches for the current step.
 
+For example, workers A, B and C each compute two micro-batches (*slots*), and B fails while the
+result of step 7 passes around the ring. A has received that result, but C has not. In the plan, A
+resends the result to C, and the ring continues with step 8, in which A and C each take one of B's
+slots. If neither survivor has the result, they recompute only B's slots, and finish step 7.
+
 `decide_step` handles training scripts that exit the training loop early.
 """
 
@@ -172,9 +177,9 @@ def plan_recovery(
     intact = [report for report in with_state if report.worker not in wrong]
     holders = [report for report in holders if report.worker not in wrong]
 
-    # A member that lacks more than the furthest result resyncs. This can happen after a plan has
-    # replaced all owners. It also resyncs if no member can resend that result, because its holders
-    # only have it as part of a copied state.
+    # Only the result of step `furthest` can be resent, so a member that is further behind must
+    # fetch the whole state. A holder that has reached that step by loading a peer's state has no
+    # result to resend. If all holders are of this kind, every member behind them fetches the state.
     senders = [report.worker for report in holders if report.can_resend]
     oldest = furthest - 1 if senders else furthest
     current = [report for report in intact if report.last_result_step >= oldest]
@@ -452,8 +457,7 @@ def decide_step(
 
     with_state = set(up_to_date_workers) | {owner.worker for owner in owners}
     staying = with_state.intersection(ring) - requests.left_loop - requests.leaving
-    # Both are steps at which a script entered its loop. A `break` in a script that has run since
-    # step 0 ends the run, but one in a script that joined it in step 50 does not.
+    # Both values are steps at which a script entered its loop.
     has_oldest_script_left = requests.left_since <= requests.runs_since
     ends_run = has_oldest_script_left or not staying
     next_owners: tuple[Range, ...] = ()

@@ -102,7 +102,9 @@ class Stages:
         """Publish `RingBroken`, preferring a known local cause to the connection's error."""
         membership = self._membership
         mismatch = self._weights.mismatch_reason
-        # In the first two cases, this worker has aborted the link itself.
+        # Aborting a link causes a generic connection error, which hides the real cause. This worker
+        # aborts its own links after a mismatch, and to retract gradients (`invalidated`). A failed
+        # send also interrupts the incoming link, although the previous worker is not at fault.
         if mismatch:
             failure = ev.LinkFailed(failure.side, mismatch, diverged=True)
         elif failure.invalidated:

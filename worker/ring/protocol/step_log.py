@@ -35,9 +35,10 @@ class RunEnd(NamedTuple):
 class StepLog:
     """The position of one worker in the sequence of steps.
 
-    The ring and the training thread advance separately. A commit advances `step`, and its result
-    stays in `results` until `training_step` has passed it. This worker's progress within `step` is
-    in `slots`.
+    The ring and the training thread advance separately. For example, `step` is 12 and
+    `training_step` is 10 on a worker that is catching up. The ring has then committed steps 10 and
+    11, and their all-reduce results wait in `results` until the training thread has applied them.
+    `slots` holds this worker's progress on its micro-batches of step 12.
 
     Apart from a commit (`append`), these methods change the position:
 

@@ -223,7 +223,12 @@ class Stepping:
         )
 
     def on_all_reduce_finished(self, event: ev.AllReduceFinished) -> None:
-        """Commit the step, or prepare its repetition."""
+        """Commit the step, unless the ring's decision prevents that.
+
+        A step is not committed if two workers have computed different digests for a micro-batch,
+        or if a script has left its loop with `break` and has sent zeros instead of gradients. If
+        the ring continues, `start_all_reduce` then issues the same step again.
+        """
         operation = self._all_reduce
         assert operation is not None
         decision = event.decision

@@ -31,7 +31,7 @@ class SendProgress(Protocol):
 class Result:
     """The all-reduce result of one committed step.
 
-    The buffer may be reused once the result is `released` and no longer `sending`.
+    The buffer may be reused once the protocol has released the result and `sending` is False.
 
     Attributes:
         buffer: The sum over all slots, not yet divided.

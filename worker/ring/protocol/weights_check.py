@@ -14,6 +14,10 @@ ABSTENTION = NO_DIGEST
 class WeightsCheck:
     """What one worker knows about the correctness of its weights.
 
+    Suppose that a bit flips in this worker's weights. The peers outvote its digest, so the weights
+    are `corrupted` until a peer's state arrives. That state is not `verified` until its digest has
+    matched the agreed digest of a step.
+
     Other classes only read the attributes. These vary independently, through the following methods:
 
         attribute    set by                                 cleared by
@@ -100,8 +104,9 @@ class WeightsCheck:
         self.mismatch_reason = reason
         self.corrupted = True
         if mismatch.what == "weights":
-            # No vote classifies this mismatch. If it recurs after a resync, the worker must be
-            # evicted eventually.
+            # Without a vote, a bit flip cannot be distinguished from a script that changes the
+            # weights on this worker only. The first mismatch is therefore tolerated, and only its
+            # repetitions count toward an eviction.
             self.self_detected += 1
             if self.self_detected > 1:
                 self.mismatches_toward_eviction += 1

@@ -165,7 +165,11 @@ class Checkpointer:
         self._final.on_event(event)
 
     def schedule(self, committed: Committed) -> None:
-        """Apply a step's decision on whether to take a checkpoint, and whether any is in flight."""
+        """Schedule the checkpoint that the ring has decided to take after a step, if any.
+
+        If the decision shows that no member is still writing, the earlier checkpoints stop waiting
+        for further files. Otherwise they would keep waiting for a writer that has failed.
+        """
         if committed.decision.saving.activity is not SaveActivity.WRITING:
             for pending in self._committer.unfinished:
                 if pending.step < committed.step:
@@ -267,7 +271,8 @@ class Checkpointer:
 
         # The script has left its loop before the step that would have verified these copies.
         self._writes.discard_unverified()
-        # Only the earlier copies are invalid, because the script is blocked now.
+        # A copy is torn if the script modified the weights while they were being copied. The script
+        # cannot run during this method, so the new copy of the same step will be consistent.
         if self._verifier.is_torn(self._driver.state.total):
             self.memory.invalidate_if_writer()
             self._verifier.forget_torn_copy()
@@ -311,7 +316,8 @@ class Checkpointer:
         if committed.step + 1 != step or step >= state.total:
             return
         owners = [owner.worker for owner in committed.owners]
-        # A replacement that is catching up has the name of an owner, but was not in that ring.
+        # The workers that have computed the step write its checkpoint. A replacement that replays
+        # the step may have the name of such a worker, but has not entered that step's generation.
         if self._worker not in owners or state.generation < committed.generation:
             return
 

@@ -25,10 +25,16 @@ class _Versions(NamedTuple):
 class CopyVerifier:
     """Compares copies with the workers' digests, and detects changes that prevent a comparison.
 
-    A copy starts before a step, and the script runs meanwhile. If it modifies the state before its
-    micro-batch loop, the step's digests describe a different state. If it modifies weights, the
-    copy may also be *torn*: partly old and partly new. That happens at most once, because the
-    script waits for all later copies.
+    A copy starts before a step, and the script runs meanwhile. That is a problem for this script::
+
+        for step in ring.steps(...):  # The copy starts, and `begin_step` is called.
+            clamp_weights(model)
+            for batch in step:  # `detect_changes` is called.
+                ...  # The digests are computed after the last micro-batch.
+
+    The digests describe the clamped weights, so they cannot verify the copy (`was_changed`). The
+    copy may also be *torn*, with only some of its weights clamped, so it is rejected. That happens
+    at most once, because `must_block_script` then makes the script wait for all later copies.
 
     Args:
         digests: The digests that a copy must match, or None if the workers do not compare their

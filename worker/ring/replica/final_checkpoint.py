@@ -1,6 +1,8 @@
 """Waits for the checkpoint at the end of a run, and divides it again if a writer is lost.
 
-The ring is closed by then, but every worker still has the whole state.
+Each *writer* saves a share of the files. The ring is closed by then, but every worker still has the
+whole state. If A, B and C are the writers and B is killed, A and C therefore start a new *attempt*,
+which has a different checkpoint ID and divides all files between the two.
 """
 
 from __future__ import annotations
@@ -64,7 +66,8 @@ class FinalCheckpoint:
     def on_event(self, event: Event) -> None:
         """Handle an event of the job.
 
-        At the end of a run, a lost worker causes no membership change.
+        At the end of a run, a lost worker causes no membership change, so this method detects lost
+        writers from the exits of workers and agents.
         """
         state = self._driver.state
         match event:
@@ -96,7 +99,8 @@ class FinalCheckpoint:
         committer.outage.reset()
         try:
             while True:
-                # With a second read, a commit between the two reads would look like a failure.
+                # The committer runs concurrently, so this is read only once. Otherwise an attempt
+                # that commits just after `_outcome` would be reported as failed below.
                 has_ended = pending.has_ended
                 if (outcome := self._outcome(pending, has_ended=has_ended)) is not None:
                     return self._error_to_report(outcome, pending)
@@ -173,8 +177,9 @@ class FinalCheckpoint:
     def _abandon(self, pending: PendingCheckpoint) -> None:
         """End an attempt that has lost a writer.
 
-        A writer also exits when the attempt has succeeded. An attempt in which this worker has
-        reported its files is therefore not canceled, and only stops waiting for further reports.
+        The missing writer may have exited because the checkpoint is already complete. If this
+        worker has reported its files, the attempt can thus still succeed. It is not canceled in
+        that case, and only stops waiting for further reports.
         """
         if pending.stage < Stage.REPORTED or pending.error is not None:
             self._committer.cancel(pending)
@@ -191,6 +196,7 @@ class FinalCheckpoint:
         timeout = pending_checkpoint_timeout(
             remaining, self._previous_seconds, now - earlier.start_time
         )
+        # A checkpoint with an evaluation may be the one that `--keep-best` has to keep.
         if timeout is None or earlier.manifest.evaluation:
             return math.inf
         return now + timeout

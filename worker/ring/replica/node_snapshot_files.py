@@ -34,8 +34,8 @@ def host_copies(context: WorkerContext) -> int:
     """Return how many copies of the state must fit into the node's budget for snapshots."""
     if context.snapshot_memory:
         return MAX_COPIES_PER_PART
-    # The default budget is most of the free memory, from which each worker takes a copy to join or
-    # to serve a join.
+    # The default budget is most of the free memory. It must therefore also cover one temporary copy
+    # per worker, which the worker allocates to send or receive the state during a join.
     return MAX_COPIES_PER_PART + context.local_workers
 
 

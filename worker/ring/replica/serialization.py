@@ -113,8 +113,9 @@ def load(tracked: Tracked, layout: Layout, data: Memory | ReadRange) -> None:
     ring = restorer.decode(_encoded_value(skeleton.items[RING]))
     _restore_groups(tracked, skeleton, ring["initial_groups"])
 
-    # If the script now starts with other frozen parameters than the saved run did, its choice takes
-    # precedence.
+    # The restore also sets `requires_grad`, so that a layer that was unfrozen in step 1000 remains
+    # unfrozen. But if the user has edited the script to freeze different layers from the start,
+    # the edit takes precedence. Otherwise resuming would silently undo it.
     chosen = [
         (parameter, parameter.requires_grad)
         for name, parameter in tracked.parameters()
@@ -135,7 +136,12 @@ def _encoded_value(item: Any) -> Any:
 def _restore_groups(
     tracked: Tracked, skeleton: Skeleton, initial_groups: Mapping[str, list[list[str]]]
 ) -> None:
-    """Repeat the saved run's changes to the optimizers' groups, if both runs started alike."""
+    """Repeat the saved run's changes to the optimizers' groups, such as ``add_param_group``.
+
+    A worker that starts at step 2000 never runs the code that added a group in step 1000, so
+    ``load_state_dict`` would reject the saved groups. The changes are repeated only if this script
+    has created the same initial groups as the saved run.
+    """
     for name, optimizer in tracked.optimizers().items():
         if name not in skeleton.optimizers:
             continue

@@ -66,6 +66,13 @@ ACCUMULATION_KEY = "reknit_rounds"
 class Tracked:
     """The items of a ``State`` by kind, in the order of their declaration.
 
+    For ``State(model=model, optimizer=optimizer)``, the model is in `modules` and the optimizer is
+    in `non_modules`. A tensor's name starts with the name of its item, as in ``model.fc.weight``.
+    This class refers to the script's live objects, and copies none of them.
+
+    Until `start_training`, the script may assign further objects, which `refresh` includes. After
+    that, it can still replace layers inside a tracked module, which `rescan_modules` detects.
+
     Args:
         items: The items of the script's ``State``.
         **objects: The items, if there is no ``State``.

@@ -18,12 +18,19 @@ _RESERVE = 2
 class BufferPool:
     """A pool of reusable gradient buffers with the size of the most recently requested layout.
 
-    A result's buffer has two kinds of users. The protocol calls `release` when it has finished with
-    it. Each other user, such as a catch-up stream, pins it from `hold` until `drop_hold`. Only a
-    call that finds the buffer unused recycles it. Otherwise it is left to the garbage collector.
-    `Result.sending` means that it is in use: it has a hold, or a ring link has not sent it yet.
+    A caller owns a buffer from `take` until `give`. Once a buffer holds a committed all-reduce
+    result, several readers share it. For example, while a worker is joining:
+
+    1. The catch-up stream queues the result for that worker, and calls `hold`.
+    2. The protocol no longer needs the result, and calls `release`. The hold defers the release.
+    3. The stream has sent the result, and calls `drop_hold`, which can now recycle the buffer.
+
+    A ring link does not notify the pool. If a link is still sending the buffer during the last of
+    these calls, the buffer is left to the garbage collector.
 
     Args:
+        shape: The initial layout of the buffers.
+        lock: The driver's lock, which also guards the fields of each `Result`.
         shared: Allocates the buffers in shared memory. Without it, the layout allocates them.
     """
 

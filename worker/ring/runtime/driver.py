@@ -16,7 +16,7 @@ it, so a step involves no second thread.
     Transition         Thread     Method                     When
     none -> lent       either     _issue_operation           `Network.can_lend` allows it.
     lent -> borrowed   training   next_task                  This worker's slots are ready.
-    lent -> queued     training   next_task                  They are not, and it has no task.
+    lent -> queued     training   next_task                  The training thread has to wait.
     lent -> queued     any        _abort_links               The links are aborted.
     queued -> none     ring       next_operation             The ring thread takes the operation.
     borrowed -> none   training   _complete_lent_operation   The all-reduce has returned or raised.

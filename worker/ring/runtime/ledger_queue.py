@@ -241,8 +241,9 @@ class LedgerQueue:
 
         def stored() -> None:
             with self._lock:
-                # A late acknowledgment must not discard the records of repeated steps. Records that
-                # have survived the rewind are published again after the recovery.
+                # Suppose that steps 90 to 99 were published, and the run was then rewound to step
+                # 95. Their late acknowledgment must not discard the new records of steps 95 to 99.
+                # The records of steps 90 to 94 are published again after the recovery.
                 if rewinds == self._rewinds:
                     self.mark_stored(last.commit.step)
             self._on_stored()

@@ -47,7 +47,7 @@ class PartialSlot:
     def __init__(
         self, protocol: RingProtocol, lock: threading.Condition, abort_links: Callable[[int], None]
     ) -> None:
-        # Why the all-reduce in progress is wrong.
+        # The reason passed to `invalidate`, if the current all-reduce has used retracted chunks.
         self.invalidated: str | None = None
 
         self._protocol = protocol

@@ -50,9 +50,8 @@ class StepTrace:
     step: int
     generation: int
     started: int  # Slightly before the previous result arrived, in nanoseconds since the epoch.
-    records_root: (
-        bool  # This worker records the root span, because it had the previous result first.
-    )
+    # Whether this worker records the root span, because it had the previous result first.
+    records_root: bool
     phases: tuple[TimedPhase, ...]
 
 

@@ -98,6 +98,8 @@ class JobEventListener:
             case AgentJoined(
                 is_reregistration=True, run=driver.context.run, node=driver.context.node
             ):
+                # This node's agent has registered with a new event log, for example after the
+                # broker lost its disk. That log does not contain this worker's registration yet.
                 driver.sink.register_again(self._caught_up())
             case ChaosRequested():
                 self._faults.on_request(event)

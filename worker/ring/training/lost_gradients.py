@@ -28,11 +28,11 @@ from .step_api import Step
 class _History:
     """What one optimizer has done with its gradients."""
 
-    # It has stepped since the latest gradient was applied.
+    # Whether the optimizer has stepped since the latest gradient was written to `.grad`.
     has_stepped: bool = False
     # The first step whose gradient was neither used nor cleared by the script.
     unused_since: int | None = None
-    # That step, and the later step in which the optimizer stepped without that gradient.
+    # The step of an unused gradient, and the later step in which the optimizer stepped without it.
     missed_steps: tuple[int, int] | None = None
     # The script clears its gradients after its step.
     clears_gradients: bool = False
@@ -65,9 +65,17 @@ class _History:
 
 
 class LostGradientCheck(StepHook):
-    """Rejects a script once an optimizer has both missed a gradient and had its gradients cleared.
+    """Detects an optimizer whose gradient is overwritten although the script expects to keep it.
 
-    The two observations can occur in either order.
+    The check needs two observations, which can occur in either order:
+
+    * The optimizer skips a step, the script leaves the gradient in ``.grad``, and the optimizer
+      steps later (`_History.missed_steps`).
+    * The script clears the gradients after the optimizer's step (`_History.clears_gradients`),
+      which shows that it expects them to accumulate otherwise.
+
+    The first alone is not a mistake: a script that never calls ``zero_grad()`` relies on each step
+    to overwrite ``.grad``. The check raises an error early in a run, and only warns later.
     """
 
     def __init__(self, tracked: Tracked) -> None:

@@ -27,7 +27,18 @@ _WAKE_BYTES = 8 << 20
 
 
 class PendingSums:
-    """The gradient sums, notes and durations of the slots that were added but not submitted."""
+    """The gradient sums, notes and durations of the slots that were added but not submitted.
+
+    A *note* holds a slot's outputs other than its gradient, such as its metrics.
+
+    The training thread calls `add` and `record_duration` after each backward pass. Neither waits
+    for the device, so the next slot can start immediately. One of three calls then removes the
+    pending slots:
+
+    * `submit` passes them to the ring protocol, which owns their buffers from then on.
+    * `apply_locally` writes their mean to ``.grad``. This worker must have computed all slots.
+    * `discard` returns their buffers to the pool.
+    """
 
     def __init__(
         self,

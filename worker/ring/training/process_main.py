@@ -139,7 +139,8 @@ def _report_exit(error: BaseException | None) -> int:
     if isinstance(error, Interrupted):
         return 0  # The run was stopped, and the script has nothing left to do.
     if isinstance(error, Left) and not current_session.has_trained():
-        # For a worker that never registered, code 0 means that its script ran to the end.
+        # The worker was asked to leave before it trained. Exit code 0 would wrongly indicate that
+        # its script ran to the end.
         return _TERMINATED
     code = script_runner.report(error)
     # The worker does not publish these errors, so only the exit code can show that the script is
@@ -202,7 +203,7 @@ def _try_to_report(error: BaseException) -> None:
 
 def _exit_like_interpreter(code: int) -> NoReturn:
     """Run the interpreter's shutdown steps, which a forked process otherwise skips, and exit."""
-    # The handler would only raise inside an exit function.
+    # The SIGTERM handler could raise `SystemExit` in the middle of the cleanup below.
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
     # This shuts down thread pools before it joins non-daemon threads. Joining alone would wait
     # forever for a pool that the script has not shut down.

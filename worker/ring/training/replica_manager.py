@@ -221,7 +221,12 @@ class ReplicaManager:
         self._load_script_state(copy.script)
 
     def reload_peer_state(self, copy: StateCopy) -> None:
-        """Load a peer's state again, to undo the script's changes since :meth:`load_peer_state`."""
+        """Load a peer's state again, to undo the script's changes since :meth:`load_peer_state`.
+
+        Suppose that the script calls ``scheduler.step()`` before ``for batch in step``. The peer
+        copies its state after that call. A joining worker loads the copy and then runs the same
+        line, so its scheduler would be one step ahead without this second load.
+        """
         self._checkpointer.wait()
         serialization.load(self.tracked, Layout.decode(copy.layout), copy.memory)
         self._flat.commit_buffers()

@@ -51,7 +51,9 @@ class ReplicaProgress:
         """Record that the state was replaced."""
         is_same_state = (position, chain) == (self.position, self.chain)
         if is_same_state and self._origin not in (StateOrigin.SCRIPT, StateOrigin.PEER):
-            return  # The known origin still determines who saves this state.
+            # This worker has reloaded a state that it had computed or restored itself. The origin
+            # is kept, because `final_step` would otherwise leave this worker's files to its peers.
+            return
         self.position = position
         self.chain = chain
         self._origin = origin
@@ -59,8 +61,10 @@ class ReplicaProgress:
     def final_step(self, state: ProtocolStatus) -> Committed | None:
         """Return the step whose owners write the final checkpoint, or None to leave it to peers.
 
-        If the real owners were lost before they saved, the result is a synthetic step whose only
-        owner is this worker.
+        Normally this worker has applied the last step, and returns it. But all workers may have
+        been killed before they saved, after which this worker has restored the final state from a
+        snapshot. No peer will write the checkpoint then, so the result is a synthetic step whose
+        only owner is this worker. The same applies if this worker is alone in the ring.
         """
         if self.position != state.total:
             return None  # This worker does not have the final state.

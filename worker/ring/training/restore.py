@@ -173,8 +173,9 @@ class ReplicaRestorer:
                 hint="this worker restarts, and the run resumes from the latest saved state",
             )
 
-        # A state that the script has loaded counts only while it is unchanged. Saved states from
-        # before its step are then ignored.
+        # A script that loads its own checkpoint and passes `done=500` takes precedence over saved
+        # states with fewer than 500 steps. This no longer applies once training or corruption has
+        # changed the weights, because reknit cannot load the script's checkpoint again.
         has_initial_weights = committed_steps == 0 and not driver.state.weights_corrupted
         preloaded_steps = self._preloaded_steps if has_initial_weights else 0
         saved = None

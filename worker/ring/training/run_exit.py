@@ -26,7 +26,20 @@ class _Phase(enum.Enum):
 
 
 class RunExit:
-    """Finishes the run together with the peers, or leaves it while they continue."""
+    """Finishes the run together with the peers, or leaves it while they continue.
+
+    `StepLoop` owns this object, and calls it as follows:
+
+    * The script completes the last step: `begin_finishing`, then `finish` once the workers have
+      agreed on the final state, and then `interrupt_if_stopped_early`.
+    * The script leaves its loop with ``break``: `begin_finishing`, and then `finish` if the run
+      ends, or `leave_running_job` if the peers have already committed the next step.
+    * The run ends while the script is inside a step, as after a ``break`` on a peer:
+      `finish_with_peers`.
+    * The job has released this worker, as after a drain: `mark_left`.
+    * The script leaves before its first step, or leaves early without a launcher:
+      `flush_and_leave`.
+    """
 
     def __init__(self, driver: RingDriver, job: JobClient, replica: ReplicaManager) -> None:
         self._driver = driver
@@ -92,7 +105,9 @@ class RunExit:
     def finish(self) -> None:
         """Save the final checkpoint, and publish ``worker.finished``.
 
-        Exit instead if this worker must resume.
+        Raises:
+            SystemExit: If the run was interrupted because the peers had to leave, although this
+                worker did not. Its agent restarts the worker, which then resumes the run.
         """
         driver = self._driver
         save_error = self._replica.finish()

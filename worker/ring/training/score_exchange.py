@@ -60,9 +60,10 @@ def _hang_timeout(run_events: list[Received]) -> float | None:
 
 
 def _first_needed(run_events: list[Received], step: int) -> int:
-    """Return the sequence number from which a worker reads scores.
+    """Return the position in the event log from which a worker at ``step`` reads scores.
 
-    The worker computes any omitted score itself.
+    A worker that joins late skips the scores of old evaluations. Skipping too many only costs
+    time, because the worker evaluates any micro-batch for which it has no score.
     """
     earlier = [
         received.seq
@@ -92,6 +93,14 @@ class ScoreExchange:
 
     The bus thread fills the tables, and the training thread reads them. This worker's own scores
     also arrive through the log, so all workers see the same first score for a micro-batch.
+
+    The constructor blocks until the broker is reachable, and subscribes to the event log. For each
+    evaluation, the training thread calls `discard_before`, and then `post` and `wait_for_scores`
+    until `locked_table` has all scores. `finish` publishes the means.
+
+    Args:
+        step: The step of this worker's first evaluation. Earlier evaluations are ignored.
+        raise_if_ended: Raises an exception to end the constructor's wait if the run has ended.
 
     Attributes:
         hang_timeout: The time in seconds that a micro-batch may take after the last step, or None

@@ -202,10 +202,15 @@ class _FetchRequest:
 class StateFetcher:
     """Fetches the training state in the background, trying each peer until a copy is accepted.
 
-    The thread works from `fetch` until a copy is accepted or `cancel` is called. If `fetch` was
-    given a rolling hash, the copy must match the hashes that `record_chain_after` supplies. A copy
-    that is ahead of them waits for its hash. `_condition` guards the state, and is acquired
-    before the driver's lock.
+    Call `set_sources` and `fetch`. The thread then works until a copy is accepted or `cancel` is
+    called, and exits in `stop`.
+
+    A worker that is catching up passes a rolling hash to `fetch`, to verify that the copy belongs
+    to the same history as its stream of results. The two arrive independently. For example, the
+    state before step 105 may arrive when the stream has only reached step 102. That copy is kept
+    as `early_copy` until `record_chain_after` supplies the hash after step 104.
+
+    `_condition` guards the attributes, and is acquired before the driver's lock.
 
     Args:
         on_mismatch: Called if a copy does not match the rolling hash. It must cause a new `fetch`
