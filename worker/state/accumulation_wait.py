@@ -62,9 +62,11 @@ class AccumulationWait:
         return False
 
     def abandons_accumulation(self, measured: Measurements) -> bool:
-        """Return whether a stop that cannot wait any longer keeps the previous snapshot.
+        """Return whether a stop must discard the current accumulation instead of saving it.
 
-        Unlike a snapshot inside an accumulation, the previous one is valid at any world size.
+        For example, an elastic job steps its optimizer at 8 and 16, and must stop at step 10. It
+        then resumes from the previous snapshot and repeats some steps, because a snapshot of
+        partially accumulated gradients would only be valid at the current world size.
         """
         if not measured.is_stopping or not _should_wait(measured):
             return False
@@ -112,8 +114,11 @@ class NonFiniteWait:
     def record_non_finite(self, measured: Measurements, *, snapshot_step: int) -> bool:
         """Record non-finite gradients, and return whether the snapshot must wait for an update.
 
-        Gradients that outlast an optimizer step belong to an idle optimizer, and must not prevent
-        all further saves.
+        For example, fp16 gradients overflow at step 10, so no snapshot is taken until an optimizer
+        has stepped. Gradients that are still not finite after that step are assumed to belong to
+        an idle optimizer. They are saved, because they would otherwise prevent all further saves.
+
+        ``snapshot_step`` is the step of the latest snapshot. Each snapshot allows a new wait.
         """
         if self._non_finite_step is None or self._non_finite_step <= snapshot_step:
             self._non_finite_step = measured.step

@@ -61,6 +61,9 @@ def usable_sizes(
 ) -> UsableSizes:
     """Return the world sizes at which each step has the samples of ``run_plan``.
 
+    For example, a run started on 2 ranks with micro-batches of 8 and an accumulation of 2. It can
+    keep its global batch of 32 on 1, 2 or 4 ranks, with an accumulation of 4, 2 or 1.
+
     Args:
         run_plan: The settings whose global batch must be kept.
         script_plan: The script's current settings.

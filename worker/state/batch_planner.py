@@ -52,12 +52,16 @@ class BatchPlanner:
     def choose(self, script_plan: BatchPlan, declared_world_size: int | None = None) -> BatchPlan:
         """Return the plan of the training.
 
-        A saved plan applies after a resize. For a new training, the script's settings apply to the
-        world size for which they were written, which by default is the current one.
+        The first rule that applies determines the global batch:
 
-        For example, if the first Trainer was adapted from 4 ranks to 2, a second one gets
-        ``script_plan.at(4)``. It thus has the global batch that it would have had without the
-        resize.
+        1. A resumed training keeps its saved plan if the world size differs from that plan's.
+           Otherwise, there is no resize to compensate for, so the script's settings apply.
+        2. A script that calls ``reknit.accumulation_steps`` has already adapted its settings to
+           the current world size, so they apply unchanged.
+        3. If the script names a world size, its settings are interpreted at that size.
+        4. If reknit has adapted an earlier Trainer, for example from 4 ranks to 2, this Trainer
+           gets ``script_plan.at(4)``. It thus has the same global batch as without the resize.
+        5. Otherwise, the script's settings apply at the current world size.
 
         Args:
             script_plan: The script's current settings.

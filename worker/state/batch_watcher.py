@@ -41,7 +41,13 @@ class SavedBatches(TypedDict, total=False):
 class BatchWatcher:
     """Acts on the findings of a :class:`BatchMeter` for one training.
 
-    Most findings cause a warning. A short update that can be discarded ends the attempt.
+    For example, a script steps its optimizer if ``(i + 1) % accumulation == 0``, and a resize
+    raises ``accumulation`` from 2 to 6. If the script resumes at ``i == 4``, its first optimizer
+    step is a *short update* of 2 micro-batches. Unless that update may have been saved, the ranks
+    exit, and the job resumes at the saved world size. All other findings are only printed.
+
+    Call :meth:`resume` if a state was restored, :meth:`loop_starts` before the first item of each
+    loop, and :meth:`iteration_completed` after each step.
 
     No method communicates with other ranks.
     """

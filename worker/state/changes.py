@@ -43,7 +43,9 @@ def _source_digests() -> dict[bytes, str]:
 class ScriptChanges:
     """Compares the source files and the declared hyperparameters with those of a saved state.
 
-    Only rank 0 does so.
+    For example, a user edits ``Adam(lr=0.1)`` to ``Adam(lr=0.01)`` and resumes the run. The
+    *declared* value is now 0.01, but loading the optimizer restores 0.1. This class warns that the
+    edit has no effect. Only rank 0 compares and reports.
 
     A resume calls :meth:`compare_sources` before the restore, :meth:`optimizers_restored` after it,
     and :meth:`step_completed` after each step. Hyperparameters are reported only after a step,

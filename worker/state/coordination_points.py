@@ -31,7 +31,11 @@ from .verification.step_recorder import StepRecorder
 class CoordinationPoints:
     """Runs the coordination points of one rank.
 
-    The measurements for :meth:`coordinate` are those of a ``MeasurementCollector``.
+    ``Coordinator`` calls :meth:`start_training` once for each training. It calls :meth:`coordinate`
+    at each coordination point, with the all-reduced result of a ``MeasurementCollector``.
+
+    A *resume check* verifies that the steps which are repeated after a restart give the same
+    results. A *resume test* (``--test-resume``) causes such a restart on purpose.
 
     Attributes:
         next_step: The step after which the next regular coordination point follows.
@@ -126,7 +130,8 @@ class CoordinationPoints:
         """Handle a mismatch, changed servers, a deferred resize and completed checkpoints.
 
         Returns:
-            A copy in which ``stop_requested`` and ``writing`` reflect the last two.
+            The measurements, with ``stop_requested`` set if a deferred resize can happen now, and
+            with ``writing`` updated for the checkpoints that have completed.
         """
         if reduced.resume_mismatch:
             self.conclude_resume_check()

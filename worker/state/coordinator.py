@@ -157,6 +157,9 @@ class Coordinator:
     def hold_final_state(self, locate: Locate, *, on_all_ranks: bool) -> None:
         """Copy the state of a training that ends without a checkpoint.
 
+        This happens after a ``break``, for example. If the script starts another training,
+        :meth:`start_training` saves the copy, so that a restart can skip the finished training.
+
         Collective, if ``on_all_ranks``.
         """
         is_exiting = self._components.inbox.is_terminating or sys.is_finalizing()

@@ -115,10 +115,13 @@ class DeferredSigterm:
             self._is_in_previous = False
 
     def _handle(self, number: int, frame: FrameType | None) -> None:
-        # A second `start` may have replaced a handler of the script that calls this one.
+        # A script may install a handler after `start`, and chain it to the handler that it
+        # replaces, which is this method. A second `start` makes the script's handler `_previous`,
+        # so the two handlers would call each other forever.
         if self._is_in_previous:
             return
-        # The script has installed a handler since, which calls the one it replaced.
+        # Without a second `start`, the script's handler has received the signal and has called this
+        # method. It is too late to defer the signal, so only continue the chain.
         if not self._is_installed():
             if callable(self._previous):
                 self._call_previous(number, frame)

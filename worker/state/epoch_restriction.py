@@ -33,8 +33,10 @@ class EpochRestriction:
 
     All ranks call its methods with equal arguments.
 
-    While it is active, a resize is deferred. At the first coordination point with a transferable
-    position, :meth:`advance` lifts the restriction, notifies the agent, and makes the ranks stop.
+    For example, each rank reads a separate stream, and a node joins in the middle of an epoch. The
+    positions in these streams cannot be divided among more ranks, so the resize is deferred. At the
+    start of the next epoch, :meth:`advance` lifts the restriction, notifies the agent, and makes
+    the ranks save and stop. The job then restarts with the new node.
     """
 
     def __init__(self, group: Group, agent: socket.socket, inbox: AgentInbox) -> None:

@@ -50,7 +50,12 @@ class FinalSave:
         self.is_needed = True
 
     def start(self, measured: Measurements, *, checkpoint_step: int) -> None:
-        """Keep the agent from starting a saver, and cancel a checkpoint that would take too long.
+        """Announce the final save to the agent, and cancel a checkpoint that would delay it.
+
+        The announcement keeps the agent from starting a *saver*, a process that would write the
+        previous snapshot to storage. If a stop arrives while a periodic checkpoint is being
+        written, the grace period may suffice for only one checkpoint. The periodic checkpoint is
+        then cancelled, unless it is the only one that can still finish in time.
 
         ``checkpoint_step`` is the step of the checkpoint that was started last.
         """

@@ -145,7 +145,7 @@ class Group:
     def all_gather(self, value: object, kind: Any) -> list[Any]:
         """Return each rank's ``value``.
 
-        The cost for each rank grows with the world size, so it should not recur.
+        The cost for each rank grows with the world size, so avoid calling this in every step.
         """
         if self.size == 1:
             return [value]

@@ -1,7 +1,14 @@
 """Applies an operator's rollbacks and skips when the ranks start. See docs/design/rollback.md.
 
-Only the ranks can verify that they are able to continue as requested, so nothing is recorded before
-they have done so.
+A run's *history* consists of its rollbacks, its skipped steps and the pending requests for either.
+For example, an operator requests a rollback to step 500. When the ranks next start:
+
+1. Rank 0 selects the target checkpoint.
+2. All ranks verify its files, and check that they can load it at their world size.
+3. Rank 0 records the change in the checkpoint directory, and then sends it to the agent, which
+   publishes it in the event log.
+
+Nothing is recorded before the verification, so a refused request loses no state.
 """
 
 from __future__ import annotations
@@ -59,9 +66,15 @@ class _Refused(Exception):
 
 
 class HistoryRequests:
-    """Applies the pending requests of one attempt.
+    """Applies the pending requests of one *attempt*, which is one start of the ranks.
+
+    Each rank calls :meth:`apply` once, before it searches for a saved state.
 
     Args:
+        group: The ranks.
+        agent: The socket to the agent, which receives the outcome of each request.
+        attached: The agent's reply to this rank at startup, with the history from the event log.
+        context: The run's configuration.
         is_trainer: Whether a Trainer runs the script's first training.
     """
 
@@ -106,12 +119,17 @@ class HistoryRequests:
         return self._attached.with_history(self._history)
 
     def _reconcile_history(self) -> None:
-        """Apply the stored changes that the event log lacks, and publish the pending ones."""
+        """Apply the changes that the checkpoint directory records, but the event log lacks.
+
+        Rank 0 may have failed between recording and publishing a change. The request then still
+        appears to be pending, so its outcome is published now. The event log may also have been
+        lost, which ``may_be_stale`` indicates.
+        """
         changes = []
         if self._history.pending:
             changes = self._retrying(self._read_changes)
         elif self._history.may_be_stale:
-            # A resume from memory must survive an outage.
+            # A storage outage must not prevent a resume from an in-memory snapshot.
             with suppress(CheckpointError, StoreUnreachable):
                 changes = call_within(self._read_changes, self._context.checkpoint_dir)
 
@@ -152,7 +170,7 @@ class HistoryRequests:
     def _run_or_refuse(self, work: Callable[[], T]) -> T | None:
         """Call ``work``, and raise ``_Refused`` on all ranks if it fails on any rank.
 
-        After an outage, the next attempt decides instead.
+        ``StoreUnreachable`` propagates instead, so the request stays pending for the next attempt.
         """
         result = None
         problem = None

@@ -452,7 +452,11 @@ def _allocate(path: str, value: Any, parameter: torch.Tensor, transfers: list[_P
 
 
 def _reject_copies_outside_modules(items: Items) -> None:
-    """Raise ``UsageError`` if an item other than a module has a copy, such as master weights."""
+    """Raise ``UsageError`` if an item other than a module holds a copy of a model's weights.
+
+    For example, an optimizer clones the random initial weights as its fp32 master weights. Its
+    first step would overwrite the weights that ``--init-from`` has loaded into the model.
+    """
     declared = set()
     weights_by_shape = collections.defaultdict(list)
     for root, module in items.modules().items():

@@ -84,7 +84,8 @@ class KeepBest:
     def explaining_delay(self) -> Iterator[None]:
         """Print the likely cause if a collective blocks for long.
 
-        The other ranks cannot know that this one waits.
+        If a script logs the metric only on rank 0 within a step, only rank 0 enters the collective
+        for the checkpoint. The other ranks continue to train, so they cannot report the mistake.
         """
         message = (
             f"warning: rank {self._group.rank} waits for the other ranks to log {self.metric}; "

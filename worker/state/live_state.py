@@ -34,6 +34,10 @@ _COLLECTIVE_AFTER_BREAK = (
 class LiveState:
     """Serializes the items of the current training together with the position of its loops.
 
+    :meth:`use` sets the items for each training. :meth:`capture_and_validate` serves a regular
+    snapshot, and returns references to the live tensors. :meth:`copy` serves a loop that was left
+    early, as by ``break``. That state is saved later, when the script may have changed the tensors.
+
     Args:
         is_new_run: Whether no earlier attempt has completed a step. Advice about stale gradients
             is printed only once for each run.
@@ -72,7 +76,7 @@ class LiveState:
     def capture_and_validate(self, locate: Locate) -> RankState:
         """Return the state with its checksums. This is collective.
 
-        If the state is suspect, the ranks roll back instead.
+        If the numerical guard finds a fault, such as a NaN weight, the ranks roll back instead.
         """
         captured, position = self._capture(locate)
         computed = checksums(captured.tensors)

@@ -51,7 +51,12 @@ def create_script_checks(tracked: Tracked, flat: FlatPacker) -> list[StepHook]:
 
 
 class UntrackedParameterCheck(StepHook):
-    """In the first steps, rejects a script that trains a parameter outside the tracked modules."""
+    """In the first steps, rejects a script that trains a parameter outside the tracked modules.
+
+    For example, a script trains a temperature with a second optimizer, and passes neither to
+    ``State``. The temperature's gradient is then never all-reduced. A global optimizer hook finds
+    the parameter when that optimizer steps, and the next step checks whether it gets a gradient.
+    """
 
     def __init__(self, tracked: Tracked) -> None:
         self._tracked = tracked
@@ -195,7 +200,15 @@ class MicroBatchCheck(StepHook):
 
 
 class GradientUseCheck(StepHook):
-    """Rejects a step whose gradient is missing or unused, or whose weights change without one."""
+    """Rejects a step whose gradient is missing or unused, or whose weights change without one.
+
+    These are typical causes:
+
+    * Missing gradient: the script computes the loss with a model that is not tracked.
+    * Unused gradient: the script calls ``optimizer.step()`` only in every fourth step, as it would
+      to accumulate gradients with DDP.
+    * Update without a gradient: the script skips all micro-batches, and then changes the weights.
+    """
 
     def __init__(self, tracked: Tracked, flat: FlatPacker) -> None:
         self._flat = flat
@@ -298,7 +311,7 @@ def _warn_about_untracked_scheduler(
 ) -> None:
     """Warn if no scheduler is tracked for an optimizer that has one.
 
-    Schedulers store ``initial_lr`` in its groups.
+    A scheduler is detected by the ``initial_lr`` that it adds to the optimizer's parameter groups.
     """
     if not any("initial_lr" in group for group in optimizer.param_groups):
         return

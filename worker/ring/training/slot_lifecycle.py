@@ -22,7 +22,15 @@ from .step_api import Step
 
 
 class SlotLifecycle:
-    """Runs the part that all kinds of slots share, and tracks the slot for failure reports.
+    """Prepares each micro-batch, yields it to the script, and tracks it for failure reports.
+
+    A caller uses :meth:`run` for each slot, reads the gradients, and then leaves the slot:
+
+    * ``SlotRunner.compute`` adds the gradients to the step's sum, and calls :meth:`leave_slot`.
+    * ``SlotRunner.compute_redundantly`` only reports their digests, and calls :meth:`discard_slot`.
+    * ``further_pass`` runs all slots when the script iterates over a complete step again, as L-BFGS
+      does. It calls :meth:`abandon_slot`, because a generator cannot distinguish a ``break`` from
+      an exception, whose report must still name the slot.
 
     Attributes:
         current: The slot that the script is computing, or None between micro-batches.
@@ -150,8 +158,8 @@ class SlotLifecycle:
         return batch
 
     def _drop_gradients_if_skipped(self, step: Step) -> None:
-        # The layout does not yet contain the parameters that the script has just unfrozen, and may
-        # have frozen again.
+        # `_flat.drop_gradients` would miss a parameter that the script has unfrozen during this
+        # micro-batch, because the flat buffer's layout is only updated afterward.
         if step.has_skipped_slot():
             for _, parameter in self._tracked.trainable():
                 parameter.grad = None

@@ -51,7 +51,7 @@ class SlotRunner:
     def compute(self, step: Step, index: int, slot: int, *, orphan: bool) -> Generator[Any]:
         """Compute one micro-batch, and add its gradient to this worker's sums.
 
-        ``orphan`` means that its original owner has failed.
+        ``orphan`` is whether this worker has taken over the slot from a failed worker.
         """
         started = time.monotonic()
         recorder = yield from self.lifecycle.run(
@@ -97,7 +97,8 @@ class SlotRunner:
         """Wait for the device, and pass the computed sums and their notes to the ring thread.
 
         Args:
-            digest_follows: The digest of the weights is reported next, which wakes that thread.
+            digest_follows: Whether the caller reports the digest of the weights next. That report
+                wakes the ring thread, so small sums need no separate wakeup.
         """
         had_sums = not self.sums.is_empty
         self.sums.submit(digest_follows=digest_follows)

@@ -223,8 +223,9 @@ class StepLoop:
         for hook in self.hooks:
             hook.before_micro_batches(step.index)
         if self._received_state is not None and self._received_state.step == step.index:
-            # The peer copied its state at this point of its script, so this script has just applied
-            # its changes twice.
+            # The script may change the state before its micro-batch loop, for example with
+            # `state.count += 1`. The peer made its copy after that line, and this worker has just
+            # run the line again. Reloading the copy undoes the second increment.
             self.replica.reload_peer_state(self._received_state)
         self._received_state = None
         self.replica.before_micro_batches(step.index)
@@ -352,6 +353,9 @@ class StepLoop:
 
     def leave_loop(self, leave_reason: str | None) -> None:
         """After a ``break``, agree with the peers whether the run continues without this worker.
+
+        If all scripts break at the same step, as for early stopping, the run finishes. If the peers
+        continue to train, only this worker leaves the job.
 
         Args:
             leave_reason: Why this worker was asked to leave before the ``break``, or None if it

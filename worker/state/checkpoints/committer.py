@@ -1,7 +1,10 @@
-"""Writes and commits checkpoints, for the workers and the savers of both modes.
+"""Writes and commits checkpoints in both ring mode and restart mode.
 
 Each writer stores its files and then a report. The first writer waits for all reports, and writes
 the manifest. This needs neither the broker nor a collective. See docs/design/checkpoints.md.
+
+A writer is a worker or a *saver*, which is a process that an agent starts to write an in-memory
+snapshot to storage without the script.
 """
 
 from __future__ import annotations
@@ -56,7 +59,8 @@ class Committer:
     Args:
         name: This process's name among the writers.
         announce: Receives each commit and each new error of this process, on any thread.
-        event_log: Returns the event log on whose behalf this process commits. See :func:`commit`.
+        event_log: Returns the ID of the event log, which fences the commit: it fails if another
+            event log has taken over the job's checkpoints.
         local_writers: The number of processes that share the node's ``--upload-limit``.
         threads: The number of files that are written at the same time.
 
@@ -105,8 +109,8 @@ class Committer:
         earlier = self._unfinished.add(pending, self._path(pending))
         procedure = self._create_procedure(pending, earlier)
         in_background(lambda: self._run(procedure))
-        # The client of an object store has its own timeouts, and no checkpoint waits for that of a
-        # saver.
+        # The watchdog keeps a hung file operation from blocking later checkpoints. It is not needed
+        # for an object store, whose client has timeouts, or in a saver, where no checkpoint waits.
         if self.writer.uploads is None and not is_saver_checkpoint(pending.checkpoint):
             in_background(lambda: self._fail_if_blocked(pending))
 

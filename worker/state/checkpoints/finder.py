@@ -63,7 +63,7 @@ class CheckpointFinder:
     def find_latest_position(self) -> RunPosition | None:
         """Return the position of this run's latest checkpoint.
 
-        If the storage is unavailable, the event log decides.
+        If the storage is unavailable, this falls back to the position in the event log.
         """
         position = self._list_latest_position() if self._group.rank == 0 else None
         agreed: RunPosition | None = self._group.broadcast(position, RunPosition | None, source=0)

@@ -22,6 +22,13 @@ from .pending import PendingCheckpoint
 class CheckpointLineage:
     """Links the checkpoints of one process to those that precede them.
 
+    For example, run B resumes from checkpoint A3 of run A. The parent of B1 is then A3, and the
+    parent of B2 is B1. Each manifest also inherits the earlier runs and the best checkpoint so far
+    from its parent.
+
+    ``CheckpointFinder`` sets ``parent`` during a resume, and ``SaveProcedure`` after each commit.
+    In ring mode, a ``CheckpointRestored`` event sets ``resumed_from``.
+
     Attributes:
         parent: The latest checkpoint that this process has committed or restored.
         resumed_from: The ID of the checkpoint that another process has restored for this run.
@@ -45,7 +52,12 @@ class CheckpointLineage:
         return draft
 
     def _find_parent(self, pending: PendingCheckpoint) -> Manifest | None:
-        """Return the run's latest checkpoint, or else the one from which it has resumed."""
+        """Return the run's latest checkpoint, or else the checkpoint from which it has resumed.
+
+        The storage takes precedence over ``self.parent``, because another worker may have committed
+        a later checkpoint. If neither identifies the parent, the result is the latest checkpoint
+        that this run is allowed to resume from.
+        """
         context = self._context
         try:
             listed = list_checkpoints(context.checkpoint_dir, context.job)

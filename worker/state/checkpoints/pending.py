@@ -74,7 +74,7 @@ class CheckpointSpec:
 
 @dataclasses.dataclass(slots=True, kw_only=True)
 class ManifestFields:
-    """What the creator of a checkpoint contributes to its :class:`Manifest`, which documents it.
+    """The fields of :class:`Manifest` that the creator of a checkpoint provides.
 
     Attributes:
         evaluation: The manifest's field ``measured``.

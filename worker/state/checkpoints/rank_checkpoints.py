@@ -60,6 +60,11 @@ class Checkpoints:
     Only the training thread changes the queue. The committer's threads call :meth:`_announce`.
 
     Args:
+        group: The ranks that write each checkpoint together.
+        agent: The socket to the agent, which receives the outcome of each checkpoint.
+        context: The run's configuration, including the checkpoint directory.
+        event_log: The ID of the event log. A commit fails if another event log has taken over the
+            job's checkpoints.
         announced: The generation and step of the run's latest checkpoint in the event log.
         local_ranks: The number of ranks whose parts this process writes.
     """
@@ -74,7 +79,7 @@ class Checkpoints:
         announced: tuple[int, int] | None = None,
         local_ranks: int = 1,
     ) -> None:
-        # The event log on whose behalf rank 0 commits. See :func:`commit`.
+        # `AgentInbox` updates this ID if the event log is replaced.
         self.event_log = event_log
         self._group = group
         self._agent = agent
@@ -138,8 +143,9 @@ class Checkpoints:
         Args:
             written: The parts that this rank writes. They must not change while they are in
                 :attr:`snapshots_in_use`.
-            saver: See :func:`checkpoint_id`. Such a checkpoint is not committed before
-                :meth:`commit_and_wait`.
+            saver: A number that makes the checkpoint's ID unique if the caller is a *saver*, a
+                process that writes a snapshot without the script. A saver's checkpoint is not
+                committed before :meth:`commit_and_wait`.
             after_failure: Whether the job is failing, so that the checkpoint must not displace
                 older ones.
             evaluation: The value of the metric of ``--keep-best`` for this state, by name.
@@ -379,6 +385,9 @@ class Checkpoints:
 
     def _detect_unshared_directory(self, result: PendingCheckpoint) -> bool:
         """Return whether only an unshared directory prevents the commit, so retries are futile.
+
+        For example, the checkpoint directory is on each node's local disk. All ranks then store
+        their files, but rank 0 never sees the files of the other nodes.
 
         This is collective, and may wait for the storage.
         """

@@ -51,7 +51,7 @@ class SaveProcedure:
     It moves the checkpoint through the values of :class:`Stage`:
 
     1. It waits until all earlier checkpoints are reported, and stores this process's files.
-    2. It writes its report once the snapshot is verified.
+    2. Once the snapshot is verified, it writes a *report*, which is a list of the stored files.
     3. On the first writer, it waits for all reports and earlier checkpoints, and commits.
 
     Any thread can cancel a checkpoint by ending it. Its own thread then raises ``SaveCancelled`` at
@@ -63,7 +63,7 @@ class SaveProcedure:
             written to a local directory under ``writer.root``.
         name: This process's name among the writers.
         announce: Receives the commit.
-        event_log: Returns the event log on whose behalf this process commits. See :func:`commit`.
+        event_log: Returns the ID of the event log, which fences the commit. See :func:`commit`.
     """
 
     pending: PendingCheckpoint
@@ -93,7 +93,9 @@ class SaveProcedure:
         if self.name == first_writer:
             if other_writers:
                 self._poll(lambda: list_reports(path).issuperset(other_writers))
-            for older in self.earlier:  # Each writer reports in order.
+            # Each writer reports its checkpoints in order, so a report that is still missing for an
+            # earlier checkpoint will never arrive.
+            for older in self.earlier:
                 with self.unfinished.changing():
                     older.expect_no_more_reports()
             self._wait(lambda: all(older.has_ended for older in self.earlier))

@@ -107,7 +107,9 @@ class BucketOrders:
     def rebuild_or_postpone(self) -> bool:
         """Rebuild the buckets, and return whether a snapshot should wait for a static graph.
 
-        Each model can postpone a snapshot only once, which this call records.
+        With ``static_graph=True``, DDP needs two backward passes to determine the order, and a new
+        instance cannot be restored to the point between them. Each model can postpone a snapshot
+        only once, so that a model which never runs its second pass does not prevent all snapshots.
         """
         orders = self._orders()
         if any(isinstance(order, _NoOrder) for _, order in orders.values()):
@@ -130,9 +132,10 @@ class BucketOrders:
 
         Args:
             saved: The result of :meth:`read`.
-            early: Whether another call follows. This one then handles only the models that keep
-                their gradients in their buckets, so that the saved gradients need no additional
-                memory.
+            early: True when a resume enters an enclosing loop, in which case it calls this method
+                again in the innermost loop. An early call handles only the models with
+                ``gradient_as_bucket_view``, so that their saved gradients can be loaded directly
+                into the buckets.
         """
         for path, (model, order) in self._orders().items():
             if early and not model.gradient_as_bucket_view:

@@ -1,4 +1,9 @@
-"""Rebuilds DDP's buckets while keeping the memory savings of ``gradient_as_bucket_view``."""
+"""Rebuilds DDP's buckets while keeping the memory savings of ``gradient_as_bucket_view``.
+
+With that option, each ``parameter.grad`` is a view of an all-reduce bucket, and keeps the whole
+bucket allocated. The functions here release or replace those views around a rebuild, so that the
+gradients are not on the device twice.
+"""
 
 from __future__ import annotations
 
@@ -51,12 +56,12 @@ class _OffloadedView:
         self._location = grad.shape, grad.stride(), grad.storage_offset()
 
     def restore(self, parameter: torch.Tensor) -> None:
-        if parameter.grad is not None:
+        if parameter.grad is not None:  # DDP has assigned a view of a new bucket.
             parameter.grad.copy_(self._values)
         elif (storage := self._storage()) is not None:  # DDP has kept its buckets.
             bucket = parameter.new_empty(0, dtype=self._values.dtype).set_(storage)
             parameter.grad = bucket.as_strided(*self._location)
-        else:
+        else:  # The old bucket was freed, and DDP has assigned no new view.
             parameter.grad = self._values.to(parameter.device)
 
 

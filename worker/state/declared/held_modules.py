@@ -1,8 +1,13 @@
 """Saves the modules and the optimized parameters that a Trainer has besides its model.
 
-Most held modules, such as a teacher or a reward model, never change and may be much larger than the
-trained model. A tensor is therefore saved only after its checksum has changed, or if it belongs to
-a copy of the trained model.
+A *held* module is an attribute of a Trainer or a related object that is not declared in ``State``.
+It may be much larger than the trained model, so only the tensors that a restart cannot recreate
+are saved:
+
+* A frozen teacher or reward model is not saved, because the restarted script loads it again. A
+  saved digest detects whether the script has loaded different weights.
+* A tensor whose checksum has changed, such as a BatchNorm statistic, is saved from then on.
+* A copy of the trained weights, such as a moving average, is saved from the start.
 """
 
 from __future__ import annotations
@@ -292,7 +297,8 @@ def _checksums(tensors: Mapping[str, torch.Tensor]) -> dict[str, int]:
 def _digests(tensors: Mapping[str, torch.Tensor], unchanged: Mapping[str, int]) -> tuple[str, str]:
     """Return digests of the layout and the values of the unchanged parameters.
 
-    Checksums depend on the layout.
+    Checksums depend on the layout, which includes the world size and the device types. Two digests
+    of the values are therefore comparable only if the digests of their layouts are equal.
     """
     world_size = dist.get_world_size() if dist.is_initialized() else 1
     names = [name for name in tensors if name in unchanged and _is_fully_initialized(tensors[name])]

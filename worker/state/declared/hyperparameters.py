@@ -95,7 +95,8 @@ def read(item: object) -> Hyperparameters:
 def compare(saved: Hyperparameters, declared: Hyperparameters) -> Iterator[OptionChange]:
     """Yield the first difference in each option.
 
-    The parameter groups take precedence over the default.
+    The parameter groups are compared before the default, because the optimizer uses their values.
+    For example, ``SGD([{"params": p, "lr": 0.01}], lr=0.1)`` trains with 0.01.
     """
     for option in sorted(saved.keys() & declared.keys()):
         old = _OptionValues.parse(saved[option])

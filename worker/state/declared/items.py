@@ -89,9 +89,13 @@ def _zero_redundancy_accessors(optimizer: Any) -> Accessors:
 class Items:
     """The objects that were passed to ``reknit.State``, by name.
 
-    ``values`` has the current items, which the script may replace. ``originals`` has those that
-    were passed to the constructor. The script may still refer to them, so they are restored in
-    place.
+    ``values`` has the current items, and ``originals`` has the objects that were passed to the
+    constructor. The difference determines how a plain value is restored::
+
+        losses = []
+        state = State(losses=losses)
+        losses.append(0.5)  # A resume refills this list in place, so that `losses` remains valid.
+        state.losses = [0.5]  # From here on, a resume assigns a new list to `state.losses`.
     """
 
     def __init__(self, values: dict[str, Any]) -> None:
@@ -172,9 +176,11 @@ class Items:
         self.values[name] = value
 
     def contained_tensors(self, names: Iterable[str]) -> dict[int, torch.Tensor]:
-        """Return the surviving tensors that the named containers held initially, by position.
+        """Return the tensors that the named containers held when they were passed to ``State``.
 
-        The script may refer to these tensors directly, so they are restored in place.
+        After ``State(stats=[mean, std])``, the script may still use ``mean`` directly, so a resume
+        must restore that tensor in place. The result is then ``{0: mean, 1: std}``. A tensor that
+        has been freed is omitted, and the other tensors keep their keys.
         """
         tensors = (
             reference() for name in names for reference in self._container_tensor_refs.get(name, ())

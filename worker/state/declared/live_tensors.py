@@ -31,6 +31,11 @@ class LiveTensors:
     A saved tensor is identified by its index in the description, and a *coded* value has these
     indices in place of its tensors. A *target* is a live tensor into which a saved one is read.
 
+    Reading into a target saves memory, but is unsafe if the target shares its memory. For example,
+    a script starts with ``average.value = model.weight.detach()``, and later replaces that tensor.
+    The two tensors differ in the checkpoint, but share memory again in the restarted script.
+    Reading the saved average into ``average.value`` would overwrite the model's weight.
+
     ``identity`` is a key for the memory of a plain tensor. ``shard_identity`` also accepts a
     DTensor, and returns the key of this rank's shard.
     """

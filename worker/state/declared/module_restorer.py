@@ -112,9 +112,11 @@ class ModuleRestorer:
         self._remaining = _RemainingExtras(extras.get("grad"), other)
 
     def reload(self) -> None:
-        """Load a module that was loaded in place again, from a copy.
+        """Load the weights again from separate tensors, if :meth:`load` has used targets.
 
-        One hook may have derived values from weights that another hook had changed.
+        The caller does this if any module has ``hook_changed_weights``. For example, one load hook
+        resets a weight, and a second hook caches its norm. :meth:`load` has repaired the weight,
+        but only another ``load_state_dict()`` corrects the cached norm.
         """
         assert self._remaining is not None, "load() must be called first"
         if self._in_place:

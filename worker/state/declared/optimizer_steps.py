@@ -71,8 +71,15 @@ class OptimizerSteps:
 
     No method communicates or waits for a device.
 
-    A hook flags each optimizer step, and :meth:`observe` assigns it to a step of the loop. A
-    gradient that remains afterward counts as applied until its storage or its version changes.
+    An existing ``.grad`` does not prove that an accumulation is in progress::
+
+        for batch in state.loop(loader):
+            optimizer.zero_grad()
+            model(batch).backward()
+            optimizer.step()  # The gradients remain, although they have been applied.
+
+    A hook therefore flags each optimizer step, and :meth:`observe` assigns it to a step of the
+    loop. A remaining gradient counts as applied until its storage or its version counter changes.
     :meth:`is_accumulating` looks for changes since the end of that iteration, whereas
     :meth:`applied_gradients` looks for changes since the optimizer step itself.
 

@@ -46,17 +46,24 @@ class Restorer:
     :meth:`restore` frees the optimizers' state, and then loads the modules, the objects with
     tensors, the plain values, the gradients, the remaining objects and the generators.
 
-    A resume may restore the items several times. Tensors from an earlier restore are then *offered*
-    to the reader, which uses them instead of the saved state if they are unchanged. This class
-    determines the order, and :class:`RestoreMemory` determines where the tensors are put.
+    A resume may restore the items several times, each time with a new ``Restorer``::
+
+        for epoch in state.loop(range(10)):  # First restore, because the next line uses the state.
+            scheduler.step()
+            for batch in state.loop(loader):  # Final restore, which undoes the repeated call.
+                ...
+
+    Most tensors do not change in between. The final restore therefore *offers* the live tensors to
+    the ``TensorReader``, which skips reading a saved tensor if the offer still has its checksum.
+    This class determines the order, and :class:`RestoreMemory` determines where tensors are put.
 
     Args:
         items: The items.
         saved: The saved state.
         unchecked: The items that may intentionally load other values than the saved ones. Their
             weights are changed only by their own ``load_state_dict()``.
-        history: Shared by all restores from ``saved``, which then do not read tensors again that
-            are still intact.
+        history: The checksums of the tensors that were already loaded. Pass the same object to all
+            restores from ``saved``.
     """
 
     def __init__(
@@ -93,7 +100,8 @@ class Restorer:
 
         Args:
             names: The items.
-            ignore_errors: Whether to skip the items that cannot be loaded yet.
+            ignore_errors: Whether to skip the items that cannot be loaded yet, for example because
+                the script adds a parameter group before it reaches its inner loop.
             is_final: False if the items will be restored again.
             is_true_on_all: Combines a condition of all ranks. A final restore requires it, and
                 calls it exactly once. A process that restores alone passes ``bool``.
@@ -146,7 +154,7 @@ class Restorer:
         return sorted(name for name in names if self._encoded(name).kind in kinds)
 
     def _free_optimizers(self, names: Collection[str], *, ignore_errors: bool) -> set[str]:
-        """Take the state from the optimizers that can load without it, and return their names."""
+        """Clear the state of the optimizers that can load without it, and return their names."""
         freed = set()
         for name in names:
             with _loading(name, ignore_errors=ignore_errors):
@@ -199,6 +207,8 @@ class Restorer:
         elif encoded.kind in ("object", "generator"):
             self._load_object(name, encoded.state)
         else:
+            # A plain value with tensors on an accelerator is not offered, because the offer would
+            # keep the device memory that `_load_plain_value` frees.
             read = None
             if tensor_indices(encoded.state) and not self._memory.accelerator_indices(
                 encoded.state
@@ -234,7 +244,8 @@ class Restorer:
         """Return whether to search an object for tensors that an earlier restore has loaded."""
         if isinstance(item, HeldModules) or optimizers.can_free_state(item):
             return False  # Their tensors are overwritten in place, or have been released.
-        # Only objects that the restore check also reads are safe to read.
+        # The search calls `state_dict()`, which may have side effects on a data source or on an
+        # item in `skip_restore_check`.
         kind = self._encoded(name).kind
         return kind == "object" and name not in self._unchecked_names and not is_data_source(item)
 

@@ -122,8 +122,9 @@ class TensorReader:
     ) -> Callable[[int], torch.Tensor]:
         """Return a reader for a module or an engine, which copies weights to the device itself.
 
-        It may keep the tensors of ``set_extra_state()`` and of an engine's extras, so those are
-        read onto their saved device. All others are read into ``targets`` or onto the host.
+        The reader puts each weight into its entry in ``targets``, or else on the host. Tensors for
+        ``set_extra_state()`` and an engine's extras are read onto their saved device instead,
+        because their receiver may keep them without copying.
         """
         kept = kept_indices(coded)
 
@@ -139,7 +140,8 @@ class TensorReader:
         """Return the tensors that can hold the saved tensor with the same path, by its index."""
         indices = {path: index for path, index in tensor_indices(coded).items() if path in current}
         keys = {path: shard_identity(current[path]) for path in indices}
-        # Tensors that are tied at the start of a run may have separated.
+        # Two paths may share one live tensor in a restarted script, although training had untied
+        # them before the save. That tensor cannot hold both saved values, so it is omitted.
         sources = collections.defaultdict(set)
         for path, index in indices.items():
             sources[keys[path]].add(index)
@@ -150,9 +152,10 @@ class TensorReader:
         }
 
     def take_reusable(self, index: int) -> torch.Tensor | None:
-        """Return a released tensor if it is intact and can replace a new one.
+        """Return an offered tensor that has no owner and already has the saved values, or None.
 
-        A changed one is freed.
+        Such a tensor was *released* from an optimizer's state or from ``.grad``. If its checksum
+        has changed, the offer is dropped, which frees its memory for a new allocation.
         """
         tensor = self.offers.reusable(index)
         if tensor is None or not self.can_hold(tensor, index):
@@ -217,7 +220,7 @@ class TensorReader:
     def _restore_in_place(self, index: int, target: torch.Tensor) -> None:
         """Restore a tensor of the script, which may be intact or have a different layout."""
         if self._has_layout(target, index):
-            self.offers.take(index)  # It is not needed, because the target itself may be intact.
+            self.offers.take(index)  # Drop the offer, and check the target's checksum instead.
             self._copy_or_read(index, target, earlier=target)
         else:
             update_in_place(target, self._read_new(index, HOST))

@@ -29,6 +29,10 @@ It is a plain tuple, because checkpoints store it.
 class Frame(msgspec.Struct, kw_only=True):
     """The saved position of one ``state.loop()`` call. Checkpoints store the field names.
 
+    For example, a snapshot after the fifth batch of the third epoch has two frames, with
+    ``started=3`` for the epoch loop and ``started=5`` for the batch loop. A resume enters the third
+    epoch again, and continues with its sixth batch.
+
     Only an outermost loop is saved after its end. It is in one of three states:
 
     * Running: neither ``ended`` nor ``was_left`` is set.
@@ -129,7 +133,7 @@ class LoopPosition(msgspec.Struct, frozen=True):
 
 @dataclasses.dataclass(slots=True, eq=False)
 class OpenLoop:
-    """A loop that has started."""
+    """The in-process state of a running ``state.loop()`` call, whose position is ``frame``."""
 
     iterable: Any
     frame: Frame
@@ -150,7 +154,7 @@ class OpenLoop:
     accelerate_iterator: AccelerateIterator | None = None
     # The iterator, if it saves the generators of worker processes.
     loader_iterator: LoaderIterator | None = None
-    # Before the body of the current iteration.
+    # The RNG state and the scalar items from before the body of the current iteration.
     iteration_start: Moment | None = None
     # The moment at which each inner loop of the current iteration ended, or `None` if it has not.
     inner_loop_ends: list[Moment | None] = dataclasses.field(default_factory=list)

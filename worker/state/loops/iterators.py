@@ -62,6 +62,15 @@ class _SavedIterator:
 class LoopIterators:
     """Creates the iterators of loops, and skips their consumed items as cheaply as possible.
 
+    For each loop, call either :meth:`start` or :meth:`resume`, and then :meth:`fetch` for each
+    item. The iterators are stored in the ``OpenLoop``. A resume uses the first applicable strategy:
+
+    1. An iterable that has saved its position, such as a ``StatefulDataLoader``, loads it.
+    2. With ``replay=True``, the consumed items are loaded and discarded.
+    3. A ``DataLoader`` with saved worker states restores them, and reloads only a few batches.
+    4. A sequence or a sampler skips the consumed indices without loading any data.
+    5. Any other iterable, such as a generator, is replayed as in the second case.
+
     Args:
         coordinator: The coordinator of this rank.
         transfer: Converts a position that was saved at another world size.

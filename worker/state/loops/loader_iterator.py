@@ -4,6 +4,10 @@ Each batch is sent together with the generator states of the worker that loaded 
 always loaded by worker ``i % num_workers``, so every ``num_workers`` batches form a *round*. A
 resume advances the sampler to the start of the current round, restores each worker's generators,
 and loads only the batches of that round again.
+
+For example, 4 workers have delivered the batches 0 to 9. The current round starts at batch 8, so a
+resume loads and discards the batches 8 and 9, and the script continues with batch 10. In this
+module, a *generator* is a random number generator, and a *worker* is a process of the loader.
 """
 
 from __future__ import annotations
@@ -60,7 +64,8 @@ def is_first_epoch(state: LoaderState) -> bool:
 class LoaderIterator:
     """Yields the same batches as ``iter(loader)``, and can save its position.
 
-    It does not modify the loader.
+    It does not modify the loader. With persistent workers, one instance serves all epochs: call
+    :meth:`next_epoch` before each later epoch.
 
     When it resumes, the global generators and those of the loader must be in the states that they
     had at the start of the epoch. The caller must restore the global generators again after it has
