@@ -31,6 +31,10 @@ class LossWatcher:
     waits for the previous report so that the agent receives them in order.
 
     Args:
+        agent: The socket to the agent, which receives the reports.
+        run: The ID of the run.
+        rank: This rank.
+        size: The world size.
         find_checkpoint: Returns the step of the latest checkpoint up to a step, or None. It may
             block.
     """

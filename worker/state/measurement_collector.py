@@ -32,7 +32,13 @@ from .verification.step_recorder import StepRecorder
 class MeasurementCollector:
     """Reads this rank's components, and all-reduces the result.
 
-    All public methods except :meth:`set_resize_window` are collective.
+    A *coordination point* is a step boundary at which the ranks decide whether to save or stop.
+    Their local views differ: for example, only one node may have received a stop request. The
+    all-reduce gives every rank the same ``Measurements``, so all ranks make the same decision.
+
+    ``RankComponents`` owns the arguments of the constructor. It passes getters for the objects that
+    it replaces when a training starts. All public methods except :meth:`set_resize_window` are
+    collective.
     """
 
     def __init__(
@@ -106,7 +112,13 @@ class MeasurementCollector:
     def poll_and_measure(
         self, *, postpone: bool, has_unreduced_gradients: bool = False
     ) -> Measurements:
-        """Handle the agent's messages, and return the combination of all ranks' measurements."""
+        """Handle the agent's messages, and return the combination of all ranks' measurements.
+
+        Args:
+            postpone: Whether this rank cannot take a regular snapshot at this point.
+            has_unreduced_gradients: Whether Accelerate, DeepSpeed or FSDP2 is in the middle of a
+                gradient accumulation, which also postpones the snapshot.
+        """
         self._steps.queue.use(self._get_items().device())
         # A stop would have to wait for all queued steps. One of them remains, so that the device
         # stays busy.

@@ -1,6 +1,12 @@
-"""Converts the schedulers that Accelerate has prepared, after a resize that keeps the batch.
+"""Converts the schedulers that Accelerate has prepared, after a resize that keeps the batch size.
 
-Such a scheduler advances once per process in each optimizer step. See docs/design/resizing.md.
+Such a scheduler advances once per process in each optimizer step, so a script multiplies the
+lengths in its schedule by ``num_processes``. A warmup of 1,000 steps then ends at position 4,000
+with four processes, and at 2,000 with two. If a job shrinks from four to two after 500 steps, the
+restored position of 2,000 would end the warmup, so this module moves the scheduler to 1,000.
+
+If a scheduler cannot be converted, the ranks *end the attempt*: they report that the job needs its
+previous world size, and the call does not return. See docs/design/resizing.md.
 """
 
 from __future__ import annotations

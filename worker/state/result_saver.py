@@ -29,9 +29,18 @@ from .verification.resume_check import ResumeCheck
 class ResultSaver:
     """Writes the checkpoint at the end of a training.
 
-    After a loop that has finished, :meth:`save` writes it immediately. Otherwise, :meth:`hold`
-    copies the state, and :meth:`save_held` writes the copy only if the script starts a further
-    training. Both saves are collective.
+    A *training* is an outermost ``state.loop()``, or one call of a Trainer. If it runs to its end,
+    :meth:`save` writes the checkpoint immediately. A training that ends early takes two calls::
+
+        for batch in state.loop(pretraining_loader):
+            if has_converged():
+                break  # `hold` copies the state to host memory.
+        for batch in state.loop(finetuning_loader):  # `save_held` writes the copy.
+            ...
+
+    Both saves are collective. The ranks cannot save at the ``break``, because the loop cannot
+    distinguish it from an exception on a single rank. Without a further training, the copy is never
+    written. ``RankComponents`` owns the arguments of the constructor.
     """
 
     def __init__(
@@ -72,7 +81,13 @@ class ResultSaver:
         self._get_items = get_items
 
     def save(self, locate: Locate, *, resumable: bool) -> None:
-        """Save the live state. :meth:`Coordinator.loop_ended` describes the arguments."""
+        """Save the live state.
+
+        Args:
+            locate: Returns the position of the loops.
+            resumable: Whether a restart can continue after the loop. Otherwise, it prefers to
+                repeat the last iteration, whose variables the following code may use.
+        """
         measured = self._collector.measure_at_end()
         self._conclude_resume_check_if_due(measured)
         evaluation = self._keep_best.take() if measured.evaluated else {}
@@ -97,9 +112,15 @@ class ResultSaver:
         self._guard.roll_back_if_faulty(self._steps.launched + 1)
 
     def save_held(self) -> None:
-        """Save the state from :meth:`hold`, which a restart now needs.
+        """Save the copy from :meth:`hold`, if there is one, before the next training starts.
 
-        If memory is short, this also waits until the final checkpoints have released theirs.
+        A restart in that training skips this one, and restores its final checkpoint instead.
+
+        A final checkpoint stays in host memory until it is written. If the node could not allocate
+        as much memory again, this waits for the storage.
+
+        Raises:
+            CheckpointError: If that wait ends without a saved checkpoint.
         """
         if (final_state := self._trainings.take_held()) is not None:
             self._roll_back_if_faulty()

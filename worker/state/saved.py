@@ -64,6 +64,9 @@ class SavedState:
     data. The remaining tensors are read and verified again whenever they are loaded. If the world
     size has increased, each additional rank loads the values of rank ``rank % saved_world_size``.
 
+    The object reads from ``source`` on demand. Call :meth:`close` after the last read, which also
+    closes ``source``.
+
     Args:
         source: The snapshot or checkpoint.
         rank: This rank.
@@ -235,8 +238,8 @@ class SavedState:
     def _find_shards(self, stored: StoredTensor, wanted: Block) -> list[StoredTensor]:
         """Return the saved shards of a tensor that overlap a block.
 
-        The grid only determines the order of the search, so the result is also correct for unknown
-        placements.
+        The search starts with the ranks that should hold the block according to the saved mesh. It
+        continues with all other ranks, so the result is also correct for unknown placements.
         """
         if not wanted.numel:
             return []
@@ -269,7 +272,8 @@ class SavedState:
     def _stream(self, stored: StoredTensor, consume: Callable[[torch.Tensor, Block], None]) -> None:
         """Pass each piece of a tensor to ``consume``.
 
-        After a damaged copy, the pieces of the next copy follow.
+        The checksum is known only after the last piece. If it is wrong, ``consume`` receives all
+        pieces again from the next copy, and must overwrite the earlier ones.
         """
         if (pieces := self._cache.get(stored)) is not None:
             for block, piece in pieces.items():

@@ -1,7 +1,13 @@
 """Writes the latest snapshot as a checkpoint without the script, with one process on each node.
 
+For example, the ranks crash at step 95, and the job ends. The snapshot of step 90 exists only in
+the shared memory that the agents hold. Each agent starts a *saver* process, which calls
+:func:`save_with_group`. The savers form a Gloo group, and divide the *parts* of the snapshot among
+themselves. A part is the data of one rank.
+
 This needs no accelerator, and works with fewer nodes than took the snapshot, as long as they hold a
-copy of every part. The ranks may still be running.
+copy of every part. The ranks may still be running, so the savers check before the commit that the
+ranks have neither overwritten the snapshot nor committed a later step.
 """
 
 from __future__ import annotations
@@ -81,7 +87,7 @@ def _save_snapshot(
 ) -> None:
     """Write the preferred intact snapshot as a checkpoint, unless a checkpoint makes it needless.
 
-    This is collective.
+    This is collective. ``after_failure`` states that a rank has made the run fail.
 
     Raises:
         CheckpointError: If no snapshot is complete and intact, or the checkpoint cannot be written.
@@ -102,6 +108,7 @@ def _save_snapshot(
 
     headers = [copies[0].part for copies in complete_snapshots(memory.copies).values()]
     if memory.has_only_abandoned_copies:
+        # A rollback has discarded the steps in these snapshots.
         return
     if not headers:
         raise CheckpointError(
@@ -187,7 +194,8 @@ def _is_already_saved(
     committed = checkpoints.finder.find_latest_position()
     if is_superseded(latest, committed):
         return True
-    # A checkpoint of the same step suffices, unless the next run must repeat that step.
+    # A checkpoint of the same step normally suffices. If the script has failed after its loop,
+    # however, the next run needs an earlier state, so that it repeats the last iteration.
     repeats_last_step = latest.loop_ended and after_failure
     if committed == position and not repeats_last_step:
         return True
@@ -226,7 +234,7 @@ def _read_first_intact(
 def _read_intact(source: PartSource, part: Part) -> WrittenPart:
     """Return a copy of a part in which every whole tensor has its checksum.
 
-    Split tensors are checked on resume.
+    A tensor that is split across several parts has only one checksum, so a resume verifies it.
     """
     description = read_description(source, part.rank)
 

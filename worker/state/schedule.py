@@ -135,10 +135,11 @@ def allows_deferred_resize(measured: Measurements) -> bool:
 
 
 def superseded(values: Sequence[float | None], goal: str) -> list[int]:
-    """Return the positions of the queued checkpoints that give up their memory for a new snapshot.
+    """Return the positions of the queued checkpoints to drop before the next snapshot.
 
-    The oldest one stays, because slow storage would otherwise never complete any. So does the best
-    one.
+    Each queued checkpoint keeps a snapshot in memory. The oldest checkpoint stays, because slow
+    storage would otherwise never complete any. The best one stays for ``--keep-best``. For example,
+    the losses ``[0.9, 0.5, 0.7, None]`` give the positions ``[2, 3]``.
 
     Args:
         values: Each checkpoint's value of the metric of ``--keep-best``, if it has one, starting

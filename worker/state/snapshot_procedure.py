@@ -85,8 +85,8 @@ class SnapshotProcedure:
             evaluation: The value of the metric of ``--keep-best`` for this state, by name.
             kind: Why the snapshot is taken.
         """
-        # A later checkpoint could not replace one of these, so it is written even if the storage is
-        # busy. Waiting for the earlier ones limits the snapshots that the queue holds in memory.
+        # A later checkpoint cannot replace an evaluated or final state, so that state is queued
+        # even if the storage is busy. Waiting first limits the snapshots in the queue's memory.
         if evaluation or kind.is_result:
             self.checkpoints.wait(schedule.Wait.UNTIL_STALLED)
         self.checkpoints.drop_superseded()

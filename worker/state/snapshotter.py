@@ -82,9 +82,9 @@ class RankSnapshotter:
     @property
     def expected_seconds(self) -> float:
         """The expected duration of a snapshot, or 0 before the first one."""
-        # The automatic interval is a large multiple of this duration. The minimum keeps one
-        # snapshot that an outage has delayed from postponing the next one by that multiple of the
-        # outage.
+        # The automatic interval is a large multiple of this duration. If a network outage has
+        # delayed one snapshot, its duration would postpone the next snapshot for far too long, so
+        # the shorter of the last two counts.
         return min(self._durations, default=0.0)
 
     def start_training(self, snapshot_every: int | None) -> None:

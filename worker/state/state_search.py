@@ -55,9 +55,17 @@ FoundState = FromSnapshot | FromCheckpoint | FromFinishedTraining
 class StateSearch:
     """Tries the snapshots and checkpoints of a run in their order of precedence.
 
-    The public methods are collective.
+    Snapshots in memory are tried first, unless a checkpoint is newer than all of them. If any rank
+    cannot read a snapshot, all ranks continue with the next one, and finally with the checkpoints.
+    The public methods are collective. The caller must close the ``SavedState`` that it receives.
 
-    ``announced_step`` is the step of the run's latest checkpoint in the event log, if there is one.
+    Args:
+        group: The ranks.
+        context: This rank's configuration.
+        memory: Provides the snapshots from before the restart.
+        checkpoints: Finds the checkpoints in storage.
+        trainings: Provides the number of the current training, and skips a finished one.
+        announced_step: The step of the run's latest checkpoint in the event log, if there is one.
     """
 
     def __init__(
@@ -164,7 +172,8 @@ class StateSearch:
                 try:
                     return FromFinishedTraining(self._trainings.skip(part, read))
                 except CheckpointError as error:
-                    # The ranks may have failed before they could commit it.
+                    # The ranks may have failed before they had committed the final checkpoint of
+                    # this training. An earlier snapshot may still be usable.
                     self._report_skipped(part, str(error))
                     continue
             if part.training < self._trainings.number:
@@ -172,8 +181,9 @@ class StateSearch:
             # All ranks have gathered the same headers, so all or none enter the collective.
             can_repeat_end = part.is_resumable_result and part.previous in complete
             if can_repeat_end and not self._is_saved_on_any_rank(min_step=part.step):
-                # A Trainer that resumed after its last step would not write the final checkpoint
-                # again.
+                # The ranks have failed between the final snapshot and the commit of its checkpoint.
+                # A Trainer that resumed after its last step would not write that checkpoint again,
+                # so it repeats the steps since the previous snapshot.
                 continue
             snapshot = self._from_memory(complete[part.snapshot], read)
             if snapshot is not None:

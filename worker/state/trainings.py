@@ -2,7 +2,10 @@
 
 See docs/design/trainings.md.
 
-A *training* is an outermost ``state.loop()``, or one call of a Trainer.
+A *training* is an outermost ``state.loop()``, or one call of a Trainer. A restarted script runs
+from its first line, so if it has failed in the third of five folds, it starts trainings 1 and 2
+again. Those are *skipped*: they run no steps, and restore their final checkpoints, so that the code
+after each of them sees the trained model.
 """
 
 from __future__ import annotations
@@ -214,6 +217,11 @@ class Trainings:
         return saved
 
     def _check_labels(self, expected: Part, later: Part) -> None:
+        """Raise ``StateError`` if the restarted script has omitted a finished training itself.
+
+        For example, a script omits fold 0 because its output exists. Its first training then has
+        ``fold=1``, and would receive the final weights of fold 0.
+        """
         name = self.labels.compare(expected=expected.labels, later=later.labels)
         if name := self._group.broadcast(name, str | None, source=0):
             raise StateError(

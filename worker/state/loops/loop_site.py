@@ -62,10 +62,11 @@ class LoopStart:
     Attributes:
         is_first: Whether this is the first loop that this process runs at the site.
         readings: The variables with which the loop starts.
-        new_readings: Those of them that the site's previous loop in this process did not have.
+        new_readings: The variables that the site's previous loop in this process did not have.
         must_check_length: Whether this is the first new epoch after a restart, and ``len()`` has
-            been exact so far.
-        has_predecessor: Whether the loop follows a known loop at this site.
+            been exact so far. A short epoch then indicates a faulty resume.
+        has_predecessor: Whether this process has run a loop at the site, or the site has saved
+            values that match this loop's variables and dataset lengths.
         has_lost_values: Whether a saved value was not restored, because other code changes it.
         ambiguous: The paths that were not restored, although they may count epochs.
         wrongly_restored: The paths that were restored for the previous loop, although the script
@@ -97,6 +98,14 @@ class Site:
     """Carries the variables of one site from each loop to the next, also across a restart.
 
     Each loop calls :meth:`start_loop` or :meth:`resume_loop`, and finally :meth:`end_loop`.
+
+    For example, the script in the module docstring resumes at site 1 of epoch 3:
+
+    1. Site 0 is created from its saved state, but its loop of epoch 3 had finished and is skipped.
+    2. In epoch 4, ``first_loader`` still has its initial RNG state, and would repeat the order of
+       epoch 0. :meth:`start_loop` restores the state with which the loop of epoch 3 had ended.
+    3. In epoch 5, :meth:`start_loop` checks that the script has not changed the RNG between the two
+       loops. If it has, the restore may have been wrong, and ``wrongly_restored`` reports that.
 
     Args:
         histories: Reads the variables for all sites.
@@ -144,6 +153,7 @@ class Site:
         elif previous and self._state["lengths"] == lengths:
             self._restore_kept(previous, start)
         else:
+            # Either no saved value matches, or other dataset lengths suggest a different loader.
             start.has_predecessor = False
 
         start.readings, start.new_readings = self._enter_loop(pipeline, lengths)
@@ -167,8 +177,8 @@ class Site:
     def end_loop(self, readings: Iterable[VariableReading], count: int, total: int | None) -> None:
         """Record that a loop has ended after ``count`` of its ``total`` items.
 
-        ``readings`` are the variables with which the loop has started. The history of a
-        variable is marked if a later loop would continue from its new value.
+        ``readings`` are the variables with which the loop has started. The variables that differ
+        from them now are saved for the next loop.
         """
         if count == total and self.is_length_exact is None:
             self._state["is_length_exact"] = True

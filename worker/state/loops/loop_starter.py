@@ -33,6 +33,14 @@ class LoopStarter:
     the innermost saved loop restores the whole state and ends the resume. Later loops make the
     same calls, and start at their first items. During a resume, these calls are collective.
 
+    For example, for a snapshot that was taken after 10 batches of epoch 3::
+
+        for epoch in state.loop(range(10)):  # Depth 0 starts with epoch 3.
+            for batch in state.loop(first_loader):  # Depth 1, ordinal 0 had finished: no batches.
+                ...
+            for batch in state.loop(second_loader):  # Depth 1, ordinal 1 starts with batch 11.
+                ...
+
     Args:
         coordinator: The coordinator of this rank.
         stack: The open loops.
@@ -147,7 +155,8 @@ class LoopStarter:
         if resume.is_innermost(depth):
             self._finish_resume(resume)
             if not resume.saved.resized:
-                # A declared list has just been restored.
+                # The iterable may be a list that is declared in `State`. Such a list has its saved
+                # contents only now, so it could not be compared earlier.
                 loop.frame.fingerprint = skipping.fingerprint(loop.iterable)
                 resume.check_fingerprint(loop, depth)
         loop.frame.length = skipping.length(source)

@@ -49,7 +49,9 @@ _CONSECUTIVE_INNER_LOOPS = (
 class Loops:
     """Tracks the nested ``state.loop()`` calls of a script, and resumes them at the saved position.
 
-    A process has one instance, which runs its trainings one after the other.
+    A process has one instance, which runs its trainings one after the other. A *training* is an
+    outermost ``state.loop()`` or one call of a Trainer. Its ``Items`` are the objects that the
+    script has declared in ``State``, such as the model and the optimizer.
 
     A training lasts from :meth:`start_training` to :meth:`end_training`. Within it, :meth:`run`
     drives each ``state.loop()`` call, and ``TrainerLoops`` makes the same calls for a framework::
@@ -98,7 +100,7 @@ class Loops:
 
     @property
     def is_skipped(self) -> bool:
-        """Whether the saved run is in a later training, so that this one only restores its end."""
+        """Whether this training runs no steps, because a later one had started before a restart."""
         return self.coordinator.is_training_skipped
 
     def start_training(self, items: Items, options: Options) -> None:
@@ -188,7 +190,8 @@ class Loops:
     ) -> OpenLoop:
         """Start a loop inside the open ones.
 
-        If the saved state was taken in this loop, restore it.
+        During a resume, the loop starts at its saved position. If it is the innermost saved loop,
+        this also restores the whole state.
         """
         depth = len(self._stack.loops)
         is_outermost = depth == 0
@@ -299,9 +302,11 @@ class Loops:
         self.coordinator.loop_ended(self._drain_and_capture, resumable=resumable)
 
     def hold_end(self, loop: OpenLoop, *, on_all_ranks: bool) -> None:
-        """Copy the state with which an outermost loop is left.
+        """Copy the state with which the script leaves an outermost loop early, as by ``break``.
 
-        See :meth:`Coordinator.hold_final_state`.
+        A generator cannot distinguish ``break`` from an exception on a single rank, so :meth:`run`
+        must not start a collective save. The copy is saved only if a further training starts.
+        ``on_all_ranks`` states that all ranks are known to make this call.
         """
         if not self.starter.is_resuming and loop in self._stack.loops:
             self._stack.drop_abandoned(depth=0)
@@ -341,6 +346,7 @@ class Loops:
     def _iterate(self, loop: OpenLoop, depth: int) -> Iterator[Any]:
         """Yield the items, and report each iteration as a step unless it had an inner loop."""
         iterations = self._coordinate_loop_start(loop)
+        # Earlier steps do not predict the duration of the first one, which may start the loader.
         is_irregular = True
         steps_in_a_row = 0
         while True:
@@ -401,7 +407,7 @@ class Loops:
             [outer.frame.ordinal for outer in self._stack.loops]
         )
 
-        if loop.frame.started:
+        if loop.frame.started:  # The loop has resumed after its first item.
             if iterations["has_steps"] and not iterations["has_inner_loop"]:
                 self.skipped_steps.warn_if_none_runs(loop.remaining)
             return iterations

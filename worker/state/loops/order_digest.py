@@ -51,8 +51,10 @@ class OrderDigest:
     """Observes either all indices of a sampler or a few items of another iterator, for one epoch.
 
     Call either :meth:`observe_indices` or :meth:`observe_items`. A digest at a position is a
-    *mark*. A resume calls :meth:`expect`, skips the consumed items, and then calls
-    :meth:`conclude`.
+    *mark*. For example, a snapshot after 20 batches saves the marks of batches 1 and 20 for a
+    sampler, or of items 1, 4 and 16 for a stream. The resume passes them to :meth:`expect`, and
+    skips 20 batches through the observed iterator, which computes the marks again.
+    :meth:`conclude` then compares the two sets.
 
     Args:
         generators: Returns the states of the generators from which a training step can draw too. A

@@ -97,7 +97,9 @@ class VariableReading:
 class Histories:
     """Keeps the history of each variable for as long as its owner exists.
 
-    The wrappers around the owner may be replaced.
+    The histories belong to the owner and not to the loop's iterable, because a script may create a
+    new ``DataLoader`` around the same sampler in each epoch. All loops of a process share one
+    instance.
     """
 
     def __init__(self) -> None:
@@ -214,9 +216,12 @@ def may_restore(current: VariableReading, saved: SavedVariable, *, rank_is_new: 
     """Return whether a resumed loop replaces the current value of a variable with the saved one."""
     if current.is_untouched(saved) or current.was_loaded_by_owner(saved):
         return True
-    # The value belongs to another rank, and the script may have seeded each rank differently.
+    # A rank that a resize has added reads the values that another rank has saved. It keeps its
+    # current value, because the script may have seeded each rank differently.
     if rank_is_new:
         return False
+    # An unseeded RNG, or a list that it has shuffled, differs in each process, and is restored
+    # anyway. A different integer or set of indices is a choice of the script.
     if isinstance(current.variable, IndexListVariable):
         return current.variable.is_permutation_of(saved["value"])
     return isinstance(current.variable, RngVariable)

@@ -42,13 +42,19 @@ _KEPT_COUNT_WARNING = (
 class PositionTransfer:
     """Transfers the positions of loops to another world size, or keeps the job at its size.
 
+    For example, a job shrinks in the middle of an epoch over a stream that each rank reads
+    separately. If the script has passed ``resizable=True``, the stream loads its saved position.
+    With ``"approximate"``, each rank skips the same fraction of its new share. By default, the job
+    must keep its world size until the epoch ends. Ranks that have started at a different size then
+    *end the attempt*: they report the required size, and the call does not return.
+
     During training, the loops call :meth:`before_fetch`, :meth:`can_save`, :meth:`save` and
     :meth:`loop_left`. A resume calls :meth:`require_saved_size`, then :meth:`check_wrapper` or
     :meth:`convert` after a resize, and finally :meth:`position_to_load`. Their argument
-    ``saved_frame`` is the saved frame of ``loop``.
+    ``saved_frame`` is the position of ``loop`` in the snapshot, and ``loop.frame`` is the live one.
 
     Args:
-        coordinator: Reports the restriction.
+        coordinator: Provides the ranks, and restricts the job to one world size.
         loops: A live view of the open loops, outermost first.
         warn: Called with an iterable and the reason why it may not resume exactly.
     """
@@ -81,7 +87,11 @@ class PositionTransfer:
                 self._unfinished[id(loop.iterable)] = loop.iterable
 
     def before_fetch(self, loop: OpenLoop) -> None:
-        """Keep the position before a batch that is fetched ahead, which a resize discards."""
+        """Copy the position of a resizable stream before a framework prefetches a batch.
+
+        Lightning holds batch 11 when a snapshot follows step 10. A resize discards that batch, so
+        the stream must return to its position before batch 11.
+        """
         if loop.frame.fetches_ahead and loop.has_global_position:
             loop.before_fetch = copy.deepcopy(loop.iterable.state_dict())
 
@@ -199,7 +209,8 @@ class PositionTransfer:
                     "is valid at another world size; no state was lost",
                     hint="resume once at the previous world size with resizable=True",
                 )
-            self._check_equal(loop, position)  # The declaration may be newer than the saved state.
+            # The script may have added `resizable=True` after the save, which then had no check.
+            self._check_equal(loop, position)
         elif resized:
             position = None
 

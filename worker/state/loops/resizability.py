@@ -67,7 +67,25 @@ def choose_transfer(
     has_dataset: bool,
     encloses_loops: bool,
 ) -> TransferMethod:
-    """Return how a loop over ``iterable`` continues at another world size."""
+    """Return how a loop over ``iterable`` continues at another world size.
+
+    Typical results are::
+
+        state.loop(stream, resizable=True)            STATE_DICT
+        state.loop(loader_with_distributed_sampler)   SAMPLES
+        state.loop(range(epochs))                     COUNT
+        state.loop(stream, resizable="approximate")   ESTIMATE
+        state.loop(stream)                            NONE
+
+    ``"approximate"`` only permits an estimate, so the exact methods take precedence over it.
+
+    Args:
+        iterable: The argument of ``state.loop()``.
+        resizable: The script's declaration for that iterable.
+        is_redistributable: Whether the order of the samples is the same at every world size.
+        has_dataset: Whether the iterable is or contains a ``DataLoader`` or an ``IterableDataset``.
+        encloses_loops: Whether the body of the loop calls ``state.loop()``.
+    """
     if resizable is True and not encloses_loops:  # Only the innermost loop saves a `state_dict()`.
         return TransferMethod.STATE_DICT
     if is_redistributable:

@@ -35,8 +35,14 @@ class LoopResume:
     """A resume that has not reached the innermost saved loop yet.
 
     The restarted script enters each enclosing loop at its saved iteration, and runs the code that
-    precedes the inner loop again. The items are therefore restored before that code, which may read
-    them, and again after it, because it may have changed them.
+    precedes the inner loop again. The *items*, which are the objects declared in ``State``, are
+    therefore restored twice::
+
+        for epoch in state.loop(range(10)):  # `enter_iteration` restores the items.
+            print(scheduler.get_last_lr())  # This needs the restored scheduler.
+            scheduler.step()  # This had already run before the snapshot.
+            for batch in state.loop(loader):  # `restore_all` undoes the repeated step.
+                ...
 
     ``LoopStarter`` first calls :meth:`prepare_generators`. It then calls :meth:`enter_loop` and
     :meth:`enter_iteration` for each enclosing loop, and :meth:`enter_loop` and :meth:`restore_all`
@@ -171,7 +177,8 @@ class LoopResume:
     def restore_random(self, state: RandomState) -> None:
         """Restore the global generators to a saved state."""
         if self.saved.rank_is_new:
-            # A new rank must draw the same numbers as an existing rank only where all ranks do so.
+            # A rank that a resize has added reads the state of an existing rank. It adopts only the
+            # generators that are equal on all ranks, so that it keeps a seed like `seed + rank`.
             current = random_state.capture(self._device)
             state = random_state.merge(current, state, self._shared_generators)
         random_state.restore(state, self._device)

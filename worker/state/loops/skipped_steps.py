@@ -61,9 +61,18 @@ def yields_steps(iterations: Iterations, iterable: object) -> bool:
 class SkippedSteps:
     """Applies the run's skipped steps to the loops of one training.
 
-    An iteration is a step only if it has no inner loop, which is unknown before it runs. The
-    decision therefore relies on the earlier iterations of the same loop, or on its type of
-    iterable.
+    An iteration is a step only if it has no inner loop, which is unknown before it runs. For
+    example, with ``--skip-steps 1``, both of these loops start an iteration before step 1::
+
+        for epoch in state.loop(range(10)):  # Skipping here would omit a whole epoch.
+            for batch in state.loop(loader):
+                ...
+
+    A loop therefore skips only if it has had no inner loop so far, and either iterates over a
+    ``DataLoader`` or has already completed a step.
+
+    Each loop calls :meth:`enter_loop` once. It passes the result to :meth:`try_skip` before each
+    iteration, and to :meth:`step_ends` after each step, including a skipped one.
     """
 
     def __init__(self, coordinator: Coordinator) -> None:
@@ -108,7 +117,8 @@ class SkippedSteps:
     def try_skip(self, iterations: Iterations, iterable: object, number: int) -> bool:
         """Return whether to omit a loop's starting iteration ``number``, and record it if so.
 
-        This is collective within a skipped range, whose first step it reports.
+        This is collective if ``--skip-steps`` includes the starting step. It prints one message for
+        each sequence of skipped steps.
         """
         if not self._is_skip_requested:
             return False

@@ -206,7 +206,12 @@ def samples_per_step(iterable: Any) -> int | None:
 
 
 def rest_of_epoch(loader: DataLoader[Any], samples_done: int) -> DataLoader[Any]:
-    """Return a loader over this rank's share of the epoch after ``samples_done`` samples."""
+    """Return a loader over this rank's share of the epoch after ``samples_done`` samples.
+
+    A ``DistributedSampler`` shuffles in the same way at every world size. If the ranks have
+    consumed the first 4 samples of the order ``a b c d e f g h``, and two ranks remain, rank 0 gets
+    ``e g`` and rank 1 gets ``f h``.
+    """
     sampler = loader.sampler
     assert isinstance(sampler, DistributedSampler)
     assert loader.batch_size is not None

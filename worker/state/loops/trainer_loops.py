@@ -38,8 +38,8 @@ class TrainerLoops:
     own counters must be an item of the ``State``.
 
     Args:
-        loops: The loops of a ``State`` to which all items have been assigned, after the start of
-            the training.
+        loops: The loops of the process, whose ``start_training`` the caller has already called.
+            :meth:`close` ends that training.
         on_close: Called once, when the training has ended.
         resizable: The declaration for the training loader. See :meth:`reknit.State.loop`.
     """
@@ -53,7 +53,7 @@ class TrainerLoops:
         self._on_close = on_close
         self._is_closed = False
         self.is_skipped = loops.is_skipped
-        """Whether the saved run is in a later training, so that this one only restores its end."""
+        """Whether this training runs no steps, because a later one had started before a restart."""
         self._loops = loops
         loops.coordinator.guard.disable_skip_advice()
         self._epochs: OpenLoop | None = None
@@ -96,12 +96,19 @@ class TrainerLoops:
         self._loops.advance(self._epochs, encloses_loops=True)
 
     def mark_epoch_start(self) -> None:
-        """Move the start of the epoch here, if the framework had to open the batches earlier."""
+        """Record the RNG state and the counters with which a resume repeats the epoch's hooks.
+
+        :meth:`start_epoch` normally does so. Lightning opens its first loader during its setup,
+        however, so that epoch is started some time before its hooks run.
+        """
         assert self._epochs is not None
         self._loops.mark_iteration(self._epochs)
 
     def mark_first_batch(self) -> None:
-        """Record the generators, if other code has run since :meth:`open_batches`."""
+        """Record the RNG state from which the sampler is about to draw its order.
+
+        Call this if hooks have run since :meth:`open_batches`, because they may have used the RNG.
+        """
         assert self._batches is not None
         self._loops.mark_first_item(self._batches)
 
@@ -117,8 +124,12 @@ class TrainerLoops:
 
         On a resume, also restore all items and the generators.
 
-        ``fetches_ahead`` states that the framework holds one unused batch, which it must discard
-        after a resize.
+        Args:
+            loader: The training loader.
+            replay: Whether a resume must load the consumed batches again.
+            has_other_batch_size: Whether the batch size differs from that of the saved state.
+            fetches_ahead: Whether the framework holds one unused batch, as Lightning does for a
+                loader without a length. The framework must discard that batch after a resize.
 
         Raises:
             UsageError: If the batch size has changed, and the epoch cannot be redistributed.

@@ -1,6 +1,8 @@
 """Finds the loader inside a wrapper that yields one item for each batch.
 
-Examples are ``enumerate`` and the loader of Lightning Fabric.
+After a resize, ``state.loop(enumerate(loader))`` must convert the consumed samples into batches of
+the new global size, which only the loader knows. Other wrappers are progress bars and the loader of
+Lightning Fabric.
 """
 
 from __future__ import annotations
@@ -24,16 +26,23 @@ _FABRIC_MODULES = ("lightning.fabric.wrappers", "lightning_fabric.wrappers")
 class WrappedLoader(NamedTuple):
     """A loader whose batches follow an order of samples that is equal at all world sizes."""
 
-    samples_per_step: int
-    length: int
-    # Whether worker processes have started before `State` could prepare them.
+    samples_per_step: int  # The global batch size.
+    length: int  # The number of batches on each rank.
+    # Whether worker processes have started before `State` could prepare them. For example,
+    # `enumerate(loader)` starts them before `state.loop()` is called.
     hides_workers: bool = False
-    # Whether a wrapper is unknown. A shuffle buffer has the length of its loader too.
+    # Whether the wrapper has an unknown class. An equal length does not prove an equal order,
+    # because the wrapper could be a shuffle buffer.
     may_reorder: bool = False
 
 
 def find(iterable: object) -> WrappedLoader | None:
-    """Describe the loader inside an unstarted wrapper, if its position survives a resize."""
+    """Describe the loader inside a wrapper that has not yielded an item yet.
+
+    Returns:
+        None if ``iterable`` is itself a loader, or if it wraps no single loader whose order is
+        known to be independent of the world size.
+    """
     return None if isinstance(iterable, DataLoader) else _search(iterable, _MAX_DEPTH)
 
 
@@ -72,7 +81,11 @@ def _search_attributes(value: object, depth: int) -> WrappedLoader | None:
 
 
 def _iterable_of(generator: Any) -> object:
-    """Return the object whose ``__iter__`` has created a generator that has not started."""
+    """Return the object whose ``__iter__`` has created a generator that has not started.
+
+    If ``Wrapper.__iter__`` uses ``yield``, ``enumerate(wrapper)`` holds only the generator. The
+    wrapper is then the generator's first local variable, ``self``.
+    """
     if inspect.getgeneratorstate(generator) != inspect.GEN_CREATED:
         return None
     arguments = list(inspect.getgeneratorlocals(generator).values())

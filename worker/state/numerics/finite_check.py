@@ -62,9 +62,9 @@ class FiniteCheck:
         self.tolerated = dict(saved.tolerated)
 
     def record_baseline(self, items: Items) -> None:
-        """Tolerate the values with which training starts.
+        """Tolerate the non-finite values with which training starts, such as a mask of ``-inf``.
 
-        After a resize, they can be in the shard of another rank.
+        A resume measures them too, because a resize can move such values into this rank's shard.
         """
         measured, _ = self._measure(items)
         saved = self._saved

@@ -24,8 +24,10 @@ from .training_checks import TrainingChecks
 
 
 class NumericalGuard:
-    """Keeps a suspect state from being saved.
+    """Keeps a state with non-finite values or diverged DDP replicas from being saved.
 
+    An *attempt* lasts from one start of the ranks to the next restart. To roll back, a rank reports
+    the fault and blocks until its agent kills it.
     :meth:`step_completed` and the ``roll_back_*`` methods do not return if a fault ends the
     attempt. They are collective, except for :meth:`roll_back_if_locally_faulty`.
 
@@ -157,9 +159,10 @@ class NumericalGuard:
         return self._group.is_true_on_all(not has_non_finite_gradients(self._training.items))
 
     def needs_early_check(self) -> bool:
-        """Return whether the logged loss is not finite.
+        """Return whether a non-finite logged loss calls for a check before the next snapshot.
 
-        Since that may be harmless, it counts once per snapshot.
+        Such a loss can be harmless, as when a gradient scaler skips the step. To limit the cost, it
+        causes at most one check between two snapshots.
         """
         loss = recorder.latest().get("loss")
         if loss is None or math.isfinite(loss.value):

@@ -29,15 +29,22 @@ def has_non_finite_gradients(items: Items) -> bool:
 
 
 class OriginTracer:
-    """Collects the evidence of one rank.
+    """Records the step in which this rank first saw the non-finite values that caused a fault.
 
-    Its hooks only read the gradients, and :meth:`close` removes them.
+    After the weights have become non-finite, the job rolls back and repeats the steps, which is
+    called a *replay*. DDP's all-reduce spreads NaN to all ranks, so this class examines the values
+    before it: the batch, the logged loss and the local gradients. A value is *bad* if it is not
+    finite.
+
+    For example, rank 2 reads a corrupt sample in step 41, and the optimizer applies the accumulated
+    gradients in step 44. The weights fail the check only then, but :attr:`evidence` names step 41
+    and its samples. ``rules.find_origin`` compares the evidence of all ranks.
 
     For each step, call :meth:`watch` before it runs, :meth:`record_batch` for each batch, and
-    :meth:`step_completed` at its end. A value is *bad* if it is not finite.
+    :meth:`step_completed` at its end. Finally, :meth:`close` removes the gradient hooks.
 
     Attributes:
-        evidence: The evidence of the earliest step whose values can still reach the weights.
+        evidence: Describes the earliest step whose bad values can still reach the weights.
     """
 
     def __init__(self, items: Items) -> None:
@@ -77,9 +84,10 @@ class OriginTracer:
             self._bad_samples += samples
 
     def step_completed(self, step: int, *, is_state_good: bool) -> None:
-        """Update :attr:`evidence`.
+        """Update :attr:`evidence`, given whether all ranks have passed the check after ``step``.
 
-        It is dropped if a scaler or the script has discarded the non-finite values.
+        The evidence is dropped once no bad value remains, as when a gradient scaler has skipped
+        the optimizer step and the script has cleared the gradients.
         """
         has_bad_gradients = has_non_finite_gradients(self._items)
         if self.evidence is None:
@@ -105,7 +113,8 @@ class OriginTracer:
         if self._gradient_sums:
             has_bad_local_gradients = not levels.are_finite(self._gradient_sums)
 
-        # A script may mask the missing values in its batches.
+        # A batch may use NaN for missing values that the script masks. While the state is good, the
+        # local gradients therefore decide instead of the batch, if the hooks have seen any.
         may_be_masked = is_state_good and has_bad_local_gradients is not None
         is_batch_suspect = self._has_bad_batch and not may_be_masked
         has_bad_results = has_bad_local_gradients or has_bad_gradients or self._has_bad_loss

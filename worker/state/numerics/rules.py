@@ -41,7 +41,8 @@ class DivergedPair(NamedTuple):
 class OriginEvidence(msgspec.Struct, frozen=True):
     """Records which of a rank's own values were not finite in a step.
 
-    None means that a value was not visible.
+    ``non_finite_gradients`` refers to the gradients before their reduction. It is None if they
+    could not be observed, as with FSDP2. ``samples`` are dataset indices.
     """
 
     step: int
@@ -59,8 +60,15 @@ def tolerate_new(
 ) -> dict[str, int]:
     """Return the tolerated levels after the first check of the ``new`` tensors.
 
-    A step may create a constant of ``-inf`` in any tensor, but only a buffer uses NaN as a
-    placeholder.
+    A tensor may be created during a step, so its first check cannot compare it with an earlier
+    value. An infinity is then assumed to be intended, as in a mask of ``-inf``. NaN is accepted
+    only in a buffer, where it can be a placeholder for a value that is not computed yet.
+
+    Args:
+        tolerated: The highest level that is not a fault, by tensor name.
+        levels: The measured level of each tensor.
+        new: The names of the tensors that have not been checked before.
+        buffers: The names of the modules' buffers, except for running statistics.
     """
     result = dict(tolerated)
     for name in new:
@@ -75,7 +83,7 @@ def first_suspect(
 ) -> str | None:
     """Return the first tensor that exceeds its tolerated level.
 
-    Masks and extrema in buffers may become infinite.
+    A buffer may become infinite by default, because it may hold a mask or a running maximum.
     """
     for name, level in levels.items():
         default = Level.INFINITE if name in buffers else Level.FINITE
@@ -87,7 +95,8 @@ def first_suspect(
 def imbalance(replicas: Collection[ReplicaDigest], rank: int) -> int:
     """Return a rank's term of a sum over all ranks that is zero if all replicas are equal.
 
-    The first rank of each process group subtracts its digest once for each other member.
+    The first rank of each process group subtracts its digest once for each other member. Three
+    ranks with the digests a, b and c thus contribute -2a, b and c.
     """
     total = 0
     for replica in replicas:
@@ -126,8 +135,13 @@ def find_origin(
 ) -> tuple[int, int | None]:
     """Return the first step with non-finite values, and the rank on which they have originated.
 
+    ``evidence`` has one entry for each rank. A *symptom* is a non-finite local gradient, loss or
+    batch, and they are tried in that order. The batch is last, because a script may mask its NaN.
+
     The first symptom that only some ranks have decides, and the lowest of those ranks is returned.
-    Without such a symptom, the rank is None, unless the job has a single rank with a symptom.
+    For example, if all ranks have non-finite gradients, but only rank 2 has a non-finite loss, the
+    origin is rank 2. Without such a symptom, the rank is None, unless the job has a single rank
+    with a symptom.
     """
     by_rank = {rank: record for rank, record in enumerate(evidence) if record is not None}
     step = min((record.step for record in by_rank.values()), default=detected_step)

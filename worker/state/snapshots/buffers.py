@@ -34,6 +34,10 @@ class SnapshotMemory:
 
     A fork never duplicates the pages: a child gets zeros in place of anonymous memory, and shares
     the pages of a file.
+
+    Args:
+        spill: The directory for that file. It defaults to the temporary directory.
+        free: Returns the free memory in bytes.
     """
 
     def __init__(self, spill: Path | None = None, *, free: Callable[[], int] | None = None) -> None:

@@ -2,7 +2,8 @@
 
 The ranks compare their tensors in groups, called *buckets*. The *holders* of a bucket are the ranks
 on which it is identical. All buckets with the same holders form a *segment*, of which each holder
-stores one *slice*. See ``sharing.py``.
+stores one *slice*. With DDP on four ranks, for example, each rank's *part* has a quarter of the
+weights, followed by the tensors that only this rank has and by its metadata. See ``sharing.py``.
 """
 
 from __future__ import annotations
@@ -70,8 +71,8 @@ def agree_on_holders(
         buckets: This rank's buckets.
         previous: The result for the previous snapshot. It is checked before it is used.
         group: The ranks.
-        number: The number of the snapshot, with which the ranks take turns to provide the sample
-            for that check.
+        number: The number of the snapshot. It selects the rank that broadcasts its keys, so that
+            the other ranks notice if a bucket has become identical to one of that rank.
     """
     all_ranks = sharing.Holders.of(range(group.size), group.rank)
     holders = {bucket.id: previous.get(bucket.id, all_ranks) for bucket in buckets}

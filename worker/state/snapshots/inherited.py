@@ -35,6 +35,11 @@ class Inventory(msgspec.Struct, frozen=True, array_like=True):
 class InheritedSnapshots:
     """The snapshots from before a restart, on all nodes. The constructor is collective.
 
+    Each agent keeps the shared memory files of its ranks open, so the files survive a restart. The
+    new ranks open their node's files and exchange the headers. A resume selects a snapshot from
+    :attr:`copies`, and reads it through :meth:`source`. The files occupy memory until
+    :meth:`release` is called. A *copy* is one rank's part of a snapshot, or a replica of that part.
+
     Attributes:
         inventories: The node of each rank, and the copies that the rank has reported.
         copies: The copies from before the restart that the current nodes and the spares hold.
@@ -66,7 +71,7 @@ class InheritedSnapshots:
         ]
         self.has_only_abandoned_copies = bool(unique) and not self.copies
 
-        # A loader must not keep released files alive.
+        # A forked DataLoader worker would otherwise keep the memory of released files allocated.
         os.register_at_fork(after_in_child=self._close_files)
 
     def _open_files(self, attached: agent_channel.Attached) -> list[PartCopy]:

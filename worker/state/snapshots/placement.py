@@ -1,4 +1,12 @@
-"""Chooses the node that holds the replicas of each node's snapshots. All functions are pure."""
+"""Chooses the node that holds the replicas of each node's snapshots. All functions are pure.
+
+That node is called the *holder*. For example, nodes A, B and C are in one zone, and D in a second:
+
+1. The *balanced* placement gives each node one replica. A and C hold each other's, as do B and D.
+2. The loss of the first zone would destroy both copies of A and C. The *separated* placement
+   therefore moves their replicas to D. It is used only if it fits into all memory budgets.
+3. If a holder is leaving the job, its replicas move to remaining nodes that have enough memory.
+"""
 
 from __future__ import annotations
 

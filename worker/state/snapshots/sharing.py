@@ -10,6 +10,9 @@ The *holders* of a bucket are the ranks on which it is identical. A *segment* is
 of all buckets that have the same holders, so a digest of those ranks serves as its ID. Each holder
 stores one *slice* of the segment in its *part* of the snapshot.
 
+For example, with DDP on four ranks, all ranks hold the weights, and each stores a quarter of them.
+A bucket with batch norm statistics that differ on each rank has one holder, which stores all of it.
+
 The ranks that hold a bucket rarely change. The ranks therefore check the holders of the previous
 snapshot with one all-reduce of a fixed size, and exchange only the keys of the buckets that fail
 this check.
@@ -44,9 +47,9 @@ _SMALL_BYTES = 16 * 1024
 class Bucket:
     """Some tensors of one item."""
 
-    id: int  # Independent of the contents. Buckets with equal keys have equal IDs.
-    key: int  # Equal on all ranks on which these tensors are identical.
-    indices: list[int]
+    id: int  # Identifies the bucket across snapshots, regardless of the values of its tensors.
+    key: int  # A digest of its identity and its values, which the ranks compare.
+    indices: list[int]  # The positions of its tensors in the argument of `make_buckets`.
 
     @property
     def check(self) -> int:

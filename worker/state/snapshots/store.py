@@ -26,6 +26,9 @@ class FilePair:
     rank creates its own pair. In ring mode, the workers of a node share one, and the holder of its
     lock writes.
 
+    Args:
+        paths: The existing files to open. Without them, the caller adds files with :meth:`put`.
+
     Attributes:
         files: The files that exist so far, by number.
     """

@@ -37,12 +37,16 @@ def shard_offset(tensor: Any) -> tuple[int, ...]:
 
 
 def shard_grid(tensor: Any) -> ShardGrid:
-    """Return the ranks that hold the shards of this rank's replica of a DTensor."""
+    """Return the ranks that hold the shards of this rank's replica of a DTensor.
+
+    With the mesh ``[[0, 1], [2, 3]]`` and the placements ``(Replicate(), Shard(0))``, the result on
+    rank 2 splits dimension 0 into two shards, which ranks 2 and 3 hold.
+    """
     mesh = tensor.device_mesh
     placements = tensor.placements
     sharded = [axis for axis, placement in enumerate(placements) if hasattr(placement, "dim")]
-    # FSDP divides the shards of tensor parallelism further, and uses another type of placement for
-    # that.
+    # List the mesh axes in the order in which they split the tensor. Tensor parallelism splits it
+    # first, with a plain `Shard`. FSDP divides those shards further, with a strided placement.
     sharded.sort(key=lambda axis: type(placements[axis]) is not torch.distributed.tensor.Shard)
     replicated = [axis for axis in range(mesh.ndim) if axis not in sharded]
 

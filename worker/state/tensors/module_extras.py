@@ -1,4 +1,10 @@
-"""The state of a module that ``state_dict()`` omits: gradients, flags and some buffers."""
+"""The state of a module that ``state_dict()`` omits: gradients, flags and some buffers.
+
+A snapshot calls :func:`read`. A restore calls :func:`clear_gradients`, :func:`load_buffers`, the
+module's ``load_state_dict()``, :func:`load_flags` and :func:`load_gradients`, in that order. The
+buffers precede the state dict, because ``load_state_dict()`` rejects a buffer whose shape differs,
+such as a cache that had grown during training.
+"""
 
 from __future__ import annotations
 
@@ -104,6 +110,8 @@ def load_buffers(
     non_persistent = set(extras["transient"])
     # By the ID of the saved tensor, so that tied buffers remain tied.
     targets: dict[int, torch.Tensor] = {}
+    # The live buffers that have been overwritten. Two buffers that are tied in the new module may
+    # have been separate when they were saved, and the second one then needs a new tensor.
     written: set[int] = set()
 
     def restore(saved: torch.Tensor, live: torch.Tensor | None) -> torch.Tensor:

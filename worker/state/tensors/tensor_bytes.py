@@ -15,8 +15,9 @@ _UPLOAD_BYTES = 1024 * 1024
 def on_device(tensor: torch.Tensor, start: int, stop: int) -> torch.Tensor:
     """Return a nonempty range of a tensor's bytes as a ``uint8`` vector on the same device.
 
-    The result is a view if possible. Otherwise, the memory that it needs is proportional to the
-    size of the range.
+    The offsets refer to the elements in row-major order, regardless of the strides. The result is a
+    view if possible. Otherwise, as for a transposed matrix, only the rows that overlap the range
+    are copied, so the memory is proportional to the size of the range.
     """
     if stop - start == tensor.nbytes:
         return _flatten(tensor)

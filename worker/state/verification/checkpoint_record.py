@@ -1,6 +1,10 @@
 """Adds the digests of the following steps to a checkpoint, and reads them for a resume.
 
-A record only serves the comparison, so no failure of the storage affects training.
+For example, the ranks save step 100, and add the digests of up to ``MAX_STEPS`` later steps to that
+checkpoint as its *record*. A run that resumes from step 100 repeats those steps, and compares its
+digests with the record. A *trace* is one rank's share of a record.
+
+A resume also works without a record, so storage errors are only logged.
 """
 
 from __future__ import annotations
@@ -103,9 +107,10 @@ class CheckpointRecord:
 
 
 def gather_traces(group: Group, local: Mapping[int, Trace], world_size: int) -> list[Trace]:
-    """Collect the first steps of each rank's trace from the savers.
+    """Collect the first steps of each rank's trace on the first saver. This is collective.
 
-    They are empty except on the first saver.
+    A *saver* is a process that writes a snapshot to storage for its node's agent. ``local`` has the
+    traces on this node, by training rank. All other savers receive empty traces.
     """
     shortened = {rank: _first_steps(trace) for rank, trace in local.items()}
     traces: dict[int, Trace] = {}

@@ -149,7 +149,8 @@ def _compare_tensors(
     is_identical = actual.dtype == expected.dtype and actual.checksum == expected.checksum
     if is_identical or saved.resized:
         return
-    # A checksum also depends on the dtype and on the kind of device.
+    # Different checksums do not prove different values, because a checksum also depends on the
+    # dtype and on the kind of device. Hash the saved tensor in the same way as the live one.
     algorithm = device_checksums if uses_device_checksum(tensor) else checksums
     if algorithm([saved.read(expected).to(tensor.dtype)]) != [actual.checksum]:
         yield RestoreDifference(name, f"{path} does not have the saved values", is_error=True)

@@ -157,6 +157,8 @@ class ResumeCheck:
 
     def ends_with_loop(self, step: int) -> bool:
         """Return whether :meth:`conclude` is due because a loop has ended after ``step``."""
+        # The ranks may have resumed at the very end of a training. The recorded steps then belong
+        # to the next training, so the comparison must remain open.
         belongs_to_next_loop = self._resumed.has_record and step == self._resumed.step
         return self._steps.phase is not _Phase.IDLE and not belongs_to_next_loop
 
@@ -290,7 +292,8 @@ class ResumeCheck:
 
         has_report = any(comparison.reported_difference is not None for comparison in comparisons)
         if test is not None and not has_report:
-            # The loop has ended after the snapshot, so the next loop starts the test again.
+            # The loop has ended directly after the test's snapshot, so no step was recorded. The
+            # test remains in the plan, and the next loop starts it again.
             if not self._steps.current:
                 self._steps = _ComparedSteps(_Phase.IDLE)
                 return Conclusion.CONTINUE

@@ -19,7 +19,16 @@ from .verdict import Trace
 class ResumeTestSchedule:
     """One rank's copy of the plan of the resume tests, which its agent keeps between attempts.
 
-    ``ResumeCheck`` records and compares the steps of each test.
+    A test takes a snapshot, records some steps, and restarts the ranks to repeat those steps. An
+    *attempt* lasts from one start of the ranks to the next restart. ``ResumeCheck`` compares the
+    steps, and makes these calls for a test after step 13:
+
+    1. The first attempt calls :meth:`resume`, which creates the plan. It calls :meth:`create_test`
+       after step 13, and :meth:`restart` after the recorded steps.
+    2. In the second attempt, :meth:`resume` returns the test with the recorded digests. After the
+       repeated steps, :meth:`test_completed` follows, or :meth:`restart` for a second replay.
+
+    Each attempt also calls :meth:`step_completed` after every step.
 
     Attributes:
         plan: The tests that remain. It is empty until :meth:`resume` is called.
@@ -59,7 +68,7 @@ class ResumeTestSchedule:
         return test
 
     def step_completed(self, step: int, *, is_later_epoch: bool) -> None:
-        """Schedule the test that awaits an epoch after the first one, once a step belongs to it."""
+        """Schedule the second default test once a step belongs to an epoch after the first."""
         self._is_later_epoch = is_later_epoch
         if is_later_epoch and self.plan.awaits_later_epoch:
             self._store_plan(self.plan.in_later_epoch(step))

@@ -23,9 +23,19 @@ _NO_BATCH = 0
 class StepRecorder:
     """Records the digests of a sample of the steps with the latest snapshot and checkpoint.
 
+    A resume compares these digests with those of the steps that it repeats. Hashing the weights is
+    expensive, so with a snapshot after step 100 and an interval of 20, only steps 101, 121, 141 and
+    so on are recorded, plus any step that ``check`` needs.
+
     For each step, call :meth:`end_idle_period` and :meth:`record_batch` before it runs, and
     :meth:`record_step` afterward. If it :meth:`needs_confirmation`, the ranks must complete a
     collective before they call :meth:`store_confirmed`.
+
+    Args:
+        check: Receives the digests of the steps that it compares.
+        memory: Stores the digests with the latest snapshot.
+        queue: The steps that the accelerator has not completed yet.
+        rank: This rank, for the log.
     """
 
     def __init__(
@@ -86,7 +96,11 @@ class StepRecorder:
         return max(self._digest_seconds, self._idle_seconds)
 
     def end_idle_period(self, step: int) -> None:
-        """Record that the script continues to train after ``step``."""
+        """Measure for how long the digests of ``step``, if any, have left the accelerator idle.
+
+        :meth:`record_step` waits for all queued kernels, so the device has no work until the next
+        step starts. That time can exceed the time for hashing, and counts toward :attr:`seconds`.
+        """
         # The time for a snapshot counts toward a separate budget.
         if self._idle_since is not None and step != self._snapshot_step:
             self._idle_seconds = time.monotonic() - self._idle_since
