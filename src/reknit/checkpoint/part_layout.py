@@ -176,7 +176,9 @@ def encode_skeleton(
     skeleton = Skeleton(
         format=FORMAT,
         tensors=tuple(tensors),
-        items={name: coded for name, coded in description.items.items() if name != LOOP_STATE_KEY},
+        items={
+            name: encoded for name, encoded in description.items.items() if name != LOOP_STATE_KEY
+        },
         optimizers=description.optimizers,
         parallel=description.ddp_modules,
         configurations=description.configurations,

@@ -66,4 +66,4 @@ class Skeleton(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def declared(self) -> dict[str, Any]:
         """The items that the script has declared."""
-        return {name: coded for name, coded in self.items.items() if "." not in name}
+        return {name: encoded for name, encoded in self.items.items() if "." not in name}

@@ -156,19 +156,19 @@ class _ItemEncoder:
         if isinstance(item, nn.Module):
             state = self._encode(item.state_dict(), name)
             extras = module_extras.read(item, gradients=self._includes_gradients)
-            coded = EncodedItem("module", state, self._encode(extras, name), has_extras=True)
+            encoded = EncodedItem("module", state, self._encode(extras, name), has_extras=True)
         elif _torchdata_compat.is_unstarted_loader(item):
             state = self._encode(_torchdata_compat.pending_state(item), name)
-            coded = EncodedItem("unstarted loader", state)
+            encoded = EncodedItem("unstarted loader", state)
         elif needs_object(item):
             state = self._encode(accessors(item).read(), name)
-            coded = EncodedItem("generator" if is_rng(item) else "object", state)
+            encoded = EncodedItem("generator" if is_rng(item) else "object", state)
         else:
-            coded = self._encode_plain_value(name, item)
+            encoded = self._encode_plain_value(name, item)
 
         if isinstance(item, torch.optim.Optimizer):
             self._optimizer_indices += range(first, len(self._stored_tensors))
-        self._encoded_items[name] = coded.to_stored()
+        self._encoded_items[name] = encoded.to_stored()
 
     def finish(self) -> CapturedState:
         shards = filter(has_plain_data, map(local, self._items.parameters()))

@@ -12,11 +12,11 @@ ItemKind = Literal["module", "object", "unstarted loader", "generator", "value",
 class EncodedItem(NamedTuple):
     """An entry of ``Description.items``, which stores it as a list of two or three elements.
 
-    Its values are *coded*: each tensor is replaced by its index in ``Description.tensors``.
+    Its values are *encoded*: each tensor is replaced by its index in ``Description.tensors``.
 
     Attributes:
-        state: The coded ``state_dict()`` or plain value.
-        extras: The coded ``module_extras`` of a module, or the coded gradient of a parameter.
+        state: The encoded ``state_dict()`` or plain value.
+        extras: The encoded ``module_extras`` of a module, or the encoded gradient of a parameter.
         has_extras: Whether ``extras`` was saved. A saved gradient may be ``None``.
     """
 

@@ -28,7 +28,7 @@ from .tensor_reader import (
 class LiveTensors:
     """Matches the current tensors of a ``State`` with the saved ones.
 
-    A saved tensor is identified by its index in the description, and a *coded* value has these
+    A saved tensor is identified by its index in the description, and an *encoded* value has these
     indices in place of its tensors. A *target* is a live tensor into which a saved one is read.
 
     Reading into a target saves memory, but is unsafe if the target shares its memory. For example,
@@ -60,14 +60,14 @@ class LiveTensors:
 
         try:
             with random_state.preserved(self._accelerator):
-                coded = Encoder(take).encode(read(), "")
+                encoded = Encoder(take).encode(read(), "")
         except Exception as error:
             if is_transient(error):
                 raise
             return {}  # An object may raise any error before its first update.
-        return {path: tensors[index] for path, index in tensor_indices(coded).items()}
+        return {path: tensors[index] for path, index in tensor_indices(encoded).items()}
 
-    def module_targets(self, coded: Any, module: torch.nn.Module) -> dict[int, torch.Tensor]:
+    def module_targets(self, encoded: Any, module: torch.nn.Module) -> dict[int, torch.Tensor]:
         """Return the parameters and buffers that ``load_state_dict()`` overwrites, by index.
 
         As in ``torch.distributed.checkpoint``, the module then receives its own tensors, so that
@@ -89,20 +89,20 @@ class LiveTensors:
         # `TensorReader.weight_reader` ignores a target in two cases. A tensor that the module may
         # keep, such as its extra state, gets separate memory. A tensor that is also in a declared
         # container is read into the container's tensor.
-        kept = kept_indices(coded)
+        kept = kept_indices(encoded)
         targets = {}
-        for index, tensor in self._reader.match(coded, candidates).items():
+        for index, tensor in self._reader.match(encoded, candidates).items():
             destination = self._reader.container_tensors.get(index, tensor)
             if index not in kept and shard_identity(destination) == shard_identity(tensor):
                 targets[index] = tensor
         return targets
 
     def claim_sharded_targets(
-        self, item: Any, coded: Any, indices: Mapping[str, int]
+        self, item: Any, encoded: Any, indices: Mapping[str, int]
     ) -> dict[int, torch.Tensor]:
         """Return an object's parameters and optimizer state, if any of them is sharded."""
         parameters = set(self._saved.description.parameters)
-        prefixes = optimizers.state_prefixes(path for path, _ in leaves(coded, ""))
+        prefixes = optimizers.state_prefixes(path for path, _ in leaves(encoded, ""))
         owned = {
             path: index
             for path, index in indices.items()

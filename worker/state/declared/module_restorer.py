@@ -88,9 +88,9 @@ class ModuleRestorer:
         is whether the state was saved with a different world size.
         """
         module = self._module
-        coded = self._encoded.state
-        targets = live_tensors.module_targets(coded, module) if self._in_place else {}
-        read = self._reader.weight_reader(coded, targets)
+        encoded = self._encoded.state
+        targets = live_tensors.module_targets(encoded, module) if self._in_place else {}
+        read = self._reader.weight_reader(encoded, targets)
         extras, to_saved_device = self._decode_extras(read)
         if "grad" in extras:
             self._release_gradients(was_restored=was_restored)
@@ -103,7 +103,7 @@ class ModuleRestorer:
         )
 
         if targets:
-            self._load_in_place(decode(coded, read), targets)
+            self._load_in_place(decode(encoded, read), targets)
         else:
             self._load_from_copy()
         module_extras.load_flags(module, extras)
@@ -178,8 +178,8 @@ class ModuleRestorer:
         self._bucket_views.update(module_extras.clear_gradients(self._module))
 
     def _load_from_copy(self) -> None:
-        coded = self._encoded.state
-        _load_weights(self._module, decode(coded, self._reader.weight_reader(coded, {})))
+        encoded = self._encoded.state
+        _load_weights(self._module, decode(encoded, self._reader.weight_reader(encoded, {})))
 
     def _load_in_place(self, state: Any, targets: Mapping[int, torch.Tensor]) -> None:
         """Load a state that contains a module's own tensors, and undo the changes of its hooks.
@@ -206,9 +206,9 @@ def _gradients(module: torch.nn.Module) -> dict[str, torch.Tensor]:
     }
 
 
-def _gradient_indices(coded_extras: Any) -> set[int]:
+def _gradient_indices(encoded_extras: Any) -> set[int]:
     """Return the indices of the tensors in a module's extras that are used only as gradients."""
-    indices = tensor_indices(coded_extras)
+    indices = tensor_indices(encoded_extras)
     other_uses = {index for path, index in indices.items() if not path.startswith(_GRADIENT_PREFIX)}
     return set(indices.values()) - other_uses
 

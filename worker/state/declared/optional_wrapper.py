@@ -14,12 +14,12 @@ from torch.nn.parallel import DistributedDataParallel
 from .tensor_reader import tensor_indices
 
 
-def with_saved_names(item: Any, coded: Sequence[Any]) -> Any:
+def with_saved_names(item: Any, encoded: Sequence[Any]) -> Any:
     """Return a view of a module with or without DDP's prefix, to match its saved state.
 
     Other items are unchanged.
     """
-    kind, state = coded[:2]
+    kind, state = encoded[:2]
     if kind != "module" or not isinstance(item, nn.Module):
         return item
 

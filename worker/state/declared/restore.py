@@ -139,9 +139,9 @@ class Restorer:
         """Load those of the named items that are random number generators."""
         self._load_all(self._of_kind(names, "generator"), ignore_errors=False)
 
-    def decode(self, coded: Any) -> Any:
+    def decode(self, encoded: Any) -> Any:
         """Deserialize a saved value. Tensors that were shared within that value remain shared."""
-        return decode(coded, functools.cache(self._reader.read))
+        return decode(encoded, functools.cache(self._reader.read))
 
     def decode_item(self, name: str) -> Any:
         """Return the saved state of an item, without loading it into the ``State``."""
@@ -209,12 +209,12 @@ class Restorer:
         else:
             # A plain value with tensors on an accelerator is not offered, because the offer would
             # keep the device memory that `_load_plain_value` frees.
-            read = None
+            get_state = None
             if tensor_indices(encoded.state) and not self._memory.accelerator_indices(
                 encoded.state
             ):
-                read = functools.partial(operator.getitem, self._items.values, name)
-            with self._memory.offering(name, read):
+                get_state = functools.partial(operator.getitem, self._items.values, name)
+            with self._memory.offering(name, get_state):
                 self._load_plain_value(name, encoded)
 
     def _load_plain_value(self, name: str, encoded: EncodedItem) -> None:
@@ -251,8 +251,8 @@ class Restorer:
 
     def _load_object(self, name: str, saved_state: Any) -> None:
         item = accelerate_items.unwrap_optimizer(self._object(name))
-        read = accessors(item).read if self._may_reuse_tensors(name, item) else None
-        with self._memory.offering(name, read):
+        get_state = accessors(item).read if self._may_reuse_tensors(name, item) else None
+        with self._memory.offering(name, get_state):
             state = self._memory.decode_for(name, item, saved_state)
         if isinstance(item, torch.optim.Optimizer):
             optimizers.load(

@@ -1,8 +1,16 @@
 """Decides which memory receives the tensors of a restore.
 
-A *coded* value has indices in place of its tensors. A *target* is a live tensor into which a saved
-tensor is read directly. An *offer* is a tensor of an earlier restore that can replace a read; see
-``OfferPool``.
+An *encoded* value has indices in place of its tensors. A *target* is a live tensor into which a
+saved tensor is read directly. An *offer* is a tensor of an earlier restore that can replace a read;
+see ``OfferPool``.
+
+A process with nested loops restores more than once. The code at the top of the interrupted epoch
+runs again and needs the saved state. That code may also change the state, so the innermost loop
+restores it again. Offers avoid reading the unchanged tensors twice.
+
+For example, the first restore reads an optimizer's momentum into a new tensor. The second restore
+*releases* that tensor: it takes it from the optimizer and offers it. If the tensor still has its
+checksum and shares no memory, the optimizer gets it back. Otherwise, a new tensor replaces it.
 """
 
 from __future__ import annotations
@@ -30,13 +38,28 @@ from .tensor_reader import (
     tensor_indices,
 )
 
-# Objects up to this total size are copied while the released tensors are kept. A gradient scaler
-# or a metric would otherwise cause the entire optimizer state to be read again.
-_SMALL_COPY_BYTES = 1024 * 1024
+# Loading an object allocates a second copy of its tensors. If these copies need more device memory
+# than this in total, the released tensors are freed first and must be read again. The limit is
+# above 0, so that a gradient scaler or a metric does not cause a second read of the optimizer.
+_MAX_EXTRA_DEVICE_BYTES = 1024 * 1024
 
 
 class RestoreMemory:
-    """Reuses the tensors of an earlier restore, and falls back to targets on a full device."""
+    """Reuses the tensors of an earlier restore, and falls back to targets on a full device.
+
+    ``Restorer`` calls the methods in this order:
+
+    1. :meth:`release_optimizer_state` for each optimizer that can load without its state.
+    2. :meth:`offering` around the loading of each module.
+    3. :meth:`reuse_or_free_released` once.
+    4. :meth:`offering` for each remaining item, with :meth:`decode_for` inside it for an object.
+
+    Args:
+        saved: The saved state, of which only the description is used.
+        reader: Reads the saved tensors, and holds the offers.
+        live_tensors: Finds the items' current tensors, and selects the targets among them.
+        history: Records which items an earlier restore from ``saved`` has tried to load.
+    """
 
     def __init__(
         self,
@@ -57,11 +80,17 @@ class RestoreMemory:
         optimizers.free_state(optimizer)
 
     @contextmanager
-    def offering(self, name: str, read: Callable[[], Any] | None) -> Iterator[None]:
-        """Offer the tensors that ``read`` returns while an item loads. None offers nothing."""
+    def offering(self, name: str, get_state: Callable[[], Any] | None) -> Iterator[None]:
+        """Offer an item's tensors from an earlier restore for the duration of this context.
+
+        Args:
+            name: The name of the item.
+            get_state: Returns the item's current state, like ``state_dict()``. Pass None if the
+                item is overwritten in place, or if its tensors must not be inspected or kept.
+        """
         with self._reader.offers.item_scope():
-            if read is not None:
-                self._reader.offers.offer_current(self._loaded_earlier(name, read))
+            if get_state is not None:
+                self._reader.offers.offer_current(self._loaded_earlier(name, get_state))
             yield
 
     def reuse_or_free_released(self, *, copied_objects: Collection[str]) -> None:
@@ -71,7 +100,7 @@ class RestoreMemory:
             offers.clear()
         offers.allow_reuse(self._live_tensors.unshared_indices(offers.released()))
 
-    def decode_for(self, name: str, item: Any, coded: Any) -> Any:
+    def decode_for(self, name: str, item: Any, encoded: Any) -> Any:
         """Return the argument for a ``load_state_dict()`` that may copy or keep the tensors.
 
         The object receives new tensors, because its current ones may share memory with anything in
@@ -80,66 +109,79 @@ class RestoreMemory:
         the last resort on a full device.
         """
         if isinstance(item, deepspeed_items.EngineState):
-            return decode(coded, self._reader.weight_reader(coded, {}))
+            # The engine copies the weights into its partitions, so they are read onto the host.
+            return decode(encoded, self._reader.weight_reader(encoded, {}))
         if isinstance(item, HeldModules):
-            targets = self._reader.match(coded, self._live_tensors.by_path(item.restore_targets))
-            return decode(coded, self._reader.weight_reader(coded, targets))
+            # A Trainer's additional modules are overwritten in place, like declared modules.
+            targets = self._reader.match(encoded, self._live_tensors.by_path(item.restore_targets))
+            return decode(encoded, self._reader.weight_reader(encoded, targets))
 
-        indices = self.accelerator_indices(coded)
+        # Only tensors that are on an accelerator or sharded may be overwritten.
+        indices = self.accelerator_indices(encoded)
         indices |= {
             path: index
-            for path, index in tensor_indices(coded).items()
+            for path, index in tensor_indices(encoded).items()
             if self._stored_tensors[index].sharded_like
         }
-        targets = self._live_tensors.claim_sharded_targets(item, coded, indices)
-
+        targets = self._live_tensors.claim_sharded_targets(item, encoded, indices)
         with suppress(torch.OutOfMemoryError):
-            return self._decode_into(coded, targets)
+            return self._decode_into(encoded, targets)
+        # An `except` block would keep the failed attempt's tensors alive through the traceback.
+        return self._decode_on_full_device(name, item, encoded, targets, indices)
+
+    def accelerator_indices(self, encoded: Any) -> dict[str, int]:
+        """Return the indices of a saved value's tensors that were on an accelerator, by path."""
+        return {
+            path: index
+            for path, index in tensor_indices(encoded).items()
+            if self._stored_tensors[index].device != "cpu"
+        }
+
+    def _decode_on_full_device(
+        self,
+        name: str,
+        item: Any,
+        encoded: Any,
+        targets: Mapping[int, torch.Tensor],
+        indices: Mapping[str, int],
+    ) -> Any:
+        """Retry without the offers, and then by overwriting the item's tensors at ``indices``."""
         if name in self._history.names:
-            # Free the tensors that were kept from the earlier restore, and try again.
             self._reader.offers.clear()
             with suppress(torch.OutOfMemoryError):
-                return self._decode_into(coded, targets)
+                return self._decode_into(encoded, targets)
 
         report(
             f"warning: the device has no memory for a second copy of {name}, so State overwrites "
             "its current tensors; if they share memory with another object, create them with "
             "clone()"
         )
-        return self._decode_into(coded, self._live_tensors.claim_targets(item, indices))
+        return self._decode_into(encoded, self._live_tensors.claim_targets(item, indices))
 
-    def accelerator_indices(self, coded: Any) -> dict[str, int]:
-        """Return the indices of a saved value's tensors that were on an accelerator, by path."""
-        return {
-            path: index
-            for path, index in tensor_indices(coded).items()
-            if self._stored_tensors[index].device != "cpu"
-        }
-
-    def _decode_into(self, coded: Any, targets: Mapping[int, torch.Tensor]) -> Any:
+    def _decode_into(self, encoded: Any, targets: Mapping[int, torch.Tensor]) -> Any:
         @functools.cache
         def read(index: int) -> torch.Tensor:
             return self._reader.read(index, target=targets.get(index))
 
-        return decode(coded, read)
+        return decode(encoded, read)
 
-    def _loaded_earlier(self, name: str, read: Callable[[], Any]) -> dict[int, torch.Tensor]:
+    def _loaded_earlier(self, name: str, get_state: Callable[[], Any]) -> dict[int, torch.Tensor]:
         """Return an item's current tensors by saved index, or none during its first restore.
 
-        ``read`` may run collectives, so whether it is called must not depend on this rank's
-        tensors.
+        ``get_state`` may run collectives, so whether it is called must not depend on this
+        rank's tensors.
         """
         if name not in self._history.names:
             return {}
-        return self._reader.match(self._coded(name), self._live_tensors.by_path(read))
+        return self._reader.match(self._encoded_state(name), self._live_tensors.by_path(get_state))
 
     def _needs_device_memory(self, names: Collection[str]) -> bool:
         """Return whether copying some objects would noticeably raise the peak device memory."""
         indices: set[int] = set()
         for name in names:
-            indices.update(self.accelerator_indices(self._coded(name)).values())
+            indices.update(self.accelerator_indices(self._encoded_state(name)).values())
         needed = sum(self._stored_tensors[index].size for index in indices)
-        return needed > _SMALL_COPY_BYTES
+        return needed > _MAX_EXTRA_DEVICE_BYTES
 
-    def _coded(self, name: str) -> Any:
+    def _encoded_state(self, name: str) -> Any:
         return EncodedItem.parse(self._encoded_items[name]).state

@@ -1,7 +1,7 @@
 """Reads saved tensors, and avoids allocating or reading a tensor twice during one resume.
 
-A *coded* value is a saved value in which each tensor is replaced by its index in the description.
-An *engine* is a DeepSpeed engine, which loads its weights much as a module does.
+An *encoded* value is a saved value in which each tensor is replaced by its index in the
+description. An *engine* is a DeepSpeed engine, which loads its weights much as a module does.
 """
 
 from __future__ import annotations
@@ -118,7 +118,7 @@ class TensorReader:
         return self._read_new(index, self.device(index))
 
     def weight_reader(
-        self, coded: Any, targets: Mapping[int, torch.Tensor]
+        self, encoded: Any, targets: Mapping[int, torch.Tensor]
     ) -> Callable[[int], torch.Tensor]:
         """Return a reader for a module or an engine, which copies weights to the device itself.
 
@@ -126,7 +126,7 @@ class TensorReader:
         ``set_extra_state()`` and an engine's extras are read onto their saved device instead,
         because their receiver may keep them without copying.
         """
-        kept = kept_indices(coded)
+        kept = kept_indices(encoded)
 
         @functools.cache
         def read(index: int) -> torch.Tensor:
@@ -136,9 +136,11 @@ class TensorReader:
 
         return read
 
-    def match(self, coded: Any, current: Mapping[str, torch.Tensor]) -> dict[int, torch.Tensor]:
+    def match(self, encoded: Any, current: Mapping[str, torch.Tensor]) -> dict[int, torch.Tensor]:
         """Return the tensors that can hold the saved tensor with the same path, by its index."""
-        indices = {path: index for path, index in tensor_indices(coded).items() if path in current}
+        indices = {
+            path: index for path, index in tensor_indices(encoded).items() if path in current
+        }
         keys = {path: shard_identity(current[path]) for path in indices}
         # Two paths may share one live tensor in a restarted script, although training had untied
         # them before the save. That tensor cannot hold both saved values, so it is omitted.
@@ -247,19 +249,19 @@ class TensorReader:
         return self._templates.get(entry.sharded_like)
 
 
-def tensor_indices(coded: Any) -> dict[str, int]:
+def tensor_indices(encoded: Any) -> dict[str, int]:
     """Return the index of each tensor in a saved value, by path."""
     indices = {}
-    for path, leaf in leaves(coded, ""):
+    for path, leaf in leaves(encoded, ""):
         index = tensor_index(leaf)
         if index is not None:
             indices[path] = index
     return indices
 
 
-def kept_indices(coded: Any) -> set[int]:
+def kept_indices(encoded: Any) -> set[int]:
     """Return the indices of the tensors that a module or an engine may keep instead of copying."""
-    paths = tensor_indices(coded)
+    paths = tensor_indices(encoded)
     return {
         index
         for path, index in paths.items()

@@ -1,12 +1,27 @@
 """Restores the order of a loop's data after a restart, and reports a resume whose order differs.
 
-The order depends on the *variables* of the loop's pipeline: its generators, counters and index
-lists (see ``pipeline.py``). A resume returns them to the start of the saved epoch, and compares the
-skipped items with a digest of the consumed ones. See docs/design/data-order.md.
+Consider this script, whose loader shuffles with a private generator::
 
-A *site* is the place of an inner loop in the script, which keeps the variables between its epochs
-(see the example in ``loop_site.py``). ``Histories`` has the first value of each variable. After a
-restart, the saved variables of a site are *unclaimed* until a loop starts with matching ones.
+    loader = DataLoader(dataset, shuffle=True, generator=torch.Generator())
+    for epoch in state.loop(range(10)):
+        for batch in state.loop(loader):
+            ...
+
+* The *pipeline* of the inner loop is ``loader`` with the samplers inside it.
+* Its *variables* are the generators, integers and index lists that may determine the order.
+* A *reading* is the value of a variable at one moment, such as the start of epoch 3.
+* The *history* of a variable has its first value. If the restarted script presents that value
+  again, the script has not set the variable, so restoring it is safe.
+* The *site* is the place of the inner loop in the script. Each epoch has a new ``DataOrder``, but
+  the same site, which keeps the readings from the end of the previous epoch.
+
+A resume within epoch 3 returns the generator to the start of that epoch, skips the consumed
+batches, and compares them with a saved digest. After a resume between epochs 3 and 4, the site
+restores the generator when epoch 4 starts. That loop *claims* the saved value. After epoch 9, no
+loop at the site does so. If a later training's loader matches the unclaimed value, it may be the
+same loader with a generator that was not restored, which causes a warning.
+
+``order_diagnostics.py`` has all reports to the user. See also docs/design/data-order.md.
 """
 
 from __future__ import annotations
@@ -18,13 +33,14 @@ from typing import TYPE_CHECKING, Any, TypedDict
 
 from reknit._compat import torch_internals
 from reknit._compat.torch_features import LOADER_ITERATOR
-from reknit.worker.state.declared import framework_checks, random_state
+from reknit.worker.state.declared import random_state
 from reknit.worker.state.verification.step_digests import of_value
 
 from . import accelerate_loaders, dataset_changes, pipeline_state, skipping
 from .loop_site import DatasetLengths, LoopStart, Site, SiteState
-from .order_digest import OrderDigest, Outcome, SavedOrder
-from .pipeline import Pipeline, without_type
+from .order_diagnostics import OrderDiagnostics
+from .order_digest import OrderDigest, SavedOrder
+from .pipeline import Pipeline
 from .pipeline_state import Histories, SavedVariable, VariableReading
 
 if TYPE_CHECKING:
@@ -33,30 +49,6 @@ if TYPE_CHECKING:
 
 # Further inner loops of one iteration keep no state between their epochs.
 _MAX_SITES = 16
-
-_DREW_WHILE_SKIPPING = (
-    "loading its consumed batches again drew from a global or declared generator, so their order "
-    "was not compared; the order can differ only if it depends on a generator from which the "
-    "training steps draw too"
-)
-_PARTLY_EQUAL = (
-    "some fields of its batches had other values when they were loaded again; if the dataset has "
-    "its own random generator, declare it in State"
-)
-_USED_EARLIER = (
-    "if an earlier training has used the same object, its generators and counters have returned "
-    "to their initial values; create a loader for each training"
-)
-_SHARED_LOADER = (
-    "a loop continues with the generators or counters that another loop has left in its loader; "
-    "a resume between these loops may reset them, so that earlier shuffles repeat; to prevent "
-    "that, declare the generators in State, or create a loader for each training"
-)
-_ONLY_WHILE_IN_USE = (
-    "it takes turns with other loaders or is also iterated elsewhere, so its generators and "
-    "counters are saved only while its loop runs; declare the generators in State, or derive the "
-    "order from the epoch"
-)
 
 
 class SavedLoop(TypedDict):
@@ -114,6 +106,7 @@ class DataOrder:
         self._context = context
         self._iterable = iterable
         self._pipeline = Pipeline(iterable)
+        self._diagnostics = OrderDiagnostics(context, iterable, self._pipeline)
         self._dataset_lengths = self._pipeline.dataset_lengths()
         # The sites of the loops inside this one, by ordinal. `_site` is that of this loop.
         self._sites: dict[int, Site] = {}
@@ -138,7 +131,7 @@ class DataOrder:
         )
         self.has_dataset = self._pipeline.has_dataset
         # Whether the loop resumes although the length of a dataset has changed.
-        self.has_other_dataset = False
+        self.has_dataset_length_changed = False
 
     def inner_site(self, ordinal: int) -> Site:
         """Return the site of a loop inside this one, which is created on first use."""
@@ -151,14 +144,6 @@ class DataOrder:
         """
         start = self._site.start_loop(self._pipeline, self._dataset_lengths)
         self._must_be_complete = start.must_check_length
-        for path in start.wrongly_restored:
-            self._report_wrong_restore(path)
-        if start.has_lost_values:
-            self._context.warn(self._iterable, _ONLY_WHILE_IN_USE)
-        for path in start.ambiguous:
-            self._warn_about_ambiguous_integer(path)
-        if not start.has_predecessor and self._pipeline.has_dataset:
-            self._warn_if_unclaimed()
         self._record_start(start)
 
     def resume(self, saved: SavedLoop, *, rank_is_new: bool) -> None:
@@ -196,7 +181,7 @@ class DataOrder:
                 self._dataset_lengths, at_start=at_start, at_snapshot=at_snapshot
             )
         if dataset_changes.accept_on_all_ranks(change, step, self._context.coordinator):
-            self.has_other_dataset = True
+            self.has_dataset_length_changed = True
 
     @contextmanager
     def comparing(self, saved: SavedLoop, consumed: int) -> Iterator[None]:
@@ -208,20 +193,9 @@ class DataOrder:
         yield
 
         outcome = self.digest.conclude(consumed)
-        if outcome is Outcome.DIFFERENT:
-            context.coordinator.report_difference(
-                f"the data order of the {self._name} is not the one that was consumed before the "
-                "restart, so this epoch may repeat some samples and omit others. Likely cause: "
-                "the data or the batch size has changed, or the order depends on a value that "
-                "State cannot find; derive the order from the epoch"
-            )
-        elif outcome is Outcome.PARTLY_EQUAL:
-            context.warn(self._iterable, _PARTLY_EQUAL)
-        elif self.wrapped_loaders and self.digest.has_drawn_since_first_item():
-            context.warn(self._iterable, _DREW_WHILE_SKIPPING)
-        elif outcome is Outcome.EQUAL and self._pipeline.has_dataset:
-            context.coordinator.note_data_order_checked()
-
+        self._diagnostics.report_comparison(
+            outcome, self.digest, has_wrapped_loaders=bool(self.wrapped_loaders)
+        )
         self._must_be_complete = self._trusts_length()
 
     def _trusts_length(self) -> bool:
@@ -246,16 +220,12 @@ class DataOrder:
 
         An epoch that a resume has shortened is reported.
         """
-        if total is None or count == total or self.has_other_dataset:
+        if total is None or count == total or self.has_dataset_length_changed:
             return
         self._site.record_wrong_length()
         if self._must_be_complete and count < total:
             self._must_be_complete = False
-            self._context.coordinator.report_difference(
-                f"the {self._name} yielded only {count} of its {total} batches in an epoch after "
-                "the restart. Likely cause: its saved position is ahead of training, or omits "
-                "buffered samples"
-            )
+            self._diagnostics.report_short_epoch(count, total)
 
     def end(self, count: int, total: int | None) -> None:
         """Record what the loop has left in the pipeline after ``count`` items."""
@@ -280,10 +250,6 @@ class DataOrder:
             sites={ordinal: site.state_dict() for ordinal, site in self._sites.items()},
         )
 
-    @property
-    def _name(self) -> str:
-        return type(self._iterable).__name__
-
     def _start_persistent_workers(self, paths: list[str]) -> None:
         loaders = [self.wrapped_loaders[path] for path in paths if path in self.wrapped_loaders]
         with self.protecting_workers():
@@ -292,58 +258,12 @@ class DataOrder:
                     # Only the first iterator of such a loader draws a seed before its sampler does.
                     iter(loader)
 
-    def _warn_if_unclaimed(self) -> None:
-        """Warn if this pipeline may be that of a finished loop.
-
-        A restart cannot distinguish such a pipeline from a new one.
-        """
-        pairs = self._context.histories.match_unclaimed(self._pipeline)
-        is_initial = any(current.digest == saved["initial"] for current, saved in pairs)
-        # Each call of a Trainer prepares a new loader, and a declared Accelerator restores the
-        # loaders of a script.
-        if is_initial and not accelerate_loaders.is_prepared(self._iterable):
-            self._context.warn(self._iterable, _USED_EARLIER)
-
-    def _warn_about_ambiguous_integer(self, path: str) -> None:
-        self._context.warn(
-            self._iterable,
-            f"{self._name}{without_type(path)} was not restored, because the first epoch was too "
-            "short to show whether it counts epochs or batches; if it counts epochs, set it "
-            "before each epoch",
-        )
-
-    def _report_wrong_restore(self, path: str) -> None:
-        self._context.coordinator.report_difference(
-            f"State restored {self._name}{without_type(path)} as the previous epoch "
-            "had left it, but the script changes that value between epochs, so one epoch "
-            "may have had another data order"
-        )
-
     def _record_start(self, start: LoopStart) -> None:
-        """Keep the variables that a resume returns to, and warn if another loop shares them."""
-        context = self._context
+        """Report the site's findings, and keep the variables that a resume returns to."""
+        self._diagnostics.check_start(start)
         self._start_readings = start.readings
-        context.histories.claim(self._start_readings)
+        self._context.histories.claim(start.readings)
         self._running_loaders = self._find_running_loaders()
-
-        if self._shares_unsaved_variables(start.new_readings):
-            if start.is_first:
-                context.coordinator.group.report_once(_SHARED_LOADER)
-            else:
-                context.warn(self._iterable, _ONLY_WHILE_IN_USE)
-
-    def _shares_unsaved_variables(self, readings: list[VariableReading]) -> bool:
-        """Return whether a loop at another site has changed a variable that no item saves."""
-        context = self._context
-        if accelerate_loaders.is_prepared(self._iterable) and framework_checks.declares_accelerator(
-            context.items.values
-        ):
-            return False
-
-        for reading in readings:
-            if reading.history.changes_in_loop and not context.is_declared(reading.variable.owner):
-                return True
-        return False
 
     def _find_running_loaders(self) -> list[str]:
         return [

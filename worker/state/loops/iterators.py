@@ -130,7 +130,8 @@ class LoopIterators:
 
         checks_data = is_innermost and not saved_frame.ended
         if checks_data:
-            # This sets `loop.order.has_other_dataset`, which decides below what can be restored.
+            # This sets `loop.order.has_dataset_length_changed`, which decides below what can be
+            # restored.
             _check_lengths_on_all_ranks(loop, resume)
 
         source = accelerate_loaders.source(loop.iterable)
@@ -320,7 +321,7 @@ def _comparing_skipped_items(loop: OpenLoop, resume: LoopResume) -> AbstractCont
 
 
 def _has_other_samples(loop: OpenLoop, saved: SavedState) -> bool:
-    return saved.resized or loop.order.has_other_dataset
+    return saved.resized or loop.order.has_dataset_length_changed
 
 
 def _has_other_batches(loop: OpenLoop, saved_frame: Frame, saved: SavedState) -> bool:

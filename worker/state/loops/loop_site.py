@@ -60,17 +60,22 @@ class LoopStart:
     """What a site has found at the start of a loop.
 
     Attributes:
-        is_first: Whether this is the first loop that this process runs at the site.
+        is_first: Whether this is the first loop that this process runs at the site. If a loop has
+            already advanced its variables, two ``state.loop()`` calls share a loader.
         readings: The variables with which the loop starts.
-        new_readings: The variables that the site's previous loop in this process did not have.
+        new_readings: Those of them that the site's previous loop in this process did not have.
+            With ``state.loop(loaders[epoch % 2])``, all readings are new in each epoch.
         must_check_length: Whether this is the first new epoch after a restart, and ``len()`` has
-            been exact so far. A short epoch then indicates a faulty resume.
-        has_predecessor: Whether this process has run a loop at the site, or the site has saved
-            values that match this loop's variables and dataset lengths.
+            been exact so far.
+        has_predecessor: Whether the loop follows a known loop at this site. It is false in the
+            first epoch of a training, and after a restart if no saved variable matches the loader
+            or the length of a dataset differs.
         has_lost_values: Whether a saved value was not restored, because other code changes it.
+            For example, an evaluation iterates over the training loader after each epoch.
         ambiguous: The paths that were not restored, although they may count epochs.
         wrongly_restored: The paths that were restored for the previous loop, although the script
-            has turned out to change them between loops.
+            has turned out to change them between loops. For example, the script creates a loader
+            with the same seed in each epoch, and restarted before a second epoch could show that.
     """
 
     is_first: bool

@@ -28,9 +28,9 @@ def round_trip(value: Any) -> Any:
         tensors.append(tensor)
         return len(tensors) - 1
 
-    coded = Encoder(take).encode(value, "x")
+    encoded = Encoder(take).encode(value, "x")
     return decode(
-        msgpack_codec.unpack(msgpack_codec.pack(coded)), lambda number: tensors[number].clone()
+        msgpack_codec.unpack(msgpack_codec.pack(encoded)), lambda number: tensors[number].clone()
     )
 
 
@@ -266,7 +266,7 @@ def test_excessive_nesting_is_rejected() -> None:
 
 
 @pytest.mark.parametrize(
-    "coded",
+    "encoded",
     [
         [],
         ["nonsense", 1],
@@ -281,9 +281,9 @@ def test_excessive_nesting_is_rejected() -> None:
         ["x", "a", "b"],
     ],
 )
-def test_corrupt_encoding_raises_typed_error(coded: Any) -> None:
+def test_corrupt_encoding_raises_typed_error(encoded: Any) -> None:
     with pytest.raises((WireError, StateError)):
-        decode(coded, lambda number: [torch.zeros(8, dtype=torch.uint8)][number])
+        decode(encoded, lambda number: [torch.zeros(8, dtype=torch.uint8)][number])
 
 
 def test_tensor_subclass_is_accepted_only_when_its_elements_are_its_whole_state() -> None:

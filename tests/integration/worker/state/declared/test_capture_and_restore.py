@@ -208,7 +208,7 @@ def as_on_accelerator(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     accelerator.
     """
     monkeypatch.setattr(
-        RestoreMemory, "accelerator_indices", lambda _, coded: tensor_indices(coded)
+        RestoreMemory, "accelerator_indices", lambda _, encoded: tensor_indices(encoded)
     )
     dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
     yield
