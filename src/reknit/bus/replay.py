@@ -49,11 +49,15 @@ async def replay(
 ) -> None:
     """Call `sink` with each matching message of a JetStream stream, in order from `from_seq`.
 
+    An exception from `sink` aborts the read, and propagates to the caller.
+
     Raises:
         RequestError: If the connection breaks or the broker stalls. The messages delivered until
             then have no gaps.
         JetStreamError: If the broker rejects the read, either temporarily or permanently.
     """
+    # A merged filter could select a message that matches none of the original filters.
+    assert only is None or len(filters) == 1, "`only` requires a single filter"
     config: dict[str, Any] = {
         "ack_policy": "none",
         "mem_storage": True,
@@ -135,7 +139,7 @@ async def _create_on_leader(
             if not done:
                 delay *= _PLACEMENT_BACKOFF
             for attempt in done:
-                consumer = attempt.result()
+                consumer = attempt.result()  # After an error, the caller retries the whole read.
                 if consumer["cluster"].get("leader") == leader:
                     if await _leadership(connection, stream) != (leader, since):
                         raise RequestError("the event log's leader changed", "disconnected")
@@ -225,6 +229,7 @@ def _merge_filters(
     root, job, _ = filters[0].split(".", 2)
     if not all(subject.startswith(f"{root}.") for subject in filters):
         root = "*"
+    # The only wildcard in one job's filters is a final ">", which spans dots like fnmatch's "*".
     patterns = [fnmatch.translate(subject.replace(">", "*")) for subject in filters]
     any_filter = re.compile("|".join(patterns))
 
@@ -322,6 +327,7 @@ class _PullReader:
         self._sink = sink
         self._woken = asyncio.Event()
         self._is_lost = False
+        self._sink_error: Exception | None = None
         self._pull_number = 0
         # The messages of the current pull, and the status with which the broker has ended it early.
         self._received = 0
@@ -343,7 +349,7 @@ class _PullReader:
         return await self._wait_for_batch(size)
 
     async def _wait_for_batch(self, size: int) -> int:
-        while self._received < size and self._status is None:
+        while self._received < size and self._status is None and self._sink_error is None:
             self._woken.clear()
             if self._is_lost:
                 raise RequestError(
@@ -355,6 +361,9 @@ class _PullReader:
             except TimeoutError:
                 raise _stall_error() from None
 
+        if self._sink_error is not None:
+            raise self._sink_error
+
         # 404 means no more messages, and 409 that the next one exceeds this pull's byte limit.
         is_at_end = self._status is not None and self._status.startswith("404")
         if self._received == 0 and not is_at_end:
@@ -364,11 +373,16 @@ class _PullReader:
         return self._received
 
     def on_message(self, message: Msg) -> None:
+        if self._sink_error is not None:
+            return
         self._woken.set()
         headers = message.headers or {}
         if "Status" not in headers:
             self._received += 1
-            self._sink(_to_stored(message))
+            try:
+                self._sink(_to_stored(message))
+            except Exception as error:  # noqa: BLE001 - the subscription would only log it
+                self._sink_error = error
         elif message.subject == self._reply_subject:  # An earlier pull's status can arrive late.
             self._status = f"{headers['Status']} {headers.get('Description', '')}"
 

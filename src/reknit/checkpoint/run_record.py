@@ -177,7 +177,13 @@ class RunRecords:
             return None
         latest = self.latest()
         if latest is not None and not terms.holds_term(latest, run, event_log):
-            raise Fenced(terms.SUPERSEDED)
+            if latest.run == run or self.runs_before(latest.term, [run]):
+                raise Fenced(terms.SUPERSEDED)
+            # The claim is pending or has lost a race, so the recorded run may be an earlier one.
+            raise Fenced(
+                f"the launcher has not been able to record run {run} in {self._directory}, "
+                f"so the checkpoints belong to run {latest.run}"
+            )
         if latest is None or self._open_terms(before=latest.term):
             raise Fenced(
                 f"the launcher has not been able to record run {run} in {self._directory} yet"

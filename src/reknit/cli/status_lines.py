@@ -100,7 +100,7 @@ def _checkpoint_lines(report: dict[str, Any]) -> list[tuple[str, str]]:
 
 def _describe_host(host: dict[str, Any]) -> str:
     if host["slots"]:
-        return f"{host['host']} ({host['slots']} workers)"
+        return f"{host['host']} ({format_count(host['slots'], 'worker')})"
     return str(host["host"])
 
 

@@ -148,6 +148,13 @@ def test_run_commits_only_after_its_claim_unless_it_has_no_term_in_the_directory
         job.commit(2, "log")
 
 
+def test_pending_claim_is_not_reported_as_superseded(job: Job) -> None:
+    job.claim(1, "log")
+    job.records.mark("next")
+    with pytest.raises(Fenced, match="not been able to record run next"):
+        job.records.held_term("next", "log")
+
+
 def test_continuation_does_not_overtake_another_submission(job: Job) -> None:
     job.claim(1, "first")
     job.claim(2, "elsewhere", "other")

@@ -20,3 +20,7 @@ def test_alerts_of_one_kind_share_a_row() -> None:
         row for row in status_lines.alerts(report(job.state.status)) if row[1] == "worker-stuck"
     )
     assert row[:3] == ("warning", "worker-stuck", "w0-0, w1-0, w2-0 and 3 more")
+
+
+def test_host_with_one_worker_uses_the_singular() -> None:
+    assert status_lines._describe_host({"host": "a", "slots": 1}) == "a (1 worker)"

@@ -57,7 +57,8 @@ class SharedBuffers:
     def allocate(self, size: int) -> Buffer:
         """Return a buffer of `size` bytes.
 
-        Raises `MemoryError` if the buffers would exceed the host's memory.
+        Raises `MemoryError` if the file, whose size is twice the host's memory, has no gap for it.
+        Pages are allocated on first use, so success does not mean that enough memory is free.
         """
         pages = max(1, math.ceil(size / _ALIGNMENT))
         aligned = pages * _ALIGNMENT

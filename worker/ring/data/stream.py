@@ -164,7 +164,7 @@ class StreamReader:
             offset, next_offset + lookahead, self._resume_point(position), keep_from=keep_from
         )
         start, end = layout.sample_range(offset, reader.length)
-        if position.is_guessed and start == end:
+        if position.is_guessed and start == end and self._are_all_lanes_exhausted(position):
             raise UsageError(
                 f"cannot resume at step {step_in_epoch}, because the stream ends before that step",
                 hint=(
@@ -175,6 +175,18 @@ class StreamReader:
 
         note = self._make_note(reader, position, offset, size=end - start)
         return samples[start - offset : end - offset], _ReadRange(start, end, note)
+
+    def _are_all_lanes_exhausted(self, position: BatchPosition) -> bool:
+        """Return whether no slot has samples in a step. This rereads the partitions."""
+        layout = self._layout
+        offset = layout.start_offset(position.step_in_epoch, 0)
+        for lane in range(layout.lanes):
+            reader = self._open(position.epoch, lane)
+            reader.samples(offset, offset + layout.size)
+            start, end = layout.sample_range(offset, reader.length)
+            if start < end:
+                return False
+        return True
 
     def _make_note(
         self, reader: PartitionReader, position: BatchPosition, offset: int, size: int
@@ -458,15 +470,16 @@ def batches_of_stream(
         steps: The total number of steps. The dataset is iterated as often as necessary.
 
     Raises:
-        UsageError: If the dataset is empty or can be iterated only once.
+        UsageError: If the dataset is empty or is its own iterator.
     """
     dataset: Any = loader.dataset
+    # Even if `__iter__` resets such a dataset, its shallow copies may share a file or a cursor.
     if iter(dataset) is dataset:
         raise UnsupportedInRingMode(
-            f"{type(dataset).__name__} can be iterated only once, but each worker must read its "
-            "own partition",
-            hint="pass ring.steps an object whose __iter__ starts from the beginning, such as a "
-            "torch.utils.data.IterableDataset",
+            f"{type(dataset).__name__} is its own iterator, but ring mode must read the dataset "
+            "at several positions independently",
+            hint="pass ring.steps an object whose __iter__ returns a new iterator instead of self, "
+            "for example by using yield",
         )
 
     is_batched = size is None

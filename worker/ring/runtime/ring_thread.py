@@ -377,6 +377,7 @@ class RingThread(Network):
             previous, following, operation.step, self._driver.pool.take
         )
         if self._rolling_hash(committed.decision.chain, shape, buffer) != committed.chain:
+            # A link may still be forwarding the buffer, so it is left to the garbage collector.
             reason = f"diverged: the result of step {operation.step} was corrupted in transit"
             raise LinkBroken("previous", reason, diverged=True)
         return ev.ResultReceived(Result(buffer, committed, shape, following, ticket))

@@ -323,6 +323,7 @@ def results_of(log: Iterable[Logged], lease: str) -> tuple[dict[int, bytes], int
         StateError: If results are missing from the event log.
     """
     state = Leases()
+    # Incarnations derive from the clock, so a later run never matches a leftover entry.
     published = dict[Holder, list[ShardResult]]()
     results = dict[int, bytes]()
     for logged in log:

@@ -145,7 +145,7 @@ def test_split_that_ignores_num_workers_is_rejected() -> None:
 
 
 def test_one_shot_iterator_and_empty_stream_are_rejected() -> None:
-    for stream, why in ((iter([1, 2]), "only once"), (dict[int, int]().keys(), "is empty")):
+    for stream, why in ((iter([1, 2]), "own iterator"), (dict[int, int]().keys(), "is empty")):
         with pytest.raises(UsageError, match=why):
             batches_of(stream, micro_batch=1, slots=2, epochs=1, seed=0, collate=None)
 

@@ -279,7 +279,7 @@ def test_fewer_samples_than_slots():
         ({"micro_batch": 4, "slots": 0}, r"slots .*at least 1"),
         ({"micro_batch": 4, "epochs": 0}, r"epochs .*at least 1"),
         ({"micro_batch": 4, "dataset": []}, "empty"),
-        ({"micro_batch": 4, "dataset": iter([1])}, "only once"),
+        ({"micro_batch": 4, "dataset": iter([1])}, "own iterator"),
     ],
 )
 def test_invalid_steps_arguments_are_named_in_error(options, why):
