@@ -17,5 +17,5 @@ async def test_error_of_the_sink_aborts_the_read(endpoint: Endpoint) -> None:
         for number in range(3):
             await bus.publish("job", numbered(number), timeout=TIMEOUT)
         with pytest.raises(ValueError, match="rejected"):
-            await bus.read(sink, job="job", timeout=TIMEOUT)
+            await bus._event_log.replay(["reknit.job.>"], 1, sink)
     assert sink.call_count == 2

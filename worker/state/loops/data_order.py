@@ -26,26 +26,20 @@ same loader with a generator that was not restored, which causes a warning.
 
 from __future__ import annotations
 
-import dataclasses
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
-from typing import TYPE_CHECKING, Any, TypedDict
+from typing import Any, TypedDict
 
 from reknit._compat import torch_internals
 from reknit._compat.torch_features import LOADER_ITERATOR
-from reknit.worker.state.declared import random_state
-from reknit.worker.state.verification.step_digests import of_value
 
 from . import accelerate_loaders, dataset_changes, pipeline_state, skipping
 from .loop_site import DatasetLengths, LoopStart, Site, SiteState
+from .order_context import OrderContext
 from .order_diagnostics import OrderDiagnostics
 from .order_digest import OrderDigest, SavedOrder
 from .pipeline import Pipeline
-from .pipeline_state import Histories, SavedVariable, VariableReading
-
-if TYPE_CHECKING:
-    from reknit.worker.state.coordinator import Coordinator
-    from reknit.worker.state.declared.items import Items
+from .pipeline_state import SavedVariable, VariableReading
 
 # Further inner loops of one iteration keep no state between their epochs.
 _MAX_SITES = 16
@@ -61,26 +55,6 @@ class SavedLoop(TypedDict):
     # The paths of wrapped loaders whose persistent workers an earlier loop had started.
     running_loaders: list[str]
     sites: dict[int, SiteState]
-
-
-@dataclasses.dataclass(frozen=True, slots=True)
-class OrderContext:
-    """What all loops of a ``State`` share."""
-
-    items: Items
-    coordinator: Coordinator
-    # Called with an iterable and the reason why it may not resume exactly.
-    warn: Callable[[object, str], None]
-    histories: Histories
-
-    def generator_states(self) -> object:
-        """Return a value that changes with each draw from a global or a declared generator."""
-        global_state = random_state.capture(self.items.device())
-        return global_state, of_value(self.items.generator_states())
-
-    def is_declared(self, value: object) -> bool:
-        """Return whether an object is an item of the ``State``."""
-        return any(value is item for item in self.items.values.values())
 
 
 class DataOrder:

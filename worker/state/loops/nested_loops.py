@@ -21,11 +21,12 @@ from reknit.worker.state.declared.items import Items
 from reknit.worker.state.options import Options
 
 from . import accelerate_loaders, skipping, workload, wrapped_loaders
-from .data_order import DataOrder, OrderContext
+from .data_order import DataOrder
 from .frames import NOT_REDISTRIBUTABLE, Frame, Moment, OpenLoop
 from .iterators import END
 from .loop_stack import LoopStack
 from .loop_starter import LoopStarter
+from .order_context import OrderContext
 from .pipeline_state import Histories
 from .position_capture import PositionCapture
 from .position_transfer import PositionTransfer

@@ -11,18 +11,14 @@ The evidence determines how a finding is reported:
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from reknit.worker.state.declared import framework_checks
 
 from . import accelerate_loaders
 from .loop_site import LoopStart
+from .order_context import OrderContext
 from .order_digest import OrderDigest, Outcome
 from .pipeline import Pipeline, without_type
 from .pipeline_state import VariableReading
-
-if TYPE_CHECKING:
-    from .data_order import OrderContext
 
 _DREW_WHILE_SKIPPING = (
     "State could not verify the whole data order, because the loader draws from a global or "

@@ -32,7 +32,8 @@ from reknit.worker.state.declared.items import Items
 from reknit.worker.state.deferred_sigterm import DeferredSigterm
 from reknit.worker.state.group import Group
 from reknit.worker.state.loops import skipping
-from reknit.worker.state.loops.data_order import DataOrder, OrderContext
+from reknit.worker.state.loops.data_order import DataOrder
+from reknit.worker.state.loops.order_context import OrderContext
 from reknit.worker.state.loops.pipeline import IntegerVariable, Pipeline
 from reknit.worker.state.loops.pipeline_state import Histories
 
