@@ -214,6 +214,7 @@ class _InfiniteEpochs:
         self._iterators = []
         for rank in range(ranks):
             sampler = template if distributed is None else _copy_for_rank(template, rank)
+            self._sampling.seed_epoch(0)  # `__iter__` itself may shuffle.
             self._iterators.append(iter(sampler))
         self._iterator_epoch = 0
 

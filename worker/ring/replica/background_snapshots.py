@@ -97,13 +97,13 @@ class BackgroundSnapshots:
             return
         if self._pending is not None or time.monotonic() < self._next_due_at:
             return
-        file = self._acquire_file()
-        if file is None:
-            return
-
-        started_at = time.monotonic()
-        cpu_start = time.thread_time()
         try:
+            file = self._acquire_file()
+            if file is None:
+                return
+
+            started_at = time.monotonic()
+            cpu_start = time.thread_time()
             copy = self._snapshotter.begin(
                 step,
                 chain=last.chain,

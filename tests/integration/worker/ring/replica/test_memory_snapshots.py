@@ -138,6 +138,13 @@ def test_snapshots_can_be_invalidated_after_state_becomes_unserializable(
     assert memory.latest() is None
 
 
+def test_training_continues_if_the_first_snapshot_is_unserializable(memory: SnapshotStore) -> None:
+    worker = Worker(memory, 1)
+    worker.optimizer.param_groups[0]["rates"] = (rate for rate in (0.1, 0.2))
+    worker.train(1)
+    assert memory.latest() is None
+
+
 def test_only_one_worker_per_node_takes_snapshots(memory: SnapshotStore) -> None:
     one, other = Worker(memory, 1), Worker(memory, 2)
     one.train_until_copied()

@@ -249,3 +249,16 @@ def test_infinite_sampler_keeps_the_seed_of_its_generator() -> None:
 
     order = SamplerOrder(DataLoader(ROWS, sampler=Seeded()), len(ROWS), seed=0)
     assert order.draw(0).batches == [[index] for index in itertools.islice(Seeded(), len(ROWS))]
+
+
+def test_infinite_sampler_that_shuffles_eagerly_has_the_same_order_on_a_joining_worker() -> None:
+    class Eager(Sampler[int]):
+        def __iter__(self) -> Iterator[int]:
+            return itertools.cycle(torch.randperm(len(ROWS)).tolist())
+
+    loader = DataLoader(ROWS, sampler=Eager())
+    member = SamplerOrder(loader, len(ROWS), seed=0)
+    member.draw(1)
+    torch.rand(1)
+    joining = SamplerOrder(loader, len(ROWS), seed=0)
+    assert joining.draw(2).batches == member.draw(2).batches
