@@ -298,6 +298,7 @@ def read_latest_on_all_ranks(
         # runs, the highest step may not be the damaged one. The loop still ends, because all ranks
         # reject the same new name in each round.
         rejected.add(max(names))
+        del loaded, result  # The next read needs their memory.
 
 
 def run_of_listed(listed: Listed) -> str:

@@ -101,6 +101,12 @@ def test_script_that_omits_a_finished_fold_fails_before_it_writes_a_file(sandbox
     assert weights == ["4"]
 
 
+def test_folds_inside_an_outer_loop_keep_their_files(sandbox: Sandbox) -> None:
+    shown, weights = interrupt_second_fold(sandbox, "nested")
+    assert "resume verified" in shown, shown
+    assert weights == ["4", "8"]
+
+
 def test_resume_is_not_verified_when_code_between_inner_loops_runs_again(sandbox: Sandbox) -> None:
     shown, _ = interrupt_second_fold(sandbox, "consecutive")
     assert "resume check is inconclusive" in shown, shown

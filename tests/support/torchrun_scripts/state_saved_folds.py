@@ -23,6 +23,9 @@ if os.environ["SHAPE"] == "omitting":
     for fold in range(2):
         if not Path(f"fold-{fold}").exists():
             train(fold)
+elif os.environ["SHAPE"] == "nested":
+    for fold in state.loop(range(2)):
+        train(fold)
 else:
     for _ in state.loop(range(1)):
         train(0)

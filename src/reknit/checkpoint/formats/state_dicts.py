@@ -130,8 +130,9 @@ def find_model(state: Mapping[str, Any], what: str) -> str:
         return what
     # Exclude averaged (EMA or SWA) copies.
     trained = [name for name in models if AVERAGED_MODEL_BUFFER not in state[name]]
-    if what == MODEL and len(trained) == 1:
-        return trained[0]
+    candidates = trained or models
+    if what == MODEL and len(candidates) == 1:
+        return candidates[0]
 
     hint = "none of the saved objects has weights"
     if models:

@@ -104,7 +104,7 @@ def test_mismatch_with_single_member_marks_run_unverified(make_ring):
     assert reported.reason in str(c.error)
 
 
-@pytest.mark.parametrize("seed", range(int(os.environ.get("REKNIT_STORMS", "3"))))
+@pytest.mark.parametrize("seed", range(int(os.environ.get("REKNIT_STORMS", "6"))))
 @pytest.mark.slow
 def test_random_flips_deaths_and_joins_never_give_wrong_result(make_ring, seed):
     """Each seeded history must either match the failure-free run bitwise or stop with

@@ -135,7 +135,8 @@ def test_run_fails_when_no_permitted_size_is_usable() -> None:
     job = Job("abc", min_nodes=3, max_nodes=3)
     job.report(2, 4, 8)
     job.stop_others()
-    assert "--nnodes 3 allows no usable size" in job.end.reason
+    assert job.end.outcome == "failed"
+    assert "because of the batch; --nnodes 3 allows no usable size" in job.end.reason
 
 
 @pytest.mark.parametrize("is_replaced", [False, True])
