@@ -41,29 +41,40 @@ from .order_digest import OrderDigest, SavedOrder
 from .pipeline import Pipeline
 from .pipeline_state import SavedVariable, VariableReading
 
-# Further inner loops of one iteration keep no state between their epochs.
+# Limits the size of a snapshot. Any further inner loop of an iteration gets a temporary site. It
+# still resumes within its epoch, but a restart between two of its epochs restores no variables.
 _MAX_SITES = 16
 
 
 class SavedLoop(TypedDict):
     """The saved state of a :class:`DataOrder`."""
 
+    # The values with which the loop started, or its final ones if it has ended.
     variables: list[SavedVariable]
+    # The digests of the consumed items.
     order: SavedOrder
-    # The lengths of the datasets at the start of the loop and at the snapshot, as they may grow.
+    # Two entries, because datasets may grow: from the start of the loop, and from the snapshot.
     lengths: list[DatasetLengths]
     # The paths of wrapped loaders whose persistent workers an earlier loop had started.
     running_loaders: list[str]
+    # The sites of the loops inside this one, by ordinal.
     sites: dict[int, SiteState]
 
 
 class DataOrder:
     """The data order of one loop.
 
-    Either :meth:`start` or :meth:`resume` must precede the creation of its iterator. A resume of
-    the innermost loop then calls :meth:`check_lengths`, and skips the consumed items inside
-    :meth:`comparing`. :meth:`check_exhausted` runs if the iterator ends, and :meth:`end` runs when
-    an inner loop is left in any way.
+    The training thread uses an instance for one pass over the iterable, in this order:
+
+    1. :meth:`start` or :meth:`resume`, before the iterator is created.
+    2. Only if the innermost loop resumes: :meth:`check_lengths`, and then :meth:`comparing` around
+       the skipping of the consumed items.
+    3. :meth:`state_dict` for each snapshot.
+    4. :meth:`check_exhausted`, if the iterator raises ``StopIteration``.
+    5. :meth:`end`, when an inner loop is left in any way.
+
+    Only :meth:`check_lengths` communicates with other ranks. An argument ``total`` is the ``len()``
+    of the epoch, or ``None`` if the iterable has no length.
 
     Args:
         context: What all loops share.
@@ -72,6 +83,13 @@ class DataOrder:
             between epochs.
         ordinal: The number of loops that have started in the current iteration of the enclosing
             loop.
+
+    Attributes:
+        wrapped_loaders: The loaders inside a wrapper such as ``tqdm(loader)``, by attribute path.
+            The wrapper creates their iterators, so reknit cannot observe their indices.
+        digest: Hashes the order. The caller must pass the loop's items or indices through it.
+        has_dataset: Whether the pipeline has a ``DataLoader`` or an ``IterableDataset``.
+        has_dataset_length_changed: Whether :meth:`check_lengths` has accepted a changed length.
     """
 
     def __init__(
@@ -82,34 +100,27 @@ class DataOrder:
         self._pipeline = Pipeline(iterable)
         self._diagnostics = OrderDiagnostics(context, iterable, self._pipeline)
         self._dataset_lengths = self._pipeline.dataset_lengths()
-        # The sites of the loops inside this one, by ordinal. `_site` is that of this loop.
-        self._sites: dict[int, Site] = {}
-        self._site = Site(context.histories)
+        self._inner_sites: dict[int, Site] = {}
         if enclosing is not None and ordinal < _MAX_SITES:
             self._site = enclosing.inner_site(ordinal)
+        else:
+            self._site = Site(context.histories)
+        # `_record_start` sets these two. A resume returns the pipeline to that point.
         self._start_readings: list[VariableReading] = []
         self._running_loaders: list[str] = []
         # Whether an epoch that is shorter than `len()` must be reported as a faulty resume.
+        # `comparing` sets this for the resumed epoch, and `start` for the first new one.
         self._must_be_complete = False
 
-        source = accelerate_loaders.source(iterable)
-        is_prepared = accelerate_loaders.is_prepared(iterable)
-        # The loaders whose iterators a wrapper creates, by path.
-        self.wrapped_loaders = {
-            path: loader
-            for path, loader in self._pipeline.loaders.items()
-            if loader is not source and not is_prepared
-        }
-        self.digest = OrderDigest(
-            context.generator_states, only_first_item=not self._pipeline.has_dataset
-        )
+        self.wrapped_loaders = _find_wrapped_loaders(iterable, self._pipeline)
         self.has_dataset = self._pipeline.has_dataset
-        # Whether the loop resumes although the length of a dataset has changed.
+        # Without a dataset, later items may depend on the model, so a replay cannot verify them.
+        self.digest = OrderDigest(context.generator_states, only_first_item=not self.has_dataset)
         self.has_dataset_length_changed = False
 
     def inner_site(self, ordinal: int) -> Site:
         """Return the site of a loop inside this one, which is created on first use."""
-        return self._sites.setdefault(ordinal, Site(self._context.histories))
+        return self._inner_sites.setdefault(ordinal, Site(self._context.histories))
 
     def start(self) -> None:
         """Start from the first item.
@@ -123,15 +134,22 @@ class DataOrder:
     def resume(self, saved: SavedLoop, *, rank_is_new: bool) -> None:
         """Return the pipeline to the start of the saved epoch.
 
-        This may draw from the global generators.
+        Starting a loader may draw from the global generators, so the caller must restore them
+        afterwards.
+
+        Args:
+            saved: The result of :meth:`state_dict`.
+            rank_is_new: Whether a resize has added this rank, so that ``saved`` is another rank's.
         """
-        self._sites = {
+        self._inner_sites = {
             ordinal: Site(self._context.histories, state)
             for ordinal, state in saved["sites"].items()
         }
-        for site in self._sites.values():
+        for site in self._inner_sites.values():
             self._context.histories.add_unclaimed(site.kept_variables())
 
+        # Starting the workers can advance the variables. The decision must see the values that
+        # the script has set, so it precedes the start. The restore follows it, to undo its draws.
         pairs = self._context.histories.match(self._pipeline, saved["variables"])
         restorable = [
             pair for pair in pairs if pipeline_state.may_restore(*pair, rank_is_new=rank_is_new)
@@ -144,6 +162,12 @@ class DataOrder:
     def check_lengths(self, saved: SavedLoop, step: int, *, may_depend_on_world_size: bool) -> None:
         """Compare the lengths of the datasets with the saved ones. This is collective.
 
+        Args:
+            saved: The result of :meth:`state_dict`.
+            step: The step of the saved state, for the message.
+            may_depend_on_world_size: Whether a resize may explain a different length, as with one
+                shard per rank. This rank then compares nothing, but still joins the collective.
+
         Raises:
             StateError: If a length has changed on any rank, unless the job has
                 ``--allow-dataset-change``.
@@ -154,15 +178,18 @@ class DataOrder:
             change = dataset_changes.find(
                 self._dataset_lengths, at_start=at_start, at_snapshot=at_snapshot
             )
-        if dataset_changes.accept_on_all_ranks(change, step, self._context.coordinator):
+        if dataset_changes.check_on_all_ranks(change, step, self._context.coordinator):
             self.has_dataset_length_changed = True
 
     @contextmanager
     def comparing(self, saved: SavedLoop, consumed: int) -> Iterator[None]:
-        """Compare the items that are skipped in this context with the ``consumed`` ones."""
-        context = self._context
-        # A declared list gets its contents only after the loop has skipped ahead.
-        if self._pipeline.has_dataset or not context.is_declared(self._iterable):
+        """Compare the items that are skipped in this context with the ``consumed`` ones.
+
+        If the body raises, the resume has failed, so no result is reported.
+        """
+        # A list that was passed to `State()` gets its saved contents only after the skipping.
+        is_restored_later = not self.has_dataset and self._context.is_declared(self._iterable)
+        if not is_restored_later:
             self.digest.expect(saved["order"])
         yield
 
@@ -182,7 +209,10 @@ class DataOrder:
 
     @contextmanager
     def protecting_workers(self) -> Iterator[None]:
-        """Make the workers that wrapped loaders start in this context ignore a deferred SIGTERM."""
+        """Make the workers that wrapped loaders start in this context ignore a deferred SIGTERM.
+
+        The rank trains on after that signal until it has saved, so it still needs their batches.
+        """
         distinct = {id(loader): loader for loader in self.wrapped_loaders.values()}
         with ExitStack() as stack:
             for loader in distinct.values():
@@ -208,7 +238,8 @@ class DataOrder:
     def state_dict(self, consumed: int, *, ended: bool) -> SavedLoop:
         """Return the state after ``consumed`` items.
 
-        A loop that has ``ended`` is not iterated again by a resume.
+        A resume replays a running loop from its start, so it needs the variables from that point.
+        A loop that has ``ended`` is not iterated again, so it saves their current values.
         """
         if ended:
             readings = self._context.histories.observe(self._pipeline.variables)
@@ -221,10 +252,11 @@ class DataOrder:
             order=self.digest.state_dict(consumed),
             lengths=[self._dataset_lengths, self._pipeline.dataset_lengths()],
             running_loaders=running_loaders,
-            sites={ordinal: site.state_dict() for ordinal, site in self._sites.items()},
+            sites={ordinal: site.state_dict() for ordinal, site in self._inner_sites.items()},
         )
 
     def _start_persistent_workers(self, paths: list[str]) -> None:
+        """Start the workers that were already running when the saved epoch started."""
         loaders = [self.wrapped_loaders[path] for path in paths if path in self.wrapped_loaders]
         with self.protecting_workers():
             for loader in loaders:
@@ -245,7 +277,15 @@ class DataOrder:
         ]
 
 
+def _find_wrapped_loaders(iterable: Any, pipeline: Pipeline) -> dict[str, Any]:
+    # reknit itself opens the loader inside Accelerate's wrapper.
+    if accelerate_loaders.is_prepared(iterable):
+        return {}
+    return {path: loader for path, loader in pipeline.loaders.items() if loader is not iterable}
+
+
 def _has_running_workers(loader: Any) -> bool:
+    """Return whether persistent workers are running, or false if torch does not reveal that."""
     if not loader.persistent_workers or LOADER_ITERATOR.problem():
         return False
     return torch_internals.persistent_iterator(loader) is not None

@@ -1,4 +1,8 @@
-"""Detects that the length of a dataset has changed since a state was saved."""
+"""Detects that the length of a dataset has changed since a state was saved.
+
+A different length changes the shuffle, so a resume would skip other samples than it had consumed.
+Each rank calls :func:`find`, and passes the result to :func:`check_on_all_ranks`.
+"""
 
 from __future__ import annotations
 
@@ -20,6 +24,10 @@ def find(
 
     A dataset may grow during an epoch, so its lengths at the start of the saved loop and at the
     snapshot both count as unchanged.
+
+    Each argument maps the attribute path of a loader to the length of its dataset, or to ``None``
+    if it has no length. A dataset without a current or a saved length cannot be compared, and is
+    ignored. The result is ``None`` if no dataset has changed.
     """
     for path, now in current.items():
         recorded = at_start.get(path), at_snapshot.get(path)
@@ -31,12 +39,19 @@ def find(
     return None
 
 
-def accept_on_all_ranks(
-    change: tuple[int, int] | None, step: int, coordinator: Coordinator
-) -> bool:
-    """Warn about the result of :func:`find` on any rank, and return whether there was one.
+def check_on_all_ranks(change: tuple[int, int] | None, step: int, coordinator: Coordinator) -> bool:
+    """Reject or accept a changed length. All ranks must call this, and get the same result.
 
-    This is collective. ``step`` is that of the saved state.
+    An accepted change prints a warning, and is recorded for the verdict of the resume check. If
+    several ranks have found a change, the message describes that of the lowest rank.
+
+    Args:
+        change: This rank's result of :func:`find`.
+        step: The step of the saved state.
+        coordinator: The coordinator of this rank.
+
+    Returns:
+        True if a change was accepted, and false if no rank has found one.
 
     Raises:
         StateError: If a length has changed, and the job has no ``--allow-dataset-change``.

@@ -1,4 +1,8 @@
-"""The state of a running ``state.loop()`` call, and the part of it that is saved."""
+"""The state of a running ``state.loop()`` call, and the part of it that is saved.
+
+Only the training thread uses these records. A *generator* is a random number generator (RNG), and
+a *resize* is a restart at a different world size.
+"""
 
 from __future__ import annotations
 
@@ -38,17 +42,28 @@ class Frame(msgspec.Struct, kw_only=True):
     * Running: neither ``ended`` nor ``was_left`` is set.
     * Finished: only ``ended`` is set. A resume continues if the script has a longer sequence.
     * Left early, as by ``break``: both are set. A resume yields no further item.
+
+    A resume creates a new frame for the current iterable, and moves it to the saved position:
+
+    1. :meth:`continue_from` copies the position.
+    2. If both frames are redistributable, :meth:`convert_to_samples` adapts it to the current
+       global batch size. The epoch has then used ``samples_before + started * samples_per_step``
+       samples.
+    3. If the iterable cannot start at an arbitrary sample, :meth:`convert_to_batches` rounds that
+       position down.
+
+    A new field needs a default, so that older checkpoints still load.
     """
 
     # The number of loops that started before this one in the same iteration of the enclosing loop.
     ordinal: int
     # The generators before the iterator was created. A shuffling loader draws its seed from them.
     at_start: RandomState
-    # A digest of the iterable.
+    # A digest of the iterable, with which a resume detects that a list or a range has changed.
     fingerprint: int
     # The number of iterations that have started.
     started: int = 0
-    # The global batch size.
+    # The global batch size, if the order of the samples is the same at every world size.
     samples_per_step: int = NOT_REDISTRIBUTABLE
     # Samples of this epoch that were used at other world sizes.
     samples_before: int = 0
@@ -58,7 +73,9 @@ class Frame(msgspec.Struct, kw_only=True):
     was_left: bool = False
     # The generators before the first item, if other code ran after the iterator was created.
     at_first_item: RandomState | None = None
+    # The number of iterations, or `None` if the iterable has no length or is not open yet.
     length: int | None = None
+    # The body of the loop has called `state.loop()` at least once.
     encloses_loops: bool = False
     # A framework has fetched the latest item, but has not trained on it yet.
     fetches_ahead: bool = False
@@ -91,7 +108,11 @@ class Frame(msgspec.Struct, kw_only=True):
         return self.is_redistributable and self.samples_per_step == other.samples_per_step
 
     def continue_from(self, saved: Frame, *, is_innermost: bool) -> None:
-        """Adopt a saved position. An enclosing loop starts its saved iteration again."""
+        """Adopt a saved position. An enclosing loop starts its saved iteration again.
+
+        ``ended`` is not copied, because the resumed loop is running until it reaches its end again.
+        Until then, a frame can have ``was_left`` without ``ended``.
+        """
         self.started = saved.started
         self.at_first_item = saved.at_first_item
         self.was_left = saved.was_left
@@ -133,28 +154,43 @@ class LoopPosition(msgspec.Struct, frozen=True):
 
 @dataclasses.dataclass(slots=True, eq=False)
 class OpenLoop:
-    """The in-process state of a running ``state.loop()`` call, whose position is ``frame``."""
+    """The in-process state of a running ``state.loop()`` call.
 
+    ``Loops.enter`` creates the record. Each group of fields below names the class that writes it.
+    Instances compare by identity, so that two loops over the same iterable remain distinct.
+    """
+
+    # Set by `Loops.enter`, and never reassigned:
     iterable: Any
     frame: Frame
     order: DataOrder
     # Whether a resume must load the consumed batches again.
     replay: bool
     resizable: Resizable = False
-    # The `state_dict()` of a resizable iterable, if a framework fetches ahead.
+    # The loader inside a wrapper such as `tqdm(loader)`, if it can be redistributed.
+    wrapped: WrappedLoader | None = None
+
+    # Written by `LoopIterators`:
+    # Yields the items. It is empty until the loop is opened, and if a finished loader resumes.
+    iterator: Iterator[Any] = dataclasses.field(default_factory=lambda: iter(()))
+    # The same object as `iterator`, if Accelerate has prepared the loader.
+    accelerate_iterator: AccelerateIterator | None = None
+    # Saves the generators of a loader's worker processes, if that is possible. It is either
+    # `iterator` itself or the source from which `accelerate_iterator` reads.
+    loader_iterator: LoaderIterator | None = None
+    # The number of items that this process has requested. It excludes those that a resume skips.
+    items_fetched: int = 0
+
+    # Written by `PositionTransfer`:
+    # The iterable's `state_dict()` before the latest item, if `frame.fetches_ahead` and
+    # `has_global_position` are both true.
     before_fetch: Any = None
+
+    # Written by `Loops` and its `LoopStack` as the loop advances:
     # Whether the iterator has raised `StopIteration`. Unlike `frame.ended`, this is not saved.
     is_exhausted: bool = False
-    iterator: Iterator[Any] = dataclasses.field(default_factory=lambda: iter(()))
-    # The loader inside the iterable, if it can be redistributed.
-    wrapped: WrappedLoader | None = None
-    # The number of items that this process has requested.
-    items_fetched: int = 0
-    # The iterator, if Accelerate has prepared the loader.
-    accelerate_iterator: AccelerateIterator | None = None
-    # The iterator, if it saves the generators of worker processes.
-    loader_iterator: LoaderIterator | None = None
-    # The RNG state and the scalar items from before the body of the current iteration.
+    # The moment before the body of the current iteration. It is `None` if no inner loop was
+    # expected, and then no snapshot can be taken in an inner loop of this iteration.
     iteration_start: Moment | None = None
     # The moment at which each inner loop of the current iteration ended, or `None` if it has not.
     inner_loop_ends: list[Moment | None] = dataclasses.field(default_factory=list)

@@ -55,8 +55,8 @@ class _SavedIterator:
     """The saved state of an iterator. All fields are ``None`` for a loop that does not resume."""
 
     position: Any = None  # The `state_dict()` of an iterable that has one.
-    workers: LoaderState | None = None
-    prefetching: PrefetchState | None = None
+    workers: LoaderState | None = None  # The RNG states of a loader's worker processes.
+    prefetching: PrefetchState | None = None  # Accelerate's wrapper, which is one batch ahead.
 
 
 class LoopIterators:
@@ -76,6 +76,10 @@ class LoopIterators:
         transfer: Converts a position that was saved at another world size.
         warn: Called with an iterable and the reason why it may not resume exactly.
         restore_random: Restores the global generators, if a resume is still in progress.
+
+    Attributes:
+        worker_loaders: Tracks persistent workers between epochs. :meth:`restore_idle_workers`
+            replaces it, so callers must not keep a reference.
     """
 
     def __init__(
@@ -93,7 +97,11 @@ class LoopIterators:
         self.worker_loaders = WorkerLoaders({}, warn)
 
     def restore_idle_workers(self, resume: LoopResume) -> None:
-        """Keep the saved states of persistent workers until a loop uses their loader."""
+        """Keep the saved states of persistent workers until a loop uses their loader.
+
+        Call this before the first loop of a resume. After a resize, the workers load different
+        samples, so their states are dropped.
+        """
         idle = {} if resume.saved.resized else resume.values["idle_loaders"]
         self.worker_loaders = WorkerLoaders(idle, self._warn)
 
@@ -117,7 +125,14 @@ class LoopIterators:
     def resume(self, loop: OpenLoop, depth: int, resume: LoopResume) -> object:
         """Give a loop an iterator that continues at the saved position.
 
-        This is collective.
+        This is collective. The global generators and the samplers must already be in the states
+        with which the saved loop started. If the loop cannot continue at the current world size,
+        the ranks request a restart at the saved size, and this call does not return.
+
+        Args:
+            loop: The new loop. Its frame is moved to the saved position.
+            depth: The number of loops that enclose it.
+            resume: The saved state of all loops.
 
         Returns:
             The source of the items. If the epoch was redistributed, it is a shorter loader.
@@ -134,25 +149,15 @@ class LoopIterators:
             # restored.
             _check_lengths_on_all_ranks(loop, resume)
 
-        source = accelerate_loaders.source(loop.iterable)
-        if loop.frame.is_redistributable and saved_frame.is_redistributable:
-            source = self._redistribute(loop, source, saved_frame, saved)
-        elif saved.resized:
-            self._transfer.convert(loop, saved_frame, saved)
+        source = self._convert_position(loop, saved_frame, saved)
         if saved_frame.ended and not isinstance(source, Sequence):
             # A finished loop keeps its empty iterator. A sequence is opened again, because the user
             # may have extended the run, for example from `range(10)` to `range(20)`.
             return source
 
-        position = None
-        if is_innermost:
-            position = self._transfer.position_to_load(
-                loop, saved_frame, resume.values, resized=saved.resized
-            )
-        workers = _saved_workers(loop, depth, resume)
-        prefetching = _saved_prefetching(loop, depth, resume)
+        saved_iterator = self._select_saved_iterator(loop, depth, resume)
         with _comparing_skipped_items(loop, resume) if checks_data else nullcontext():
-            self._set_iterators(loop, source, _SavedIterator(position, workers, prefetching))
+            self._set_iterators(loop, source, saved_iterator)
         return source
 
     def fetch(self, loop: OpenLoop) -> Any:
@@ -169,14 +174,44 @@ class LoopIterators:
                 return next(loop.iterator, END)
 
         item_to_check = 2 if is_wrapped else 1
-        if loop.items_fetched != item_to_check or not _is_replayed_in_this_process(loop.iterable):
-            return next(loop.iterator, END)
+        if loop.items_fetched == item_to_check and _is_replayed_in_this_process(loop.iterable):
+            return self._fetch_and_check_rng(loop)
+        return next(loop.iterator, END)
 
+    def _fetch_and_check_rng(self, loop: OpenLoop) -> Any:
+        """Return the next item, and warn if producing it draws from a global generator.
+
+        A replay omits the draws of the training steps, so such an iterable may yield other items.
+        """
         before = random_state.capture(device=None)
         item = next(loop.iterator, END)
         if random_state.capture(device=None) != before:
             self._warn(loop.iterable, _DRAWS_GLOBALLY)
         return item
+
+    def _convert_position(self, loop: OpenLoop, saved_frame: Frame, saved: SavedState) -> Any:
+        """Adapt ``loop.frame`` to the current world size and batch size, and return the source."""
+        source = accelerate_loaders.source(loop.iterable)
+        if loop.frame.is_redistributable and saved_frame.is_redistributable:
+            return self._redistribute(loop, source, saved_frame, saved)
+        if saved.resized:
+            self._transfer.convert(loop, saved_frame, saved)
+        return source
+
+    def _select_saved_iterator(
+        self, loop: OpenLoop, depth: int, resume: LoopResume
+    ) -> _SavedIterator:
+        """Return the saved state that is valid at the converted position. This is collective."""
+        position = None
+        if resume.is_innermost(depth):  # Only the innermost loop saves its iterable's position.
+            position = self._transfer.position_to_load(
+                loop, resume.frames[depth], resume.values, resized=resume.saved.resized
+            )
+        return _SavedIterator(
+            position=position,
+            workers=_saved_workers(loop, depth, resume),
+            prefetching=_saved_prefetching(loop, depth, resume),
+        )
 
     def _redistribute(
         self, loop: OpenLoop, source: Any, saved_frame: Frame, saved: SavedState
@@ -200,15 +235,23 @@ class LoopIterators:
     def _set_iterators(self, loop: OpenLoop, source: Any, saved: _SavedIterator) -> None:
         """Assign the iterators of ``loop``, advanced past the iterations that have started."""
         count = loop.frame.started
-        if not accelerate_loaders.is_prepared(loop.iterable):
+        if accelerate_loaders.is_prepared(loop.iterable):
+            self._set_accelerate_iterators(loop, source, saved, count)
+        else:
             loop.iterator, loop.loader_iterator = self._open_source(loop, source, saved, count)
-            return
 
+    def _set_accelerate_iterators(
+        self, loop: OpenLoop, source: Any, saved: _SavedIterator, count: int
+    ) -> None:
+        """Iterate through Accelerate's wrapper, but supply the iterator from which it reads.
+
+        The wrapper must run, because it moves each batch to the device and detects the last one.
+        It opens its source lazily, so ``loop.loader_iterator`` is ``None`` until its first fetch.
+        """
         is_dispatched = accelerate_loaders.is_dispatched(loop.iterable)
         # `AccelerateIterator` replaces this attribute while it calls `open_source`.
         inner_loader = loop.iterable.base_dataloader
 
-        # Accelerate calls this only when it fetches its first batch.
         def open_source(skipped: int) -> Iterator[Any]:
             if is_dispatched:
                 return self._open_dispatched(loop, inner_loader)
@@ -245,6 +288,7 @@ class LoopIterators:
         if loop.replay:
             return self._open_by_loading(loop, source, count, batches=None), None
 
+        # This is `None` unless the source is a loader whose workers' RNG states can be saved.
         batches = self.worker_loaders.start_epoch(
             source, saved.workers, loop.order.digest.observe_indices
         )
@@ -289,6 +333,7 @@ class LoopIterators:
         return iterator
 
     def _restore_first_item_rng(self, loop: OpenLoop) -> None:
+        """Reproduce the draws of any hooks that ran between ``iter()`` and the first item."""
         if loop.frame.at_first_item is not None:
             self._restore_random(loop.frame.at_first_item)
 
@@ -348,6 +393,8 @@ def _saved_workers(loop: OpenLoop, depth: int, resume: LoopResume) -> LoaderStat
 
     state: LoaderState | None = resume.values["loaders"][depth]
     has_other_workers = state is not None and not _matches_workers(state, loader)
+    # If the saved RNG states no longer apply, a replay would not be exact either. Newly seeded
+    # workers at least avoid loading the consumed batches.
     if has_other_workers or _has_other_batches(loop, resume.frames[depth], resume.saved):
         return fresh_state(loader, loop.frame.started)
     return state

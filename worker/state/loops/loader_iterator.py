@@ -8,6 +8,16 @@ and loads only the batches of that round again.
 For example, 4 workers have delivered the batches 0 to 9. The current round starts at batch 8, so a
 resume loads and discards the batches 8 and 9, and the script continues with batch 10. In this
 module, a *generator* is a random number generator, and a *worker* is a process of the loader.
+
+The module depends on the order of events in torch's ``iter(loader)``:
+
+1. It calls ``iter()`` on the sampler. ``_RecordingSampler`` records the state of the loader's
+   generator at that point, as the *seed source*.
+2. It draws the base seed of the workers from that generator, and starts them.
+3. It calls ``iter()`` on the sampler again, and prefetches the first batches.
+
+A later epoch with persistent workers runs only the third stage. To resume in such an epoch, the
+workers are first started from the saved seed source, without loading a batch.
 """
 
 from __future__ import annotations
@@ -44,7 +54,7 @@ class LoaderState(TypedDict):
 
     # The first batch of the current round.
     start: int
-    # Each worker's generators before that round. Empty if it has not loaded a batch yet.
+    # Each worker's encoded generators before that round, or `_NEWLY_SEEDED`.
     workers: list[bytes]
     # What the sampler has yielded since then, including the prefetched batches.
     indices: list[_PackedIndex]
@@ -54,6 +64,8 @@ class LoaderState(TypedDict):
 
 
 _SEEDED_IN_THIS_EPOCH = b""
+# The state of a worker that has not loaded a batch yet. It keeps the seed that torch gives it.
+_NEWLY_SEEDED = b""
 
 
 def is_first_epoch(state: LoaderState) -> bool:
@@ -64,8 +76,13 @@ def is_first_epoch(state: LoaderState) -> bool:
 class LoaderIterator:
     """Yields the same batches as ``iter(loader)``, and can save its position.
 
-    It does not modify the loader. With persistent workers, one instance serves all epochs: call
-    :meth:`next_epoch` before each later epoch.
+    It iterates over a private copy of the loader. The constructor starts the workers, and torch
+    stops them when this object is garbage collected, at the latest. It is not thread-safe.
+
+    With persistent workers, one instance serves all epochs, and alternates between two states:
+
+    * Running, after the constructor or :meth:`next_epoch`: save it with :meth:`state_dict`.
+    * Idle, after :meth:`finish_epoch`: save it with :meth:`next_epoch_state`.
 
     When it resumes, the global generators and those of the loader must be in the states that they
     had at the start of the epoch. The caller must restore the global generators again after it has
@@ -75,6 +92,9 @@ class LoaderIterator:
         loader: A loader over a map-style dataset, with at least one worker process.
         saved: The state to resume from. Iteration then starts at the batch ``saved["start"]``.
         observe: Receives the indices of the first epoch, including the skipped ones.
+
+    Attributes:
+        position: The index in the epoch of the next batch.
     """
 
     def __init__(
@@ -93,6 +113,7 @@ class LoaderIterator:
         self._states_before_round = list(saved["workers"])
         self._seed_source = saved["seed_source"]
         self._is_first_epoch = is_first_epoch(saved)
+        # This is never cleared, because the unrecorded draws also affect later epochs.
         self._has_failed_batch = False
 
         generator = loader.generator or torch.default_generator
@@ -146,6 +167,7 @@ class LoaderIterator:
         except Exception:
             self._has_failed_batch = True
             raise
+        # A round is dropped only when a batch of the next one arrives. See `state_dict`.
         starts_round = self.position - self._round_start == self._num_workers
         if starts_round:
             self._round_start = self.position
@@ -166,7 +188,7 @@ class LoaderIterator:
         self._batches = iter(self._loader)
 
     def finish_epoch(self) -> None:
-        """Wait for the batches that were prefetched before a ``break``.
+        """Wait for the batches that were prefetched before a ``break``. This is idempotent.
 
         Loading them advances the generators of the workers. A batch that raises returns no
         generator state, so a resume misses its draws if it was the last one of its worker.
@@ -179,6 +201,7 @@ class LoaderIterator:
         for _ in range(prefetched):
             with suppress(Exception):  # A DataLoader also discards the errors of these batches.
                 next(self)
+        # A failed batch has not advanced `position`, and a second call must not wait for it.
         self._sampler.keep_oldest(self.position - self._round_start)
         if self._has_failed_batch:
             # Any rank prints this warning, because rank 0 may never load the failing sample.
@@ -233,7 +256,7 @@ def fresh_state(loader: DataLoader[Any], index: int) -> LoaderState:
     count = loader.num_workers
     return LoaderState(
         start=index - index % count,
-        workers=[b""] * count,
+        workers=[_NEWLY_SEEDED] * count,
         indices=[],
         seed_source=_SEEDED_IN_THIS_EPOCH,
     )
@@ -242,7 +265,7 @@ def fresh_state(loader: DataLoader[Any], index: int) -> LoaderState:
 class _RecordingSampler:
     """Skips the first indices of a sampler, and remembers the latest ones.
 
-    It is empty until it is opened.
+    It runs in the training process, and yields indices only between :meth:`open` and :meth:`close`.
 
     A sampler may draw each index from a global generator when the loader prefetches it. These draws
     cannot be repeated without the training steps between them, so the saved indices take their
@@ -256,6 +279,7 @@ class _RecordingSampler:
         self.round_indices: list[Any] = []
         # The generator state from which the loader drew its workers' seed, once it has done so.
         self.seed_source: bytes | None = None
+        # Whether the inner sampler has ever disagreed with a saved index.
         self.differs = False
         self._is_open = False
         self._iterator: Iterator[Any] = iter(())
@@ -264,6 +288,7 @@ class _RecordingSampler:
         self._observe: Observe = unobserved
 
     def open(self, skip: int, saved: list[Any], observe: Observe) -> None:
+        """Prepare an epoch that omits ``skip`` batches, and continues with the ``saved`` ones."""
         self._observe = observe
         self._is_open = True
         self._batches_to_skip = skip
@@ -271,6 +296,7 @@ class _RecordingSampler:
         self.round_indices = []
 
     def close(self) -> None:
+        """Yield no further indices, so that the loader stops prefetching."""
         self._is_open = False
 
     def forget_oldest(self, count: int) -> None:
@@ -298,6 +324,7 @@ class _RecordingSampler:
             self._batches_to_skip = 0
         if self._saved_indices:
             index = self._saved_indices.popleft()
+            # The inner sampler must advance too, so that it continues after the saved indices.
             if not _is_equal(next(self._iterator, None), index):
                 self.differs = True
         else:
@@ -332,7 +359,7 @@ class _RestoreGenerators:
     def __call__(self, worker: int) -> None:
         if self._original is not None:
             self._original(worker)
-        if self._states[worker]:
+        if self._states[worker] != _NEWLY_SEEDED:
             state = msgspec.msgpack.decode(self._states[worker], type=RandomState)
             random_state.restore(state, device=None)
 
@@ -341,7 +368,7 @@ def _pack(index: Any) -> _PackedIndex | None:
     """Return the value to save for an index, or ``None`` if it cannot be saved."""
     # A list of integers is encoded as a whole, so that a snapshot need not visit each sample.
     if type(index) is list and set(map(type, index)) == {int}:
-        with suppress(OverflowError):
+        with suppress(OverflowError):  # Integers beyond 64 bits are saved unencoded below.
             return True, msgspec.msgpack.encode(index)
     if _is_plain(index):
         return False, index
@@ -354,6 +381,7 @@ def _unpack(packed: _PackedIndex) -> Any:
 
 
 def _is_plain(index: Any) -> bool:
+    """Return whether an index consists only of types that a snapshot can store."""
     if type(index) in (list, tuple):
         return all(map(_is_plain, index))
     if type(index) is np.ndarray:

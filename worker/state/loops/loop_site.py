@@ -11,7 +11,8 @@ A *site* is the first, second or a later inner loop in each iteration of an encl
 A site outlives its loops, so a snapshot at site 1 also includes the RNG of ``first_loader``.
 
 A *variable* is an RNG, a counter or an index list in a loader. A *reading* is its value at one
-moment, and its *history* identifies it across loops. See ``pipeline_state.py``.
+moment, and its *history* identifies it across loops. After a restart, it is identified by its
+*paths*, which are the chains of attributes that lead to it, such as ``.sampler.generator``.
 """
 
 from __future__ import annotations
@@ -45,10 +46,11 @@ BetweenLoops = Literal["kept", "reset", "changed", "unknown"]
 class SiteState(TypedDict):
     """What the earlier loops at a :class:`Site` have left behind."""
 
-    # The variables that the latest loop has changed, unless a loop is running.
+    # The final values of the variables that the latest loop has changed. Empty while a loop runs.
     at_end: list[SavedVariable]
-    # By the first path of each variable.
+    # By the first path of each variable. Every variable in `at_end` has an entry.
     between_loops: dict[str, BetweenLoops]
+    # The lengths with which the latest loop has started.
     lengths: DatasetLengths
     # Whether each complete loop has yielded as many items as `len()` announced, or `None` before
     # the first complete loop.
@@ -89,6 +91,13 @@ class LoopStart:
 
 
 class _Phase(enum.Enum):
+    """The progress of a site since the process started.
+
+    ``start_loop`` always leads to ``STEADY``. ``resume_loop`` leads from ``LOADED`` to ``RESUMED``,
+    and from ``NEW`` to ``STEADY``. The latter occurs at a site that is not saved, such as that of
+    an outermost loop.
+    """
+
     NEW = enum.auto()  # No loop has run at the site.
     LOADED = enum.auto()  # Loops have run only before the restart.
     RESUMED = enum.auto()  # Only the loop that the restart interrupted has run since.
@@ -102,7 +111,10 @@ _Matches = list[tuple[VariableReading, SavedVariable]]
 class Site:
     """Carries the variables of one site from each loop to the next, also across a restart.
 
-    Each loop calls :meth:`start_loop` or :meth:`resume_loop`, and finally :meth:`end_loop`.
+    Each loop calls :meth:`start_loop` or :meth:`resume_loop`, and then :meth:`end_loop` at most
+    once. Without that call, the next loop has no values to restore or compare. Only
+    :meth:`start_loop` modifies the script's objects. A site prints nothing, and returns its
+    findings as a :class:`LoopStart`.
 
     For example, the script in the module docstring resumes at site 1 of epoch 3:
 
@@ -126,7 +138,7 @@ class Site:
             self._phase = _Phase.LOADED
             self._state = _copy(saved)
         self._used_by_latest_loop: set[VariableHistory] = set()
-        # The variables that `_restore_kept` has set. The next loop verifies that decision.
+        # The variables that `_restore` has set. The next loop verifies that decision.
         self._restored_paths: set[str] = set()
 
     def state_dict(self) -> SiteState:
@@ -156,7 +168,13 @@ class Site:
         if self._has_run:
             start.wrongly_restored = self._observe_changes(previous)
         elif previous and self._state["lengths"] == lengths:
-            self._restore_kept(previous, start)
+            untouched = [
+                (current, saved) for current, saved in previous if current.is_untouched(saved)
+            ]
+            # A value that the restarted script has set itself is neither restored nor reported.
+            self._restore(self._select(untouched, "kept"))
+            start.has_lost_values = bool(self._select(untouched, "changed"))
+            start.ambiguous = [saved["paths"][0] for _, saved in self._select(untouched, "unknown")]
         else:
             # Either no saved value matches, or other dataset lengths suggest a different loader.
             start.has_predecessor = False
@@ -209,19 +227,15 @@ class Site:
         self._state["lengths"] = lengths
         return readings, new
 
-    def _restore_kept(self, previous: _Matches, start: LoopStart) -> None:
-        """Restore the kept values that the script has not set, and note omissions in ``start``."""
-        for current, saved in previous:
-            if not current.is_untouched(saved):
-                continue
-            between_loops = self._between_loops(saved)
-            if between_loops == "kept":
-                pipeline_state.restore(current, saved)
-                self._restored_paths.add(saved["paths"][0])
-            elif between_loops == "changed":
-                start.has_lost_values = True
-            elif between_loops == "unknown":
-                start.ambiguous.append(saved["paths"][0])
+    def _select(self, matches: _Matches, behavior: BetweenLoops) -> _Matches:
+        return [
+            (current, saved) for current, saved in matches if self._between_loops(saved) == behavior
+        ]
+
+    def _restore(self, matches: _Matches) -> None:
+        for current, saved in matches:
+            pipeline_state.restore(current, saved)
+            self._restored_paths.add(saved["paths"][0])
 
     def _observe_changes(self, previous: _Matches) -> list[str]:
         """Record what has happened between two loops, and return the wrongly restored paths."""

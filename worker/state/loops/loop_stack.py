@@ -13,6 +13,11 @@ class LoopStack:
     The loops that start in one iteration of an enclosing loop are *siblings*, such as a training
     loop and a validation loop in one epoch. An *ordinal* is the number of earlier siblings.
 
+    Each loop has one entry in ``inner_loop_ends`` for each inner loop of its current iteration,
+    indexed by ordinal. The entry is ``None`` until :meth:`record_end` stores a ``Moment``, which
+    has the RNG state and the counters. A resume skips a finished sibling, and restores that moment
+    instead. The caller must reset ``inner_loop_ends`` at the start of each iteration.
+
     Attributes:
         loops: A live, read-only view of the open loops, outermost first.
     """
@@ -27,7 +32,7 @@ class LoopStack:
         return len(self._loops[-1].inner_loop_ends) if self._loops else 0
 
     def push(self, loop: OpenLoop) -> None:
-        """Open a loop inside the innermost one."""
+        """Open a loop inside the innermost one. Its frame must have :attr:`next_ordinal`."""
         if self._loops:
             self._loops[-1].frame.encloses_loops = True
         self.add_sibling(end=None)  # `record_end` replaces the placeholder.
@@ -39,7 +44,10 @@ class LoopStack:
             self._loops[-1].inner_loop_ends.append(end)
 
     def record_end(self, depth: int, end: Moment) -> None:
-        """Record the moment at which the inner loop at ``depth`` has ended."""
+        """Record the moment at which an inner loop has ended, before :meth:`pop` removes it.
+
+        ``depth`` must be at least 1, because the enclosing loop stores the moment.
+        """
         ordinal = self._loops[depth].frame.ordinal
         self._loops[depth - 1].inner_loop_ends[ordinal] = end
 
@@ -55,9 +63,16 @@ class LoopStack:
         del self._loops[depth + 1 :]
 
     def sibling_ends(self) -> list[list[Moment | None]]:
-        """Return the ends of each open loop's siblings, by depth and ordinal."""
+        """Return the ends of each open loop's siblings, by depth and ordinal.
+
+        The outermost loop has no siblings, so the first list is empty. The lists are not copies.
+        """
         return [[], *(outer.inner_loop_ends for outer in self._loops[:-1])]
 
     def can_reenter_enclosing_loops(self) -> bool:
-        """Return whether a resume could reenter the current iterations of the enclosing loops."""
+        """Return whether a resume could reenter the current iterations of the enclosing loops.
+
+        That needs the moment at which each iteration started. To save time, a loop stops recording
+        it after many iterations without an inner loop.
+        """
         return all(outer.iteration_start is not None for outer in self._loops[:-1])

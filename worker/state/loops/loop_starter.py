@@ -33,6 +33,10 @@ class LoopStarter:
     the innermost saved loop restores the whole state and ends the resume. Later loops make the
     same calls, and start at their first items. During a resume, these calls are collective.
 
+    ``_resume`` is set exactly while a resume is in progress. If a call raises before the state is
+    restored, it remains set until :meth:`discard_resume`. A *skipped* training had finished before
+    the restart. It only restores its final state, so it is not checked for changes of the script.
+
     For example, for a snapshot that was taken after 10 batches of epoch 3::
 
         for epoch in state.loop(range(10)):  # Depth 0 starts with epoch 3.
@@ -87,7 +91,12 @@ class LoopStarter:
         return accelerate_loaders.samples_per_step(iterable) is not None
 
     def start_resume(self, resume: LoopResume, skipped_steps: SkippedSteps) -> None:
-        """Make the following loops return to a saved position. This is collective."""
+        """Make the following loops return to a saved position.
+
+        This is collective, and must precede the outermost loop. It also restores the records that
+        the loops consult on their way to that position, including ``skipped_steps``. Checkpoints of
+        older versions may lack those records.
+        """
         self._resume = resume
         if not self._coordinator.is_training_skipped:
             self._changes.compare_sources(resume.values.get("script"))
@@ -165,14 +174,15 @@ class LoopStarter:
         """Restore the whole state, report what has changed, and call ``on_resize`` if needed."""
         saved = resume.saved
         not_iterated = resume.restore_all(self._stack.loops)
+        # The resume ends before the script's callback runs. Only the metadata of `saved` is used
+        # after it is closed.
         self._resume = None
         saved.close()
 
         on_resize = resume.options.on_resize if saved.resized else None
         if not self._coordinator.is_training_skipped:
             if saved.resized:
-                items = {name: resume.items.values.get(name) for name in not_iterated}
-                self._position_transfer.warn_about_items(items)
+                self._warn_about_idle_streams(resume, not_iterated)
             if on_resize is None:  # The callback may change the hyperparameters deliberately.
                 self._changes.optimizers_restored(resume.items, resume.values.get("script"))
 
@@ -183,6 +193,13 @@ class LoopStarter:
         if on_resize is not None:
             on_resize(saved.world_size, self._group.size)
 
+    def _warn_about_idle_streams(self, resume: LoopResume, not_iterated: Collection[str]) -> None:
+        """Warn about declared streams whose positions no loop has converted to the new size."""
+        items = {name: resume.items.values.get(name) for name in not_iterated}
+        self._position_transfer.warn_about_items(items)
+
     def _restore_random(self, state: RandomState) -> None:
+        # Accelerate opens its source lazily, possibly after the resume. The generators then have
+        # their final states, which must not be rewound.
         if self._resume is not None:
             self._resume.restore_random(state)

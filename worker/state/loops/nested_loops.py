@@ -34,6 +34,7 @@ from .resizability import Resizable, is_stateful_stream
 from .resume import LoopResume
 from .saved_values import LoopValues
 from .skipped_steps import Iterations, SkippedSteps
+from .unfinished_streams import UnfinishedStreams
 from .wrapped_loaders import WrappedLoader
 
 # After this many consecutive steps, a loop is assumed to have no inner loops. It then stops
@@ -68,6 +69,10 @@ class Loops:
     ``LoopStarter`` returns the loops to their saved position after a restart, and no step is
     counted until it has done so. ``PositionCapture`` reads the position for a snapshot.
 
+    Only the training thread may call this class. All ranks must run the same loops with the same
+    numbers of iterations, because entering a loop, completing a step and :meth:`save_end` can run
+    collectives. :meth:`leave` must not run one, because a single rank may call it after an error.
+
     Args:
         coordinator: Takes the snapshots.
     """
@@ -77,13 +82,16 @@ class Loops:
         self._items = Items({})
         self._device: torch.device | None = None
         self._stack = LoopStack()
-        # Whether a loop has raised an exception since the latest iteration started.
+        # Whether a loop has raised an exception since the latest iteration started. The enclosing
+        # generators see only `GeneratorExit`, and need this to distinguish the error from `break`.
         self._has_raised = False
         self._histories = Histories()
+        self._unfinished_streams = UnfinishedStreams()
         self._position_transfer = PositionTransfer(coordinator, self._stack.loops, self._warn)
 
         coordinator.set_resize_window(self._position_transfer.resize_window)
         self._group = coordinator.group
+        # Detects non-finite values. When it replays a failed step, it needs each batch's indices.
         self._guard = coordinator.guard
         self._changes = ScriptChanges(self._group.rank, self._group.report, coordinator.note_change)
         self.skipped_steps = SkippedSteps(coordinator)
@@ -192,23 +200,24 @@ class Loops:
         """Start a loop inside the open ones.
 
         During a resume, the loop starts at its saved position. If it is the innermost saved loop,
-        this also restores the whole state.
+        this also restores the whole state. The caller must pass the result to :meth:`leave`. If
+        this method raises, the loop is already closed.
+
+        Args:
+            iterable: The argument of ``state.loop()``.
+            wrapped: The loader inside a wrapper such as ``tqdm(loader)``, if there is one.
+            replay: Whether a resume must load the consumed batches again.
+            resizable: Whether the iterable may continue its epoch at another world size.
         """
         depth = len(self._stack.loops)
         is_outermost = depth == 0
         ordinal = self._stack.next_ordinal
-        context = OrderContext(self._items, self.coordinator, self._warn, self._histories)
-        enclosing_order = None if is_outermost else self._stack.loops[-1].order
-        order = DataOrder(context, iterable, enclosing_order, ordinal)
-        self.starter.prepare_order(order, depth)
+        # A resume restores the generators here, so the frame must record them afterwards.
+        order = self._prepare_order(iterable, depth, ordinal)
         frame = self._create_frame(iterable, ordinal)
-        loop = OpenLoop(iterable, frame, order, replay=replay, resizable=resizable)
-
         if wrapped is not None:
-            loop.wrapped = wrapped
-            loop.frame.samples_per_step = wrapped.samples_per_step
-        if self._guard.replay is not None:
-            order.digest.keep_indices()
+            frame.samples_per_step = wrapped.samples_per_step
+        loop = OpenLoop(iterable, frame, order, replay=replay, resizable=resizable, wrapped=wrapped)
 
         self._stack.push(loop)
         try:
@@ -235,7 +244,7 @@ class Loops:
         item = self._iterators.fetch(loop)
         if item is END:
             loop.is_exhausted = True
-            if not loop.frame.is_converted:
+            if not loop.frame.is_converted:  # An estimated count need not match the length.
                 loop.order.check_exhausted(loop.frame.started, loop.total)
             return END
 
@@ -260,7 +269,10 @@ class Loops:
     def complete_step(self, *, irregular: bool, resumable: bool) -> None:
         """Count a step, and save the state if that is due.
 
-        See :meth:`Coordinator.step_completed`.
+        Args:
+            irregular: Whether earlier steps do not predict the duration of this one. The ranks
+                then coordinate immediately.
+            resumable: Whether the script can resume after this step. If not, a save is postponed.
         """
         self._changes.step_completed(self._items)
         if not self.coordinator.has_workload and self._stack.loops:
@@ -297,7 +309,10 @@ class Loops:
     def save_end(self, loop: OpenLoop, *, resumable: bool) -> None:
         """Write a checkpoint after an outermost loop has ended.
 
-        See :meth:`Coordinator.loop_ended`.
+        Args:
+            loop: The outermost loop.
+            resumable: Whether the code after the loop needs only saved state. If not, a restart
+                prefers the previous snapshot, so that the last iteration runs again.
         """
         loop.frame.ended = True
         self.coordinator.loop_ended(self._drain_and_capture, resumable=resumable)
@@ -318,7 +333,7 @@ class Loops:
             )
 
     def leave(self, loop: OpenLoop) -> None:
-        """Close a loop, and the loops inside it."""
+        """Close a loop and the loops inside it, unless an enclosing loop has already done so."""
         if loop not in self._stack.loops:
             return
 
@@ -331,12 +346,13 @@ class Loops:
                 self._stack.record_end(depth, self._capture_moment())
                 loop.order.end(loop.frame.started, loop.total)
 
-        self._position_transfer.loop_left(loop)
+        self._unfinished_streams.loop_left(loop)
         self._stack.pop(depth)
         if is_outermost:
             self.coordinator.set_looping(looping=False)
 
     def _can_resume_before_first_item(self, loop: OpenLoop) -> bool:
+        # Until its first item, a stream's `state_dict()` may describe the end of the last epoch.
         return not is_stateful_stream(loop.iterable) and self._stack.can_reenter_enclosing_loops()
 
     def _can_save(self) -> bool:
@@ -357,6 +373,7 @@ class Loops:
 
             self.start_step()
             self._has_raised = False
+            # A step in `--skip-steps` consumes its item and is counted, but its body does not run.
             skips_step = False
             if not self.starter.is_resuming:
                 skips_step = self.skipped_steps.try_skip(
@@ -374,7 +391,9 @@ class Loops:
                 steps_in_a_row = 0
             else:
                 self.skipped_steps.step_ends(iterations)
-                self._complete_iteration(loop, is_irregular=is_irregular, skips_step=skips_step)
+                self._complete_step_iteration(
+                    loop, is_irregular=is_irregular, skips_step=skips_step
+                )
                 steps_in_a_row += 1
             # The duration of a skipped step must not determine the next coordination point.
             is_irregular = skips_step
@@ -390,6 +409,7 @@ class Loops:
             )
 
     def _complete_outer_iteration(self, loop: OpenLoop) -> None:
+        """Let the ranks save after an iteration that had an inner loop, such as an epoch."""
         resumable = not loop.is_last_iteration and self._stack.can_reenter_enclosing_loops()
         self.coordinator.outer_iteration_completed(self._drain_and_capture, resumable=resumable)
 
@@ -420,7 +440,9 @@ class Loops:
             coordinator.inner_loop_starts(self._drain_and_capture, resumable=resumable)
         return iterations
 
-    def _complete_iteration(self, loop: OpenLoop, *, is_irregular: bool, skips_step: bool) -> None:
+    def _complete_step_iteration(
+        self, loop: OpenLoop, *, is_irregular: bool, skips_step: bool
+    ) -> None:
         """Count an iteration that had no inner loop as a step."""
         frame = loop.frame
         samples = frame.samples_per_step if frame.is_redistributable else None
@@ -438,12 +460,22 @@ class Loops:
         resumable = not is_last_to_run or loop.total == 1
         self.complete_step(irregular=is_irregular or skips_step, resumable=resumable)
 
+    def _prepare_order(self, iterable: Any, depth: int, ordinal: int) -> DataOrder:
+        """Bring the samplers of a new loop to the start of its epoch, and return their tracker."""
+        context = OrderContext(self._items, self.coordinator, self._warn, self._histories)
+        enclosing_order = self._stack.loops[-1].order if depth > 0 else None
+        order = DataOrder(context, iterable, enclosing_order, ordinal)
+        self.starter.prepare_order(order, depth)
+        if self._guard.replay is not None:
+            order.digest.keep_indices()
+        return order
+
     def _create_frame(self, iterable: Any, ordinal: int) -> Frame:
         return Frame(
             ordinal=ordinal,
             at_start=random_state.capture(self._device),
             fingerprint=skipping.fingerprint(iterable),
-            continues_stream=self._position_transfer.is_unfinished(iterable),
+            continues_stream=iterable in self._unfinished_streams,
             samples_per_step=accelerate_loaders.samples_per_step(iterable) or NOT_REDISTRIBUTABLE,
         )
 

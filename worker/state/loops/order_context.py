@@ -18,16 +18,26 @@ if TYPE_CHECKING:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class OrderContext:
-    """What all loops of a ``State`` share."""
+    """The objects with which a ``DataOrder`` restores and verifies the order of a loop's data.
+
+    Attributes:
+        items: The objects that the script has *declared*, by passing them to ``State()``.
+        coordinator: Communicates with the other ranks, and receives the results of the checks.
+        warn: Called with an iterable and the reason why it may not resume exactly.
+        histories: The initial values of the loaders' RNGs and counters. All loops of a process
+            must share one instance, because they may share a sampler.
+    """
 
     items: Items
     coordinator: Coordinator
-    # Called with an iterable and the reason why it may not resume exactly.
     warn: Callable[[object, str], None]
     histories: Histories
 
     def generator_states(self) -> object:
-        """Return a value that changes with each draw from a global or a declared generator."""
+        """Return a value that changes with each draw from a global or a declared RNG.
+
+        The value is opaque, and is meant only for comparison with ``==``. Reading it draws nothing.
+        """
         global_state = random_state.capture(self.items.device())
         return global_state, of_value(self.items.generator_states())
 

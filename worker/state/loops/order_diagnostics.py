@@ -7,6 +7,10 @@ The evidence determines how a finding is reported:
 * ``warn``: A resume of this loop may differ. Rank 0 prints the reason once, after the prefix
   "a loop over a DataLoader may not resume exactly". The verdict does not change.
 * ``report_once``: The risk is a resume between two loops, so the notice lacks that prefix.
+
+A *pipeline* is a loop's iterable with the loaders and samplers inside it, and its *variables* are
+their RNGs, counters and index lists. A *site* is the place of a loop in the script. A saved
+variable is *unclaimed* until a loop of the restarted script starts with a matching one.
 """
 
 from __future__ import annotations
@@ -48,7 +52,15 @@ _ONLY_WHILE_IN_USE = (
 
 
 class OrderDiagnostics:
-    """Reports the findings of one loop's ``DataOrder``. It never changes the pipeline."""
+    """Reports the findings of one loop's ``DataOrder``.
+
+    It never changes the pipeline, and runs no collectives.
+
+    Args:
+        context: Provides the declared objects, and the three ways of reporting.
+        iterable: The argument of ``state.loop()``, whose type the messages name.
+        pipeline: The loaders and variables inside ``iterable``.
+    """
 
     def __init__(self, context: OrderContext, iterable: object, pipeline: Pipeline) -> None:
         self._context = context
@@ -57,7 +69,10 @@ class OrderDiagnostics:
         self._name = type(iterable).__name__
 
     def check_start(self, start: LoopStart) -> None:
-        """Report what a site has found. Call this before the loop claims its variables."""
+        """Report the variables that were not restored correctly, or that a restart would lose.
+
+        Call this before ``Histories.claim``, which removes the unclaimed values that it examines.
+        """
         for path in start.wrongly_restored:
             self._context.coordinator.report_difference(
                 f"State restored {self._name}{without_type(path)} to its value at the end of the "
@@ -76,6 +91,8 @@ class OrderDiagnostics:
             self._warn_if_unclaimed()
 
         if self._shares_unsaved_variables(start.new_readings):
+            # At a new site, the earlier loop was a different `state.loop()` call. Otherwise, this
+            # site has switched to a loader that was used before, as with `loaders[epoch % 2]`.
             if start.is_first:
                 self._context.coordinator.group.report_once(_SHARED_LOADER)
             else:
@@ -89,6 +106,7 @@ class OrderDiagnostics:
         An observed mismatch has the highest precedence. A draw during the skipping overrides even
         ``EQUAL``, because only the batches 1, 4, 16 and so on of a wrapped loader are hashed. After
         three batches, ``EQUAL`` covers only the first, and the draws may have changed the rest.
+        ``UNKNOWN`` without such a draw reports nothing, so the order does not count as checked.
         """
         coordinator = self._context.coordinator
         if outcome is Outcome.DIFFERENT:
@@ -131,10 +149,9 @@ class OrderDiagnostics:
     def _shares_unsaved_variables(self, readings: list[VariableReading]) -> bool:
         """Return whether an earlier loop has changed a variable that no item saves."""
         context = self._context
-        if accelerate_loaders.is_prepared(self._iterable) and framework_checks.declares_accelerator(
-            context.items.values
-        ):
-            return False
+        is_prepared = accelerate_loaders.is_prepared(self._iterable)
+        if is_prepared and framework_checks.declares_accelerator(context.items.values):
+            return False  # A declared Accelerator restores the loaders that it has prepared.
 
         for reading in readings:
             if reading.history.changes_in_loop and not context.is_declared(reading.variable.owner):

@@ -18,9 +18,12 @@ from reknit.worker.state.verification.step_digests import of_value
 
 # The items 1, 4, 16 and so on are hashed, which are ten of the first million.
 _SAMPLING_FACTOR = 4
+# These bound the cost of hashing an item. Further or deeper fields are not compared.
 _MAX_FIELDS = 16
 _MAX_NESTING = 4
+# If a sampler is this many batches ahead of training, only its first batch can be verified.
 _MAX_PREFETCHED = 4096
+# The number of recent batches for which `OrderDigest.samples` knows the indices.
 _MAX_KEPT_BATCHES = 256
 # The only field of a mark that was computed from the indices of a sampler. Checkpoints store this
 # name. It cannot be confused with the path of an item, because the two kinds are never compared.
@@ -33,6 +36,7 @@ Marks = dict[int, dict[str, int]]
 class SavedOrder(TypedDict):
     """The saved state of an :class:`OrderDigest`."""
 
+    # Whether the marks were computed from the indices of a sampler, and not from items.
     has_indices: bool
     marks: Marks
 
@@ -40,6 +44,7 @@ class SavedOrder(TypedDict):
 class Outcome(enum.Enum):
     """The result of comparing the skipped items with the consumed ones."""
 
+    # No difference was found, but the comparison was incomplete or impossible.
     UNKNOWN = enum.auto()
     EQUAL = enum.auto()
     # For example, the labels are equal, but the augmented images are not.
@@ -55,6 +60,9 @@ class OrderDigest:
     sampler, or of items 1, 4 and 16 for a stream. The resume passes them to :meth:`expect`, and
     skips 20 batches through the observed iterator, which computes the marks again.
     :meth:`conclude` then compares the two sets.
+
+    A loader may call :meth:`observe_indices` twice, because it discards its first sampler iterator
+    unused. The positions are never reset, so each epoch needs a new instance.
 
     Args:
         generators: Returns the states of the generators from which a training step can draw too. A
@@ -107,7 +115,11 @@ class OrderDigest:
         return SavedOrder(has_indices=self._has_indices, marks=self._recorder.marks(consumed))
 
     def conclude(self, consumed: int) -> Outcome:
-        """Compare the ``consumed`` items that have just been skipped with the expected ones."""
+        """Compare the ``consumed`` items that have just been skipped with the expected ones.
+
+        This ends the comparison, but recording continues for later snapshots. The outcome is
+        ``UNKNOWN`` without a preceding :meth:`expect`.
+        """
         ended_early = self._has_ended and self._recorder.position < consumed
         return self._verifier.conclude(has_indices=self._has_indices, ended_early=ended_early)
 
@@ -120,20 +132,26 @@ class OrderDigest:
 
 
 class _Verifier:
-    """Compares the marks of the items that a resume skips with the saved ones."""
+    """Compares the marks of the items that a resume skips with the saved ones.
+
+    The first item precedes all training steps of the epoch, so it is always comparable. If a later
+    item draws from an RNG that the steps share, it may differ only because the resume omits those
+    steps. Marks are therefore ignored once the RNG states differ from those after the first item.
+    """
 
     def __init__(self, read_rng_states: Callable[[], object]) -> None:
         self._read_rng_states = read_rng_states
-        # This is `None` except between `start` and `conclude`.
+        # This is `None` except between `start` and `conclude`. Only this class assigns it.
         self.expected: SavedOrder | None = None
+        # This outlasts `conclude`, because `has_drawn_since_first_item` is called after it.
         self._rng_states_after_first_item: object = None
-        # The marks that were computed while those states were unchanged.
         self._comparable: Marks = {}
 
     def start(self, expected: SavedOrder) -> None:
         self.expected = expected
 
     def add(self, position: int, fields: dict[str, int]) -> None:
+        """Record a mark if a comparison is running. The first call must have position 1."""
         if self.expected is None:
             return
         rng_states = self._read_rng_states()
@@ -174,7 +192,8 @@ class _IndexRecorder:
 
     def add(self, indices: Any) -> None:
         self.position += 1
-        # An index can be any object.
+        # An index can be any object, and this check must not stop training. A batch that cannot be
+        # encoded is omitted from the hash in both passes, so a change in it goes unnoticed.
         with suppress(TypeError, ValueError, OverflowError, RecursionError):
             self._hasher.update(self._encoder.encode(indices))
         running_hash = self._hasher.intdigest()
@@ -205,6 +224,7 @@ class _IndexRecorder:
         indices = self._entry_at(position, self._recent_indices)
         if indices is None:
             return []
+        # The round trip converts tensors and arrays to lists, and rejects anything but integers.
         with suppress(TypeError, ValueError, OverflowError, RecursionError, msgspec.DecodeError):
             plain: list[int] | int = msgspec.msgpack.decode(
                 self._encoder.encode(indices), type=list[int] | int
@@ -304,6 +324,7 @@ class _Observed:
 
 
 def _field_digests(item: object) -> dict[str, int]:
+    """Return the digests of an item's fields by path, such as ``.0`` and ``.1`` for a pair."""
     fields = dict(_fields(item, "", 0))
     # A number among the tensors, such as the index of the batch or its loading time, does not
     # identify samples.
@@ -328,6 +349,7 @@ def _fields(value: object, path: str, depth: int) -> Iterator[tuple[str, object]
 
 
 def _to_plain(index: Any) -> Any:
+    """Convert an index that msgpack cannot encode. An unsupported one is hashed as ``None``."""
     if isinstance(index, torch.Tensor):
         # Reading it would wait for the device in each step.
         return index.tolist() if index.is_cpu else None

@@ -31,6 +31,8 @@ from reknit.worker.state.declared.items import accessors, is_rng
 
 from . import skipping
 
+# The search runs at the start of each loop, so it is bounded. A variable beyond these limits is
+# not saved. A resume reports a resulting change of the order if the skipped items reveal it.
 _MAX_DEPTH = 12
 _MAX_OBJECTS = 2000
 _MAX_CONTAINER_LENGTH = 64  # A longer list or dict holds data, and not loaders.
@@ -63,7 +65,7 @@ class RngVariable(Variable):
     """An RNG. It is its own owner, because it may outlive its loader."""
 
     def __init__(self, rng: object) -> None:
-        super().__init__(owner=rng, name="")
+        super().__init__(owner=rng, name="")  # The owner's only variable needs no name.
 
     def read(self) -> Any:
         """Return the state of the RNG."""
@@ -133,27 +135,21 @@ class _Node(NamedTuple):
 
 
 class Pipeline:
-    """The result of a bounded search of an iterable.
+    """The loaders and the variables that an iterable holds when this object is created.
 
-    The search never enters a module or the samples of a dataset.
+    Attributes:
+        loaders: The loaders by path. A loader may have several paths, and the path of the iterable
+            itself is empty.
+        has_dataset: Whether the iterable is or contains a ``DataLoader`` or an ``IterableDataset``.
+        variables: The variables, which refer to the script's live objects.
     """
 
     def __init__(self, iterable: object) -> None:
-        self.loaders: dict[str, DataLoader[Any]] = {}
-        """The loaders by path. A loader may have several paths."""
-        self.has_dataset = False
-        self._variables: dict[tuple[int, str], Variable] = {}
-        self._dataset_ids: set[int] = set()
-        self._sampler_ids: set[int] = set()
-
-        queue: collections.deque[_Node] = collections.deque()
-        if not isinstance(iterable, (Sequence, *_CONTAINER_TYPES, *_DATA_TYPES)):
-            queue.append(_Node(iterable, path="", ancestors=(), owner=None, name=""))
-        for _ in range(_MAX_OBJECTS):
-            if not queue:
-                break
-            queue.extend(self._visit(queue.popleft()))
-        self.variables = list(self._variables.values())
+        search = _Search()
+        search.run(iterable)
+        self.loaders = search.loaders
+        self.has_dataset = search.has_dataset
+        self.variables = list(search.variables.values())
 
     def dataset_lengths(self) -> dict[str, int | None]:
         """Return the length of each map-style dataset, by the path of its loader."""
@@ -166,7 +162,8 @@ class Pipeline:
     def find(self, paths: Iterable[str]) -> Variable | None:
         """Return the variable that has the most of these paths.
 
-        Some paths exist only after the first epoch.
+        Some paths exist only after the first epoch, so a restarted script may lack them. In a tie,
+        the variable that was found first is returned. Without any match, the result is ``None``.
         """
         wanted = set(paths)
 
@@ -175,6 +172,40 @@ class Pipeline:
 
         candidates = [variable for variable in self.variables if overlap(variable) > 0]
         return max(candidates, key=overlap, default=None)
+
+
+class _Search:
+    """A breadth-first search of an iterable. It modifies none of the objects that it visits.
+
+    The kind of an object determines which of its members are examined:
+
+    * A loader, a sampler, a stream or a wrapper owns the variables among its attributes.
+    * A short list, tuple or dict, or an unstarted Python generator, is a *container*. Its members
+      belong to the object that holds it, and its integers are not variables.
+    * The map-style dataset of a loader, a module, a tensor and a long container are not entered.
+    * Any other indexable member may be a dataset, so only the iterables in it are followed.
+
+    A shared object is visited once for each path, so that its variables get all of their paths.
+    """
+
+    def __init__(self) -> None:
+        self.loaders: dict[str, DataLoader[Any]] = {}
+        self.has_dataset = False
+        # By the ID of the owner and the name. IDs are used because objects may be unhashable.
+        self.variables: dict[tuple[int, str], Variable] = {}
+        self._dataset_ids: set[int] = set()
+        self._sampler_ids: set[int] = set()
+
+    def run(self, iterable: object) -> None:
+        """Fill the public attributes. Call this once."""
+        if isinstance(iterable, (Sequence, *_CONTAINER_TYPES, *_DATA_TYPES)):
+            return  # Its elements are the items of the loop, and do not determine their order.
+
+        queue = collections.deque([_Node(iterable, path="", ancestors=(), owner=None, name="")])
+        for _ in range(_MAX_OBJECTS):
+            if not queue:
+                break
+            queue.extend(self._visit(queue.popleft()))
 
     def _visit(self, node: _Node) -> Iterator[_Node]:
         """Record the variables that an object holds directly, and yield the members to search.
@@ -213,7 +244,7 @@ class Pipeline:
 
     def _register(self, variable: Variable, path: str, kind: type) -> None:
         """Add a variable, or only a further path if it is already known."""
-        known = self._variables.setdefault((id(variable.owner), variable.name), variable)
+        known = self.variables.setdefault((id(variable.owner), variable.name), variable)
         known.paths.append(f"{path}:{kind.__module__}.{kind.__name__}")
 
     def _note_roles(self, value: Any) -> None:
@@ -233,7 +264,7 @@ class Pipeline:
         self, owner: Any, name: str, value: Any, *, is_attribute: bool
     ) -> Variable | None:
         """Return the variable for a member of ``owner``, if it can determine the data order."""
-        if is_rng(value) and not isinstance(value, random.SystemRandom):
+        if is_rng(value) and not isinstance(value, random.SystemRandom):  # It has no state.
             return RngVariable(value)
         if type(value) is int and is_attribute:
             return IntegerVariable(owner, name)
@@ -242,7 +273,7 @@ class Pipeline:
         if id(owner) not in self._sampler_ids:
             return None
         # A list that was reached by another path need not be examined again.
-        if (id(owner), name) in self._variables or _is_index_list(value):
+        if (id(owner), name) in self.variables or _is_index_list(value):
             return IndexListVariable(owner, name, value)
         return None
 
@@ -279,6 +310,7 @@ def _members(value: Any) -> dict[str, Any]:
 
 
 def _attributes(value: object) -> dict[str, Any]:
+    """Return the instance attributes and the integers of the class, without calling properties."""
     members: dict[str, Any] = {}
     for base in reversed(type(value).__mro__):  # A counter may have its initial value in the class.
         members |= {

@@ -26,17 +26,22 @@ from reknit.worker.state.verification.step_digests import of_value
 
 from .pipeline import IndexListVariable, IntegerVariable, Pipeline, RngVariable, Variable
 
+# Bounds the memory of a script that creates an RNG in each epoch. The oldest RNG loses its history.
+# If a loop uses it again, its value at that time counts as the initial one.
 _MAX_PINNED_GENERATORS = 256
 
 
 class SavedVariable(TypedDict):
     """The saved value of a :class:`Variable`."""
 
+    # The chains of attributes that lead from the iterable to the variable. There is at least one.
     paths: list[str]
     value: Any
     # The digest of the first value that a loop saw.
     initial: int
-    # The integer that the owner's own `load_state_dict()` may have set before the loop resumes.
+    # The integer that the owner's own `load_state_dict()` may have set before the loop resumes, or
+    # `None` if that does not apply. For example, a sampler's cursor that was 0 at the start of the
+    # loop and 40 at the snapshot has `value=0, loaded=40`.
     loaded: int | None
 
 
@@ -44,10 +49,11 @@ class SavedVariable(TypedDict):
 class VariableHistory:
     """What the loops of this process have observed about a variable."""
 
-    # The digest of its first value.
+    # The digest of its first value. `restore` replaces it with the one from before the restart.
     initial_digest: int
-    # The first index list. A sampler that replaces the list does not shuffle it in place.
-    indices: Any
+    # The list object that was first seen, or `None` for an RNG or an integer. Only a list that is
+    # shuffled in place carries state, so the variable is ignored once the sampler replaces it.
+    original_list: Any
     # Whether a loop has left a value from which a later loop would continue.
     changes_in_loop: bool = False
     # The digest of the latest value that a resume or a skipped training has restored.
@@ -99,7 +105,8 @@ class Histories:
 
     The histories belong to the owner and not to the loop's iterable, because a script may create a
     new ``DataLoader`` around the same sampler in each epoch. All loops of a process share one
-    instance.
+    instance, which only the training thread calls. A finalizer may remove an owner's entry at any
+    time, so no method may iterate over ``_by_owner``.
     """
 
     def __init__(self) -> None:
@@ -133,13 +140,16 @@ class Histories:
         self._unclaimed = [saved for saved in self._unclaimed if not is_used(saved)]
 
     def observe(self, variables: Iterable[Variable]) -> list[VariableReading]:
-        """Read the variables that can be state, and record the initial value of each new one."""
+        """Read the variables, and record the initial value of each new one.
+
+        The result omits a variable whose type has changed, and an index list that was replaced.
+        """
         readings = []
         for variable in variables:
             histories = self._of_owner(variable)
             history = histories.get(variable.name)
             indices = variable.indices if isinstance(variable, IndexListVariable) else None
-            if history is not None and history.indices is not indices:
+            if history is not None and history.original_list is not indices:
                 continue  # The sampler has replaced its list.
             value = variable.read()
             if value is None:
@@ -171,17 +181,26 @@ class Histories:
         initial.
         """
         key = id(variable.owner)  # An owner may be unhashable.
-        if key not in self._by_owner:
-            try:
-                weakref.finalize(variable.owner, self._by_owner.pop, key, None)
-            except TypeError:
-                if not isinstance(variable, RngVariable):
-                    # A strong reference could keep the worker processes of a deleted loader alive.
-                    return {}
-                self._pinned.append(variable.owner)
-                if len(self._pinned) > _MAX_PINNED_GENERATORS:
-                    del self._by_owner[id(self._pinned.popleft())]
+        if key not in self._by_owner and not self._track_lifetime(variable):
+            return {}
         return self._by_owner.setdefault(key, {})
+
+    def _track_lifetime(self, variable: Variable) -> bool:
+        """Ensure that no later object inherits the owner's histories by reusing its ID.
+
+        Returns:
+            Whether that is possible.
+        """
+        try:
+            weakref.finalize(variable.owner, self._by_owner.pop, id(variable.owner), None)
+        except TypeError:  # The owner does not support weak references.
+            if not isinstance(variable, RngVariable):
+                # A strong reference could keep the worker processes of a deleted loader alive.
+                return False
+            self._pinned.append(variable.owner)
+            if len(self._pinned) > _MAX_PINNED_GENERATORS:
+                del self._by_owner[id(self._pinned.popleft())]
+        return True
 
 
 def digest(value: Any) -> int:
@@ -228,7 +247,10 @@ def may_restore(current: VariableReading, saved: SavedVariable, *, rank_is_new: 
 
 
 def restore(current: VariableReading, saved: SavedVariable) -> None:
-    """Restore a variable together with its history, which the next restart needs."""
+    """Restore a variable together with its history, which the next restart needs.
+
+    ``current`` still has the previous value afterwards, so observe the variable again to read it.
+    """
     current.variable.write(saved["value"])
     current.history.initial_digest = saved["initial"]
     current.history.restored_digest = digest(saved["value"])

@@ -24,7 +24,15 @@ from .skipped_steps import SkippedSteps
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class PositionCapture:
-    """Reads the position from the objects that track the loops. ``LoopResume`` restores it."""
+    """Reads the position from the objects that track the loops. ``LoopResume`` restores it.
+
+    Attributes:
+        coordinator: Provides the history of the batch size, and the order of DDP's buckets.
+        stack: The open loops.
+        iterators: Tracks the *idle* loaders, whose persistent workers no open loop uses.
+        transfer: Saves the ``state_dict()`` of the innermost loop's iterable.
+        changes: Records the script, so that a resume can report how it has changed.
+    """
 
     coordinator: Coordinator
     stack: LoopStack
@@ -40,45 +48,59 @@ class PositionCapture:
         *,
         collective: bool,
     ) -> tuple[bytes, LoopValues]:
-        """Return the encoded position of the open loops, and the ``values`` of a later resume.
+        """Bring the loaders and DDP to a state that can be saved, and return the loops' position.
 
-        This waits for the batches that the persistent workers of idle loaders have prefetched,
-        because loading them advances the workers' generators.
+        Call this on the training thread between two steps, while at least one loop is open.
 
         Args:
-            items: The items of the training.
-            device: The accelerator whose generator is saved.
+            items: The objects that the script has passed to ``State()``.
+            device: The accelerator whose generator is saved, or ``None`` on the CPU.
             skipped_steps: The training's record for ``--skip-steps``.
-            collective: Whether all ranks make this call. If so, they may communicate, and DDP
-                performs any pending rebuild of its buckets before their order is saved.
+            collective: Whether all ranks make this call. If not, it does not communicate.
+
+        Returns:
+            The encoded ``LoopPosition``, and the values that may contain tensors or objects of the
+            script. Those are not all copies, so serialize them before training continues.
+
+        Raises:
+            UsageError: If an iterable with ``resizable=True`` differs between the ranks.
         """
         loops = self.stack.loops
         frames = [loop.frame for loop in loops]
         generators = random_state.capture(device)
         position = LoopPosition(frames, generators, torch_internals.has_rng_tracker())
         active = [loop.active_loader_iterator for loop in loops]
+        loaders = [_state_of(batches) for batches in active]
+        prefetching = [_state_of(loop.accelerate_iterator) for loop in loops]
+        orders = [
+            loop.order.state_dict(loop.frame.started, ended=loop.frame.ended) for loop in loops
+        ]
+
+        # This blocks until the idle workers have loaded their prefetched batches, which advance
+        # their generators. It does not affect the active loaders that were read above.
+        idle_loaders = self.iterators.worker_loaders.drain_and_save_idle_workers(active)
+
+        # Only these two calls communicate. DDP's pending rebuild changes the order in which it adds
+        # gradients, so it must precede the reading of that order below.
+        if collective:
+            self.coordinator.bucket_orders.rebuild_buckets()
+        saved_iterable = self.transfer.save(items.values, collective=collective)
+
         values: LoopValues = {
-            "loaders": [_state_of(batches) for batches in active],
-            "prefetching": [_state_of(loop.accelerate_iterator) for loop in loops],
-            "orders": [
-                loop.order.state_dict(loop.frame.started, ended=loop.frame.ended) for loop in loops
-            ],
-            "idle_loaders": self.iterators.worker_loaders.drain_and_save_idle_workers(active),
+            "loaders": loaders,
+            "prefetching": prefetching,
+            "orders": orders,
+            "idle_loaders": idle_loaders,
+            # A resume repeats the current iteration of every loop except the innermost one.
             "iterations": [loop.iteration_start for loop in loops[:-1]],
             "siblings": self.stack.sibling_ends(),
             "script": self.changes.record(items),
             "batches": self.coordinator.batches.state_dict(),
             "skips": skipped_steps.state_dict(),
-            "buckets": self._save_bucket_orders(collective=collective),
-            **self.transfer.save(items.values, collective=collective),
+            "buckets": self.coordinator.bucket_orders.read(),
+            **saved_iterable,
         }
         return msgpack_codec.encode(position), values
-
-    def _save_bucket_orders(self, *, collective: bool) -> dict[str, tuple[str, str]]:
-        orders = self.coordinator.bucket_orders
-        if collective:
-            orders.rebuild_buckets()
-        return orders.read()
 
 
 def _state_of(iterator: Any) -> Any:

@@ -1,11 +1,9 @@
-"""Applies the rules of ``resizability.py`` when the open loops are saved and when they resume."""
+"""Saves the position of a loop's iterable, and converts it after a change of the world size."""
 
 from __future__ import annotations
 
 import copy
-import weakref
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 from torch import nn
@@ -48,10 +46,14 @@ class PositionTransfer:
     must keep its world size until the epoch ends. Ranks that have started at a different size then
     *end the attempt*: they report the required size, and the call does not return.
 
-    During training, the loops call :meth:`before_fetch`, :meth:`can_save`, :meth:`save` and
-    :meth:`loop_left`. A resume calls :meth:`require_saved_size`, then :meth:`check_wrapper` or
-    :meth:`convert` after a resize, and finally :meth:`position_to_load`. Their argument
-    ``saved_frame`` is the position of ``loop`` in the snapshot, and ``loop.frame`` is the live one.
+    During training, the loops call :meth:`before_fetch`, :meth:`can_save` and :meth:`save`. A
+    resume makes these calls for each loop, where ``saved_frame`` is the position of ``loop`` in the
+    snapshot, and ``loop.frame`` is the live one:
+
+    1. :meth:`require_saved_size`.
+    2. Only after a resize: :meth:`check_wrapper` if the remaining samples are redistributed among
+       the ranks, and otherwise :meth:`convert`.
+    3. Only for the innermost loop: :meth:`position_to_load`.
 
     Args:
         coordinator: Provides the ranks, and restricts the job to one world size.
@@ -69,22 +71,6 @@ class PositionTransfer:
         self._restriction = coordinator.epoch_restriction
         self._loops = loops
         self._warn = warn
-        self._unfinished: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
-
-    def is_unfinished(self, iterable: object) -> bool:
-        """Return whether the previous loop over a stream was left early.
-
-        The next loop may then continue at that position.
-        """
-        return id(iterable) in self._unfinished
-
-    def loop_left(self, loop: OpenLoop) -> None:
-        """Record whether a loop has reached the end of its stream."""
-        if loop.is_exhausted or loop.remaining == 0:
-            self._unfinished.pop(id(loop.iterable), None)
-        elif loop.frame.consumed and resizability.is_stateful_stream(loop.iterable):
-            with suppress(TypeError):  # A class with `__slots__` may not support weak references.
-                self._unfinished[id(loop.iterable)] = loop.iterable
 
     def before_fetch(self, loop: OpenLoop) -> None:
         """Copy the position of a resizable stream before a framework prefetches a batch.
@@ -108,7 +94,14 @@ class PositionTransfer:
     def save(self, declared: Mapping[str, Any], *, collective: bool) -> SavedIterable:
         """Return the position of the innermost loop's iterable.
 
-        If ``collective``, the ranks verify that a global position is equal on all of them.
+        Args:
+            declared: The objects that were passed to ``State()``, by name. If the iterable is one
+                of them, its names are saved, so that a resume does not load it prematurely.
+            collective: Whether all ranks make this call. If so, they verify that the position of
+                an iterable with ``resizable=True`` is equal on all of them.
+
+        Raises:
+            UsageError: If that position differs between the ranks.
         """
         loop = self._loops[-1]
         saved = SavedIterable(iterable=None)
@@ -127,9 +120,10 @@ class PositionTransfer:
         return saved
 
     def require_saved_size(self, loop: OpenLoop, saved_frame: Frame, saved: SavedState) -> None:
-        """End this attempt if a saved loop cannot continue at the current world size.
+        """Restrict the job to the saved world size if any rank cannot transfer this loop.
 
-        This is collective.
+        This is collective. At the saved size, it returns, and resizes wait for the end of the
+        epoch. At any other size, the restriction ends this attempt.
         """
         is_possible = (
             not saved_frame.is_inside_epoch
@@ -141,7 +135,8 @@ class PositionTransfer:
     def check_wrapper(self, loop: OpenLoop, saved: SavedState) -> None:
         """End this attempt if a wrapped loader cannot continue at the right sample.
 
-        With ``resizable="approximate"``, only warn.
+        A wrapper such as ``tqdm(loader)`` can skip only whole batches. The caller must already have
+        converted ``loop.frame`` to samples. With ``resizable="approximate"``, this only warns.
         """
         if loop.wrapped is None:
             return
@@ -167,11 +162,7 @@ class PositionTransfer:
         transfer = _transfer_method(loop, saved_frame)
         length = skipping.length(loop.iterable)
         if transfer is TransferMethod.COUNT:
-            # The end of the outermost range may change, because a resume can extend a run.
-            is_extensible = loop is self._loops[0] and isinstance(loop.iterable, range)
-            has_other_length = saved_frame.length not in (None, length) and not is_extensible
-            is_changed = has_other_length or frame.fingerprint != saved_frame.fingerprint
-            if is_changed or not resizability.is_enumeration(loop.iterable):
+            if self._may_have_other_items(loop, saved_frame, length):
                 self._warn(loop.iterable, _KEPT_COUNT_WARNING)
             return
 
@@ -194,25 +185,18 @@ class PositionTransfer:
 
         This is collective. All ranks take the same branch, because they must run the same loops
         with the same arguments, and have saved their frames after the same step.
+
+        Raises:
+            UsageError: If a resize needs a position that is missing or differs between the ranks.
         """
-        position = saved_iterable["iterable"]
-        is_resized_inside_epoch = resized and saved_frame.is_inside_epoch
-        if (
-            is_resized_inside_epoch
+        position = None
+        if not resized:
+            position = saved_iterable["iterable"]
+        elif (
+            saved_frame.is_inside_epoch
             and _transfer_method(loop, saved_frame) is TransferMethod.STATE_DICT
         ):
-            if saved_frame.fetches_ahead:
-                position = saved_iterable.get("before_fetch")
-            if position is None:
-                raise UsageError(
-                    f"the saved state has no position of the {type(loop.iterable).__name__} that "
-                    "is valid at another world size; no state was lost",
-                    hint="resume once at the previous world size with resizable=True",
-                )
-            # The script may have added `resizable=True` after the save, which then had no check.
-            self._check_equal(loop, position)
-        elif resized:
-            position = None
+            position = self._global_position(loop, saved_frame, saved_iterable)
 
         starts_new_epoch = position is None and not saved_frame.is_inside_epoch
         if starts_new_epoch and resizability.is_stateful_stream(loop.iterable):
@@ -225,6 +209,8 @@ class PositionTransfer:
     def warn_about_items(self, items: Mapping[str, Any]) -> None:
         """After a resize, warn about declared streams that no open loop iterates over."""
         for name, item in items.items():
+            # A module such as `nn.Sequential` is iterable and has a `state_dict()`, but is no
+            # stream. A `GlobalPosition` is valid at any world size.
             if isinstance(item, nn.Module | resizability.GlobalPosition):
                 continue
             if isinstance(item, Iterable) and resizability.is_stateful_stream(item):
@@ -244,6 +230,34 @@ class PositionTransfer:
         if any(frame.is_inside_epoch for frame in restricting):
             return ResizeWindow.LATER
         return ResizeWindow.NOW if restricting else ResizeWindow.ALWAYS
+
+    def _may_have_other_items(self, loop: OpenLoop, saved_frame: Frame, length: int | None) -> bool:
+        """Return false if the iterable is a counter or container that a resize has not changed."""
+        # The end of the outermost range may change, because a resume can extend a run.
+        is_extensible = loop is self._loops[0] and isinstance(loop.iterable, range)
+        if saved_frame.length not in (None, length) and not is_extensible:
+            return True
+        if loop.frame.fingerprint != saved_frame.fingerprint:
+            return True
+        return not resizability.is_enumeration(loop.iterable)
+
+    def _global_position(
+        self, loop: OpenLoop, saved_frame: Frame, saved_iterable: SavedIterable
+    ) -> Any:
+        """Return the position after the last batch that was trained on. This is collective."""
+        if saved_frame.fetches_ahead:
+            position = saved_iterable.get("before_fetch")
+        else:
+            position = saved_iterable["iterable"]
+        if position is None:
+            raise UsageError(
+                f"the saved state has no position of the {type(loop.iterable).__name__} that "
+                "is valid at another world size; no state was lost",
+                hint="resume once at the previous world size with resizable=True",
+            )
+        # The script may have added `resizable=True` after the save, which then had no check.
+        self._check_equal(loop, position)
+        return position
 
     def _check_equal(self, loop: OpenLoop, position: Any) -> None:
         if not self._group.are_equal_on_all([of_value(position)]):

@@ -20,7 +20,12 @@ from reknit._utils.errors import UsageError
 from . import skipping
 
 Resizable = bool | Literal["approximate"]
-"""The values of the argument ``resizable``."""
+"""The script's declaration for an iterable that reknit cannot redistribute by itself.
+
+* ``False``: The world size may change only between epochs.
+* ``True``: The iterable's ``state_dict()`` is equal on all ranks, and valid at any world size.
+* ``"approximate"``: The script accepts that a resize repeats or omits samples.
+"""
 
 _COUNTERS = (itertools.count, itertools.repeat, type(iter(range(0))))
 _CONTAINERS = (Sequence, Mapping, MappingView, np.ndarray, torch.Tensor)
@@ -106,7 +111,9 @@ def is_enumeration(iterable: Any) -> bool:
     It may be inside a progress bar or an adapter such as ``islice``.
     """
     iterable = skipping.without_progress_bar(iterable)
-    if isinstance(iterable, _ADAPTERS):  # They have no attribute for their source.
+    if isinstance(iterable, _ADAPTERS):
+        # These C types have no attribute for their source, but report it to the garbage collector.
+        # If no source is found, the result is false, so the count is not assumed to be valid.
         sources = [member for member in gc.get_referents(iterable) if isinstance(member, Iterator)]
         return any(map(is_enumeration, sources))
     return isinstance(iterable, _COUNTERS + _CONTAINERS)
@@ -130,8 +137,9 @@ def convert_count(
 ) -> int:
     """Return the number of items that covers the same fraction of an epoch after a resize.
 
-    Each pair has the previous value first. Without lengths, the size of an item is assumed to be
-    unchanged.
+    Each pair has the previous value first. If a length is unknown or zero, the size of an item is
+    assumed to be unchanged, so 10 items on each of 4 ranks become 20 items on each of 2 ranks. The
+    result is rounded up, so an epoch that has started never returns to position 0.
     """
     old_length, new_length = lengths
     if old_length and new_length:
