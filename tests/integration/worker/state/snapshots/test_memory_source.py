@@ -40,6 +40,16 @@ def read(address: str, timeout: float) -> bytes:
         return bytes(source.read(0, 0, 4, 0))
 
 
+@pytest.mark.parametrize("ranks", [(), (0,), (1,)])
+def test_missing_part_raises_checkpoint_error(ranks: tuple[int, ...]) -> None:
+    """A resume falls back to an older state only after this type of error."""
+    context = RunContext(endpoint=Endpoint(url=""), job="j", run="r", node="a", secret="s")
+    parts = [Part(step=1, rank=rank, world_size=2) for rank in ranks]
+    copies = [PartCopy(part=part, name="f", node="b", address="", last_step=1) for part in parts]
+    with pytest.raises(CheckpointError, match="node a cannot read"):
+        memory_source.MemorySource(copies, {}, context)
+
+
 def test_read_outlasts_more_timeouts_than_it_has_retries() -> None:
     attempts = itertools.count()
 
