@@ -44,16 +44,20 @@ class LoopResume:
             for batch in state.loop(loader):  # `restore_all` undoes the repeated step.
                 ...
 
-    ``LoopStarter`` first calls :meth:`prepare_generators`. It then calls :meth:`enter_loop` and
-    :meth:`enter_iteration` for each enclosing loop, and :meth:`enter_loop` and :meth:`restore_all`
-    for the innermost one. All ranks must make these calls in the same order.
+    All ranks must make the same calls, in this order::
 
-    A Trainer calls :meth:`restore_before_loops` before its first loop. An inner loop that had ended
-    before the snapshot calls only :meth:`skip_finished_loop`. A *moment* consists of the global RNG
+        prepare_generators()
+        restore_before_loops()  # Only for a Trainer, which needs its counters early.
+        for each saved loop, outermost first:
+            skip_finished_loop()  # For each earlier loop in the same enclosing iteration.
+            enter_loop()
+            enter_iteration(), or restore_all() in the innermost loop
+
+    The *depth* of a loop is the number of loops around it. A *moment* consists of the global RNG
     state and the small items, such as counters, at one point of the script.
 
     Args:
-        saved: The snapshot or checkpoint.
+        saved: The snapshot or checkpoint. The caller closes it after :meth:`restore_all`.
         items: The items of the ``State``.
         coordinator: The coordinator of this rank.
         options: The options of the ``State``, which a Trainer may change during the resume.
@@ -77,7 +81,10 @@ class LoopResume:
         self._coordinator = coordinator
         self.options = options
         self._device = device
+        # All restores share this record, so that a later one does not read unchanged tensors again.
         self._load_history = LoadHistory()
+        # The global generators that are equal on all ranks. It stays empty unless the job has
+        # grown.
         self._shared_generators: set[str] = set()
 
         description = saved.description
@@ -92,7 +99,7 @@ class LoopResume:
 
     def prepare_generators(self) -> None:
         """Prepare to restore the generators, before the first loop starts. This is collective."""
-        self._find_shared_generators()
+        self._update_shared_generators()
         self._restore_rng_tracker()
 
     def restore_before_loops(self, names: Collection[str]) -> None:
@@ -106,15 +113,15 @@ class LoopResume:
         This is collective.
         """
         # The enclosing iteration may have seeded the generators again.
-        self._find_shared_generators()
+        self._update_shared_generators()
         order.resume(self.values["orders"][depth], rank_is_new=self.saved.rank_is_new)
         self.restore_random(self.frames[depth].at_start)
 
     def enter_iteration(self, loop: OpenLoop, depth: int) -> None:
         """Restore the state with which the saved iteration of an enclosing loop runs again."""
-        if not self.saved.resized:
+        if not self.saved.resized:  # A resize may change this rank's share of the iterable.
             self.check_fingerprint(loop, depth)
-        self._coordinator.bucket_orders.restore(self.values.get("buckets", {}), early=True)
+        self._restore_ddp_buckets(early=True)
 
         names = self._item_names()
         has_saved_position = self.values["iterable"] is not None
@@ -128,7 +135,11 @@ class LoopResume:
         self._return_to(self.values["iterations"][depth])
 
     def skip_finished_loop(self, depth: int, ordinal: int) -> Moment | None:
-        """Restore and return the moment at which an earlier inner loop had ended."""
+        """Restore and return the moment at which an earlier inner loop had ended.
+
+        ``ordinal`` is that loop's index among the loops of the enclosing iteration. If no moment
+        was recorded for it, this restores nothing and returns ``None``.
+        """
         moment: Moment | None = self.values["siblings"][depth][ordinal]
         self._return_to(moment)
         return moment
@@ -155,7 +166,7 @@ class LoopResume:
             # in its next `iter()`, so a second load would start the next epoch there too.
             names -= self._names_of(innermost.iterable)
 
-        coordinator.bucket_orders.restore(self.values.get("buckets", {}))
+        self._restore_ddp_buckets(early=False)
         restorer = self._restorer()
         restorer.restore(names, is_true_on_all=group.is_true_on_all)
         check_restored(
@@ -204,6 +215,14 @@ class LoopResume:
     def _restorer(self) -> Restorer:
         return Restorer(self.items, self.saved, self.options.skip_restore_check, self._load_history)
 
+    def _restore_ddp_buckets(self, *, early: bool) -> None:
+        """Restore the layout of DDP's gradient buckets, which determines the rounding of sums.
+
+        This must precede the restore of the items, whose gradients may be views of the buckets.
+        An ``early`` call handles only the models that have such views.
+        """
+        self._coordinator.bucket_orders.restore(self.values.get("buckets", {}), early=early)
+
     def _return_to(self, moment: Moment | None) -> None:
         if moment is None:
             return
@@ -212,7 +231,11 @@ class LoopResume:
         self.items.restore_small_values(small_values)
 
     def _restore_rng_tracker(self) -> None:
-        """Keep DTensor's first random operator from broadcasting the generator of rank 0."""
+        """Create DTensor's RNG tracker, if the process that saved the state had one.
+
+        Otherwise, DTensor's first random operator would create it. That broadcasts the generator
+        of rank 0, and would overwrite the restored generators of the other ranks.
+        """
         # After a resize, DTensor must synchronize the generators of the new mesh, as in a new run.
         if self.saved.resized or not self._position.has_rng_tracker:
             return
@@ -231,8 +254,8 @@ class LoopResume:
         else:
             torch_internals.create_rng_tracker(meshes[0])
 
-    def _find_shared_generators(self) -> None:
-        """If the job has grown, find the generators that the script keeps equal on all ranks.
+    def _update_shared_generators(self) -> None:
+        """If the job has grown, record the generators that the script keeps equal on all ranks.
 
         This is collective.
         """

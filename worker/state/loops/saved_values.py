@@ -1,6 +1,7 @@
-"""The values that the loops save in addition to their frames.
+"""The data that the open ``state.loop()`` calls save in addition to their iteration counts.
 
-The keys are part of the checkpoint format.
+``PositionCapture`` writes it into each snapshot, and ``LoopResume`` reads it after a restart. The
+keys are part of the checkpoint format. Never rename one, and declare a new one as ``NotRequired``.
 """
 
 from __future__ import annotations
@@ -40,17 +41,26 @@ class LoopValues(SavedIterable):
     ``PositionCapture`` always writes the four optional keys below. They can be absent only from a
     checkpoint that an earlier version of reknit wrote.
 
+    A ``Moment`` is the RNG state and the scalar items at one point of the script. It is ``None``
+    if it was not recorded, and a resume then restores nothing at that point.
+
     Attributes:
-        loaders: The state of each loader that has worker processes.
-        prefetching: The state of each loader that Accelerate has prepared.
-        orders: The state of each ``DataOrder``.
-        idle_loaders: The result of ``WorkerLoaders.drain_and_save_idle_workers``.
-        iterations: The start of the current iteration of each enclosing loop.
-        siblings: The result of ``LoopStack.sibling_ends``.
-        script: The encoded record of ``ScriptChanges``, or ``None`` on a rank that keeps none.
-        batches: The state of ``BatchWatcher``.
-        skips: The state of ``SkippedSteps``.
-        buckets: The result of ``BucketOrders.read``.
+        loaders: The state of the worker processes of each loop's loader, or ``None`` if the loop
+            tracks no workers.
+        prefetching: The state of each loader that Accelerate has prepared, or else ``None``.
+        orders: The state of the samplers and generators that order each loop's data.
+        idle_loaders: The state of the persistent workers that no open loop uses. A key consists of
+            a loader's dataset type, dataset length, batch size and worker count.
+        iterations: The start of each loop's current iteration. The innermost loop has no entry.
+        siblings: ``siblings[depth][n]`` is the end of the n-th loop that has already finished at
+            that depth, within the current iteration of the enclosing loop. ``siblings[0]`` is
+            empty.
+        script: The encoded record with which a resume reports changes to the script, or ``None``
+            on a rank that keeps none.
+        batches: The observed optimizer steps, with which a resume notices that a resize has
+            changed them.
+        skips: The value of ``--skip-steps``, and which loops are known to iterate over steps.
+        buckets: The configuration and the encoded order of DDP's gradient buckets, by model path.
     """
 
     loaders: list[LoaderState | None]

@@ -17,25 +17,29 @@ from reknit.worker.state.verification.verdict import Condition
 
 
 class Iterations(TypedDict):
-    """What is known about one ``state.loop()`` call, over all iterations of the loops around it."""
+    """What is known about one ``state.loop()`` call, over all iterations of the loops around it.
+
+    Both flags start as false and are never reset. If both are set, the loop skips no more steps.
+    """
 
     has_steps: bool  # Whether an iteration has ended without an inner loop.
-    has_inner_loop: bool
-    skipped_step: int | None  # The first step that this loop has skipped.
+    has_inner_loop: bool  # Whether an iteration has started an inner loop.
+    skipped_step: int | None  # The first step that this loop has skipped, if any.
 
 
 class SavedSkips(TypedDict):
     """The part of a snapshot that belongs to :class:`SkippedSteps`."""
 
-    ranges: str
-    loops: dict[str, Iterations]
+    ranges: str  # The value of `--skip-steps` when the snapshot was taken.
+    loops: dict[str, Iterations]  # By the ordinals of a loop, joined as in "0.1".
 
 
 def record_inner_loop(iterations: Iterations, skipped: StepRanges) -> None:
     """Record that a loop contains another one.
 
     Raises:
-        UsageError: If the loop has skipped an iteration as a step.
+        UsageError: If the loop has skipped an iteration as a step, and ``skipped``, the current
+            value of ``--skip-steps``, still includes that step.
     """
     step = iterations["skipped_step"]
     if step is not None and step in skipped:
@@ -78,24 +82,31 @@ class SkippedSteps:
     def __init__(self, coordinator: Coordinator) -> None:
         self._coordinator = coordinator
         self._loops: dict[str, Iterations] = {}
-        self._last_skipped: int | None = None
+        self._last_skipped: int | None = None  # The latest step that this process has skipped.
 
     def state_dict(self) -> SavedSkips:
         """Return what a resume needs in order to skip the same iterations."""
         return SavedSkips(ranges=str(self._coordinator.skipped_steps), loops=self._loops)
 
     def resume(self, saved: SavedSkips | None) -> None:
-        """Continue from a saved state, and record whether the ranges have changed since then."""
+        """Continue from a saved state, and record whether the ranges have changed since then.
+
+        ``saved`` is ``None`` for a checkpoint from a version without ``--skip-steps``.
+        """
         if saved is not None:
             self._loops = saved["loops"]
             if saved["ranges"] != str(self._coordinator.skipped_steps):
                 self._coordinator.note_change(Condition.SKIPPED_STEPS)
 
     def enter_loop(self, ordinals: Sequence[int]) -> Iterations:
-        """Return the record of a starting loop.
+        """Return the record of a starting loop, and mark the loop around it as having an inner one.
 
-        ``ordinals`` has the ``Frame.ordinal`` of each enclosing loop, followed by that of this
-        loop.
+        Args:
+            ordinals: The index of each open loop among its siblings, ending with this loop. For
+                example, ``[0, 1]`` is the second inner loop of the first outer loop.
+
+        Raises:
+            UsageError: If the enclosing loop has already skipped an iteration as a step.
         """
         if enclosing := ordinals[:-1]:
             record_inner_loop(self._iterations(enclosing), self._coordinator.skipped_steps)
@@ -123,6 +134,7 @@ class SkippedSteps:
         if not self._is_skip_requested:
             return False
         group = self._coordinator.group
+        # The ranks may have different types of iterables, but must skip the same iterations.
         is_step = group.is_true_on_all(yields_steps(iterations, iterable))
         if not is_step:
             return False
@@ -163,6 +175,7 @@ class SkippedSteps:
         return self._loops.setdefault(".".join(map(str, ordinals)), unknown)
 
     def _covers(self, start: int, count: int | None) -> bool:
+        """Return whether ``count`` steps from ``start`` are skipped. ``None`` means unknown."""
         if count is None or count <= 0:
             return False
         ranges = self._coordinator.skipped_steps.ranges

@@ -1,4 +1,13 @@
-"""Advances a ``DataLoader`` or another iterable to the position at which a loop resumes."""
+"""Advances a ``DataLoader`` or another iterable to the position at which a loop resumes.
+
+The predicates in this module select one of these methods:
+
+* An iterable that :func:`saves_position` loads its own state, and needs no skipping.
+* If it :func:`skips_without_loading`, :func:`start_at` consumes only its indices.
+* Otherwise, :func:`discard` can produce the consumed items again, which is called a *replay*.
+* After a change of the world size, :func:`rest_of_epoch` divides the remaining samples of a loader
+  among the new ranks, provided that :func:`can_redistribute` accepts it.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +50,8 @@ def length(iterable: object) -> int | None:
 
 def unwrap_enumerate(numbered: enumerate[Any]) -> object:
     """Return the iterator inside an ``enumerate``, which only the pickle protocol exposes."""
-    return numbered.__reduce__()[1][0]
+    constructor_arguments = numbered.__reduce__()[1]  # The iterator and the next number.
+    return constructor_arguments[0]
 
 
 def without_progress_bar(iterable: Any) -> Any:
@@ -102,7 +112,10 @@ def is_replayed_stream(iterable: object) -> bool:
 
 
 def resume_warning(iterable: Any, *, replay: bool) -> str | None:
-    """Return the reason why a loader may not resume deterministically, if there is one."""
+    """Return the reason why a loader may not resume deterministically, if there is one.
+
+    ``replay`` specifies that a resume loads the consumed batches again, even if it could skip them.
+    """
     if isinstance(iterable, enumerate | zip):
         return (
             "it hides the sampler and generators of a loader; pass the loader itself, and "
@@ -151,6 +164,8 @@ def start_at(
     if isinstance(iterable, range):
         return iter(iterable[index:])
     if type(iterable) is DataLoader and skips_without_loading(iterable):
+        # A loader's iterator loads each batch that it passes. A copy of the loader therefore gets
+        # a sampler that can be advanced directly.
         sampler = _Advanceable(index_sampler(iterable), observe)
         # A script may have set `num_workers` to 0 later, and the constructor would then reject
         # these options.
@@ -211,6 +226,8 @@ def rest_of_epoch(loader: DataLoader[Any], samples_done: int) -> DataLoader[Any]
     A ``DistributedSampler`` shuffles in the same way at every world size. If the ranks have
     consumed the first 4 samples of the order ``a b c d e f g h``, and two ranks remain, rank 0 gets
     ``e g`` and rank 1 gets ``f h``.
+
+    The caller must first check :func:`can_redistribute`, and set the sampler's epoch.
     """
     sampler = loader.sampler
     assert isinstance(sampler, DistributedSampler)
@@ -221,6 +238,7 @@ def rest_of_epoch(loader: DataLoader[Any], samples_done: int) -> DataLoader[Any]
     whole.set_epoch(sampler.epoch)
     rest = list(whole)[samples_done:]
 
+    # A second sampler pads or truncates the rest, so that all ranks get equally many samples.
     positions: Any = range(len(rest))
     share: Iterable[int] = DistributedSampler(
         positions, sampler.num_replicas, sampler.rank, shuffle=False, drop_last=sampler.drop_last
@@ -257,9 +275,10 @@ def index_sampler(loader: DataLoader[Any]) -> Iterable[Any]:
 def with_sampler(
     loader: DataLoader[Any], sampler: Iterable[Any], **changes: Any
 ) -> DataLoader[Any]:
-    """Return a copy of a loader with another :func:`index_sampler`.
+    """Return a copy of a loader in which ``sampler`` replaces the :func:`index_sampler`.
 
-    Its workers are not persistent by default.
+    The copy shares the dataset and the generator. ``changes`` can replace the entries of
+    ``options`` below, or set ``persistent_workers``, which is not copied.
     """
     options: dict[str, Any] = {
         "collate_fn": loader.collate_fn,

@@ -42,26 +42,35 @@ class TrainerLoops:
             :meth:`close` ends that training.
         on_close: Called once, when the training has ended.
         resizable: The declaration for the training loader. See :meth:`reknit.State.loop`.
+
+    Attributes:
+        is_resized: Whether the training resumes from a state that was saved at another world size.
+        is_skipped: Whether this training runs no steps, because the script had already started a
+            later training before the restart.
+        report: Prints a message on rank 0.
+        report_difference: Records a reason why this rank's resume differs from the original run.
+        is_true_on_all: Returns whether a condition holds on all ranks. It is collective.
     """
 
     def __init__(
         self, loops: Loops, on_close: Callable[[], None], resizable: Resizable = False
     ) -> None:
-        self._resizable = resizable
-        self.is_resized = loops.starter.is_resized
-        """Whether the training resumes from a state that was saved at another world size."""
-        self._on_close = on_close
-        self._is_closed = False
-        self.is_skipped = loops.is_skipped
-        """Whether this training runs no steps, because a later one had started before a restart."""
         self._loops = loops
-        loops.coordinator.guard.disable_skip_advice()
-        self._epochs: OpenLoop | None = None
-        self._batches: OpenLoop | None = None
-        self.report: Callable[[str], None] = loops.coordinator.group.report
-        """Prints a message on rank 0."""
-        self.report_difference = loops.coordinator.report_difference
-        self.is_true_on_all = loops.coordinator.group.is_true_on_all
+        self._on_close = on_close
+        self._resizable = resizable
+        self._epochs: OpenLoop | None = None  # Set from `start` until `close`.
+        self._batches: OpenLoop | None = None  # Set from `open_batches` until `end_epoch`.
+        self._is_closed = False  # Distinguishes a closed training from one that has not started.
+
+        coordinator = loops.coordinator
+        self.is_resized = loops.starter.is_resized
+        self.is_skipped = loops.is_skipped
+        self.report: Callable[[str], None] = coordinator.group.report
+        self.report_difference = coordinator.report_difference
+        self.is_true_on_all = coordinator.group.is_true_on_all
+
+        # `start_step` rejects `--skip-steps`, so a report of a numerical fault must not suggest it.
+        coordinator.guard.disable_skip_advice()
 
     def warn(self, reason: str) -> None:
         """Print a reason why a resume may not be exact, once and on rank 0."""
@@ -82,7 +91,8 @@ class TrainerLoops:
 
         A resume restores the items named in ``counters`` immediately.
         """
-        resumes = self._loops.starter.restore_before_loops(counters)
+        resumes = self.restore_counters(counters)
+        # The loop is endless, because the framework decides when the training ends.
         self._epochs = self._loops.enter(range(sys.maxsize))
         return resumes
 
@@ -163,11 +173,17 @@ class TrainerLoops:
         """
         assert self._batches is not None
         # A step has the same global batch at every world size.
-        self._loops.coordinator.set_workload(Workload(1.0, remaining_steps))
+        self._loops.coordinator.set_workload(
+            Workload(step_work=1.0, remaining_steps=remaining_steps)
+        )
         self._loops.complete_step(irregular=irregular, resumable=True)
 
     def start_step(self) -> None:
-        """Record that the framework is about to train on a batch."""
+        """Record that the framework is about to train on a batch.
+
+        Raises:
+            UsageError: If ``--skip-steps`` includes this step, which only the framework could omit.
+        """
         self._loops.start_step()
         self._loops.skipped_steps.reject_in_trainer()
 
@@ -188,6 +204,7 @@ class TrainerLoops:
         assert self._epochs is not None
         self.end_epoch()
         if has_uncounted_step:
+            # The loop over the batches is closed, so a resume could not return to this point.
             self._loops.complete_step(irregular=False, resumable=False)
         self._loops.save_end(self._epochs, resumable=True)
         self.close()
@@ -210,7 +227,7 @@ class TrainerLoops:
         self.close()
 
     def close(self) -> None:
-        """Leave the loops without saving, for example after an exception."""
+        """Leave the loops without saving, for example after an exception. This is idempotent."""
         self.end_epoch()
         if self._epochs is not None:
             self._loops.leave(self._epochs)

@@ -28,6 +28,8 @@ _UNTRACKED = (
 
 @dataclasses.dataclass(slots=True)
 class _PersistentWorkers:
+    """The history of one loader's worker processes. Only ``is_used_outside`` is ever reset."""
+
     # Identifies the loader after a restart. See `WorkerLoaders`.
     key: str
     # The script has started the current epoch itself, and may still continue it.
@@ -35,7 +37,7 @@ class _PersistentWorkers:
     # A snapshot has included these workers while they were idle, so a resume could give their state
     # to a later loader with the same key.
     was_saved: bool = False
-    # Why a snapshot in another loop could not include them.
+    # Why a snapshot in another loop has omitted them, or has saved a state that may be inexact.
     problem: str | None = None
 
 
@@ -73,7 +75,18 @@ class WorkerLoaders:
     def start_epoch(
         self, loader: Any, saved: LoaderState | None = None, observe: Observe = unobserved
     ) -> LoaderIterator | None:
-        """Return an iterator, or ``None`` if the generators of the workers cannot be saved."""
+        """Start an epoch with an iterator that tracks the generators of the loader's workers.
+
+        Args:
+            loader: The iterable of a loop, which may have any type.
+            saved: The workers' state, if the loop resumes within this epoch. New workers then
+                replace any that are running.
+            observe: Wraps the sampler's iterator, to record the order of the indices.
+
+        Returns:
+            ``None`` if there are no workers or they cannot be tracked. The caller must then iterate
+            over the loader itself.
+        """
         if not skipping.is_plain_indexed_loader(loader) or not loader.num_workers:
             return None
         if not loader.persistent_workers:
@@ -86,9 +99,15 @@ class WorkerLoaders:
         if running is None or saved is not None:
             return self._start_workers(loader, saved, observe)
         if not isinstance(running, LoaderIterator) or running not in self._persistent:
+            # The workers were started elsewhere, for example by a plain `for` loop.
             self._warn(loader, _UNTRACKED)
             return None
+        return self._reuse_workers(loader, running, observe)
 
+    def _reuse_workers(
+        self, loader: DataLoader[Any], running: LoaderIterator, observe: Observe
+    ) -> LoaderIterator:
+        """Start the next epoch of tracked workers, and report any problem with their snapshots."""
         record = self._persistent[running]
         if record.problem is not None:
             self._warn(loader, record.problem)
@@ -102,7 +121,7 @@ class WorkerLoaders:
         This waits for their prefetched batches. A problem is only recorded here, and is reported if
         a loop uses that loader again.
         """
-        states = dict(self._unclaimed)
+        states = dict(self._unclaimed)  # A second restart still needs these states.
         for iterator, record in self._persistent.items():
             if iterator in active:
                 continue
@@ -110,6 +129,7 @@ class WorkerLoaders:
                 record.problem = _AMBIGUOUS
                 continue
             if record.is_used_outside:
+                # Draining would discard batches that the script may still request.
                 record.problem = _UNTRACKED
             else:
                 iterator.finish_epoch()

@@ -14,8 +14,13 @@ from . import skipping
 def of_loops(loops: Sequence[tuple[object, int | None]], world_size: int) -> Workload:
     """Return the workload of nested loops.
 
+    The autoscaler compares the work per second only within one job, so the unit of ``step_work``
+    is arbitrary, but must not depend on the world size. It is one pass over the innermost iterable
+    if that has a length, one step for ``itertools.count``, and one batch for a stream.
+
     Args:
-        loops: The iterable and the remaining iterations of each loop, outermost first.
+        loops: For each open loop, outermost first, its iterable and the number of iterations after
+            the current one, or ``None`` if that is unknown. There must be at least one loop.
         world_size: The current number of ranks.
     """
     innermost, _ = loops[-1]
@@ -30,6 +35,11 @@ def of_loops(loops: Sequence[tuple[object, int | None]], world_size: int) -> Wor
 
 
 def _remaining_steps(loops: Sequence[tuple[object, int | None]]) -> int | None:
+    """Return the steps until the outermost loop ends, or ``None`` if a length is unknown.
+
+    This assumes that each iteration runs one inner loop of constant length. For example, 3 more
+    epochs of 1000 batches, and 500 more batches in this epoch, are 3 * 1000 + 500 steps.
+    """
     steps = 0
     for iterable, remaining in loops:
         length = _length(iterable)

@@ -19,7 +19,9 @@ from reknit._compat.torch_features import ITERATOR_SAMPLER
 
 from . import accelerate_loaders, skipping
 
+# Limits the nesting of wrappers, and ends the search if their attributes form a cycle.
 _MAX_DEPTH = 6
+# The wrappers in these modules are known to preserve the order of the batches.
 _FABRIC_MODULES = ("lightning.fabric.wrappers", "lightning_fabric.wrappers")
 
 
@@ -47,8 +49,11 @@ def find(iterable: object) -> WrappedLoader | None:
 
 
 def _search(value: Any, depth: int) -> WrappedLoader | None:
+    """Search at most ``depth`` levels of wrappers for a loader, without consuming any item."""
     value = skipping.without_progress_bar(value)
-    if not depth or not isinstance(value, Iterable) or isinstance(value, Sequence):
+    # A sequence holds its items itself.
+    may_wrap_loader = isinstance(value, Iterable) and not isinstance(value, Sequence)
+    if depth == 0 or not may_wrap_loader:
         return None
     if isinstance(value, DataLoader):
         return _of_loader(value)
@@ -57,6 +62,7 @@ def _search(value: Any, depth: int) -> WrappedLoader | None:
     if isinstance(value, types.GeneratorType):
         return _search(_iterable_of(value), depth - 1)
     if type(value).__module__ == DataLoader.__module__:
+        # This is the result of `iter(loader)`, whose classes are private.
         return _of_loader_iterator(value)
     return _search_attributes(value, depth)
 
@@ -69,8 +75,10 @@ def _search_attributes(value: object, depth: int) -> WrappedLoader | None:
     members = getattr(value, "__dict__", {}).values()
     results = [_search(member, depth - 1) for member in members]
     loaders = [loader for loader in results if loader is not None]
-    if len(loaders) != 1 or skipping.saves_position(value):
+    if len(loaders) != 1:
         return None
+    if skipping.saves_position(value):
+        return None  # The wrapper's own state determines where it resumes.
 
     loader = loaders[0]
     if skipping.length(value) != loader.length:
@@ -97,6 +105,7 @@ def _iterable_of(generator: Any) -> object:
 
 
 def _of_loader(loader: DataLoader[Any]) -> WrappedLoader | None:
+    """Describe a loader over a map-style dataset, if its global batch size is known."""
     samples = accelerate_loaders.samples_per_step(loader)
     if samples and skipping.is_indexed(loader):
         return WrappedLoader(samples, len(loader))
@@ -104,8 +113,12 @@ def _of_loader(loader: DataLoader[Any]) -> WrappedLoader | None:
 
 
 def _of_loader_iterator(iterator: object) -> WrappedLoader | None:
+    """Describe the loader of an unstarted iterator, if it batches a ``DistributedSampler``.
+
+    Subclasses of the samplers are rejected, because their order may depend on the world size.
+    """
     if ITERATOR_SAMPLER.problem():
-        return None
+        return None  # The sampler cannot be read in this version of torch.
     batches: Any = torch_internals.unstarted_index_sampler(iterator)
     if type(batches) is not BatchSampler:
         return None

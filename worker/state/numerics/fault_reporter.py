@@ -15,9 +15,12 @@ from reknit.worker.process import agent_channel
 class FaultReporter:
     """Sends faults to the agent, which publishes them and restarts the ranks if necessary.
 
+    The *agent* is the process that supervises a node's ranks. An *attempt* lasts from one start of
+    the ranks to the next restart.
+
     Args:
-        agent: The socket to the agent.
-        before_rollback: A collective that secures the latest good state.
+        agent: The blocking socket to the agent. The caller owns it.
+        before_rollback: A collective that waits for the pending saves of the latest good state.
     """
 
     def __init__(self, agent: socket.socket, before_rollback: Callable[[], None]) -> None:
@@ -41,17 +44,26 @@ class FaultReporter:
     ) -> NoReturn:
         """Report a fault, and block until this rank is killed.
 
-        This is collective only if ``on_all_ranks``.
+        Args:
+            outcome: ``"detected"`` for a new fault, or ``"recurred"`` if a rollback has reproduced
+                it.
+            fault: The finding.
+            on_all_ranks: Whether all ranks make this call. Only then can ``before_rollback`` run.
+
+        Raises:
+            EOFError: If the agent exits without killing this rank.
         """
+        # A killed process loses its buffered output.
         for stream in (sys.stdout, sys.stderr):
             # The script may have replaced or closed it.
             with suppress(AttributeError, OSError, ValueError):
                 stream.flush()
         if on_all_ranks:
+            # This must precede the report, after which the agent may kill the rank at any time.
             self._before_rollback()
         self.send(outcome, fault)
 
-        # The agent kills this rank. An exception would let the script save the suspect state
-        # itself.
+        # Returning or raising would let the script save the suspect state, for example in a
+        # `finally` block. Unlike a sleep, discarding messages also notices if the agent exits.
         while True:
             agent_channel.receive(self._agent)

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Iterable, Iterator
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import nn
@@ -21,6 +21,15 @@ from reknit.worker.state.tensors.dtensors import is_dtensor
 
 from . import levels, rules
 from .rules import Level
+
+
+class _Measurement(NamedTuple):
+    """The result of reading all tensors of this rank once."""
+
+    by_name: dict[str, Level]
+    # The buffers that may be masks or placeholders, for which the rules are more lenient. Running
+    # statistics, as in BatchNorm, are excluded, because they must stay finite like parameters.
+    lenient_buffers: set[str]
 
 
 class FiniteCheck:
@@ -65,8 +74,10 @@ class FiniteCheck:
         """Tolerate the non-finite values with which training starts, such as a mask of ``-inf``.
 
         A resume measures them too, because a resize can move such values into this rank's shard.
+        A new run does not count this as the first check of a tensor, so the first step may still
+        fill a mask.
         """
-        measured, _ = self._measure(items)
+        measured = self._measure(items).by_name
         saved = self._saved
         self._saved = None
         if saved is None:  # The script has created these values intentionally.
@@ -87,7 +98,8 @@ class FiniteCheck:
     def find_suspect(self, items: Items) -> str | None:
         """Return the name of the first suspect tensor on this rank, if there is one.
 
-        A tensor that is checked for the first time may be added to ``tolerated``.
+        This also updates ``tolerated``. In the first check of a tensor, an infinity is assumed to
+        be intended, and so is NaN in a buffer. Later checks accept that level too.
         """
         measured, buffers = self._measure(items)
         new = measured.keys() - self._checked
@@ -106,13 +118,17 @@ class FiniteCheck:
                 self._sharded[name] = parameter
             yield name, self._sharded.get(name, parameter)
 
-    def _measure(self, items: Items) -> tuple[dict[str, Level], set[str]]:
-        """Return each tensor's level, and the names of all buffers except running statistics."""
+    def _measure(self, items: Items) -> _Measurement:
+        """Read the parameters, optimizer states and buffers.
+
+        Suspects are reported in that order.
+        """
         modules = _modules(items)
         named: list[tuple[str, torch.Tensor]] = []
         for path, module in modules.items():
             named += self._parameters(path, module)
         for name, item in items.values.items():
+            # For DeepSpeed, `stand_in` returns an adapter to the engine's partitioned state.
             named += _optimizer_tensors(name, items.stand_in(item))
 
         buffers: set[str] = set()
@@ -125,7 +141,7 @@ class FiniteCheck:
 
         shards = _local_shards(named)
         measured = levels.measure(list(shards.values()))
-        return dict(zip(shards, measured, strict=True)), buffers
+        return _Measurement(dict(zip(shards, measured, strict=True)), buffers)
 
 
 def _local_shards(named: Iterable[tuple[str, torch.Tensor]]) -> dict[str, torch.Tensor]:
@@ -145,6 +161,7 @@ def _local_shards(named: Iterable[tuple[str, torch.Tensor]]) -> dict[str, torch.
 
 
 def _modules(items: Items) -> dict[str, nn.Module]:
+    """Return the declared modules, and those that a declared object holds, by path."""
     modules = {}
     for name, item in items.values.items():
         if isinstance(item, nn.Module):
@@ -161,6 +178,8 @@ def _optimizer_tensors(name: str, item: Any) -> Iterator[tuple[str, torch.Tensor
         parameters = list(state)
     elif isinstance(item, torch.optim.Optimizer):
         parameters = list(optimizers.parameters_of(item))
+        # ZeroRedundancyOptimizer keeps this rank's state in an inner optimizer, which may not exist
+        # yet.
         owner = getattr(item, "optim", None) if optimizers.is_zero_redundancy(item) else item
         state = getattr(owner, "state", {})
     else:

@@ -27,14 +27,21 @@ class NumericalGuard:
     """Keeps a state with non-finite values or diverged DDP replicas from being saved.
 
     An *attempt* lasts from one start of the ranks to the next restart. To roll back, a rank reports
-    the fault and blocks until its agent kills it.
-    :meth:`step_completed` and the ``roll_back_*`` methods do not return if a fault ends the
-    attempt. They are collective, except for :meth:`roll_back_if_locally_faulty`.
+    the fault and blocks until its agent kills it. The training thread calls the methods in this
+    order. Those with a star are collective, and do not return if a fault ends the attempt::
 
-    Before a snapshot, :meth:`scan_tensors` examines this rank's tensors, and
-    :meth:`roll_back_if_faulty` combines the findings of all ranks. The guard keeps the findings
-    between these calls, because after a ``break``, the ranks cannot communicate until the next
-    training starts.
+        start_training()
+        on_snapshot() with the initial step, and resume() if a state was restored
+        for each step:
+            record_batch(), step_starts()
+            step_completed() *
+            if needs_early_check() on any rank: roll_back_if_non_finite() *
+            for a snapshot: scan_tensors(), roll_back_if_faulty() *, annotate(), on_snapshot()
+        end_training()
+
+    :meth:`scan_tensors` stores this rank's findings, and :meth:`roll_back_if_faulty` combines
+    those of all ranks. They are separate, because after a ``break``, the ranks cannot communicate
+    until the next training starts. :meth:`roll_back_if_locally_faulty` covers that interval.
 
     A fault normally ends the attempt. The next attempt is a *replay*: it resumes from the latest
     good state, and :meth:`step_completed` checks every step. Either the fault recurs, or
@@ -47,7 +54,7 @@ class NumericalGuard:
     Args:
         group: The ranks.
         agent: The socket to the agent.
-        attached: The agent's reply to this rank.
+        attached: The agent's settings for this attempt, including the fault to replay.
         confirm_reads: Raises an error if a failed collective may have affected the values that were
             read.
         before_rollback: Called on all ranks before they report a finding that ends the attempt.
@@ -73,15 +80,16 @@ class NumericalGuard:
         self._compares_replicas = attached.numerical_checks.compare_replicas
         fault = attached.numerical_checks.replay
         self.replay = None if fault is None else FaultReplay(fault)
-        self._training = TrainingChecks(Items({}), group)
+        self._training = TrainingChecks(Items({}), group)  # Empty until `start_training`.
 
-        # The remaining fields change with each snapshot.
         self.good_step = 0
+        # Whether `roll_back_if_non_finite` has run since `good_step` last changed.
         self._has_checked_since_snapshot = False
-        # The name of the first suspect tensor that the latest `scan_tensors` has found on this
-        # rank.
+        # The first tensor of this rank that was unexpectedly non-finite in the latest
+        # `scan_tensors`.
         self._suspect_tensor: str | None = None
-        # Whether no rank had a suspect tensor in the latest `roll_back_if_faulty`.
+        # The result of the latest `roll_back_if_faulty` on all ranks, which `annotate` saves. Only
+        # a job that alerts instead of rolling back continues with the value False.
         self._is_finite = True
 
     def start_training(self, items: Items) -> None:
@@ -132,14 +140,14 @@ class NumericalGuard:
         return self.replay is not None and self.replay.has_steps_after(step)
 
     def step_completed(self, step: int) -> None:
-        """Check a repeated step, only for the kind of fault that has caused the replay."""
+        """In a replay, check a step for the replayed kind of fault. Otherwise, do nothing."""
         # The code that followed the previous step has now been repeated too.
         self.end_replay_if_passed(step - 1)
         if self.replay is None:
             return
         if self.replay.fault.kind == "replicas-differ":
             self._training.ensure_baseline(with_replicas=self._compares_replicas)
-            self._training.replicas.read(self._training.items, {})
+            self._training.replicas.read(self._training.items, cached_checksums={})
             self._roll_back_if_replicas_differ(step)
         else:
             self._roll_back_if_any_suspect(step, self._find_suspect())
@@ -175,22 +183,26 @@ class NumericalGuard:
         self._roll_back_if_any_suspect(step, self._find_suspect())
 
     def scan_tensors(self, cached_checksums: Mapping[Any, int]) -> None:
-        """Examine this rank's tensors, reusing checksums by each tensor's identity."""
+        """Examine this rank's tensors, and store the findings. This does not communicate.
+
+        Args:
+            cached_checksums: Any current checksums that the caller has, by ``capture.identity``.
+        """
         self._suspect_tensor = self._find_suspect()
         if self._compares_replicas:
             self._training.replicas.read(self._training.items, cached_checksums)
 
     def roll_back_if_faulty(self, step: int) -> None:
-        """Return if the state that all ranks have read may be saved, or else end the attempt."""
-        fault = self._find_non_finite(step, self._suspect_tensor)
-        self._is_finite = fault is None
-        if fault is not None:
-            self._roll_back_unless_tolerated(fault)
+        """End the attempt if the latest :meth:`scan_tensors` has found a fault on any rank."""
+        self._is_finite = self._roll_back_if_any_suspect(step, self._suspect_tensor)
         if self._compares_replicas:
             self._roll_back_if_replicas_differ(step)
 
     def roll_back_if_locally_faulty(self, step: int) -> None:
-        """End the attempt if this rank has read non-finite values, without any collective."""
+        """End the attempt if the latest :meth:`scan_tensors` found non-finite values on this rank.
+
+        This is not collective. ``step`` is the unfinished step in which the script left its loop.
+        """
         self._confirm_reads()
         self.end_replay_if_passed(step - 1)
         if self._suspect_tensor is None:
@@ -215,18 +227,23 @@ class NumericalGuard:
             return None
         return step, step
 
-    def _find_non_finite(self, step: int, local_suspect: str | None) -> NumericalFault | None:
-        """Return a fault if any rank has a suspect tensor. This is collective."""
-        # A rank whose collective has failed raises here, so that no rank reports the resulting
-        # values.
+    def _roll_back_if_any_suspect(self, step: int, local_suspect: str | None) -> bool:
+        """End the attempt if any rank has a suspect tensor. This is collective.
+
+        Returns:
+            True if no rank has one, or False if the job continues because it only alerts.
+        """
+        # A failed collective leaves arbitrary values, which must not be reported as a fault.
         self._confirm_reads()
         tensor = self._group.first(local_suspect, str)
         is_finite = tensor is None
         if self._tracer is not None:
+            # This updates the evidence that `_with_origin` gathers.
             self._tracer.step_completed(step, is_state_good=is_finite)
-        if is_finite:
-            return None
-        return self._with_origin(NumericalFault("non-finite", step, self.good_step, tensor))
+        if not is_finite:
+            fault = NumericalFault("non-finite", step, self.good_step, tensor)
+            self._roll_back_unless_tolerated(self._with_origin(fault))
+        return is_finite
 
     def _with_origin(self, fault: NumericalFault) -> NumericalFault:
         """In a replay, add the step, rank and samples that caused a fault. This is collective."""
@@ -239,12 +256,8 @@ class NumericalGuard:
             fault, step=step, rank=rank, samples=samples, skip_steps=self._steps_to_skip(step)
         )
 
-    def _roll_back_if_any_suspect(self, step: int, local_suspect: str | None) -> None:
-        fault = self._find_non_finite(step, local_suspect)
-        if fault is not None:
-            self._roll_back_unless_tolerated(fault)
-
     def _roll_back_if_replicas_differ(self, step: int) -> None:
+        """Compare the DDP parameters that the ranks have last read. This is collective."""
         self._confirm_reads()
         difference = self._training.replicas.compare()
         if difference is None:

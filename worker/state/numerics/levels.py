@@ -28,14 +28,15 @@ def readable_shard(tensor: torch.Tensor | None) -> torch.Tensor | None:
     shard = local(tensor)
     if not has_plain_data(shard):
         return None
+    # FSDP frees the storage of a gathered parameter, but the tensor keeps its shape.
     is_freed = shard.numel() > 0 and not shard.untyped_storage().nbytes()
     return None if is_freed else shard
 
 
 def measure(tensors: Sequence[torch.Tensor]) -> list[Level]:
-    """Return the level of each dense tensor.
+    """Return the level of each dense tensor, which is its worst value: finite, infinite or NaN.
 
-    Finite tensors are normally read once, with one synchronization.
+    A finite sum proves that a tensor is finite. Only the remaining tensors are read a second time.
     """
     candidates = {
         index: _as_real(tensor)
@@ -73,6 +74,7 @@ def are_finite(tensors: Iterable[torch.Tensor | None]) -> bool:
 
 
 def _can_be_non_finite(tensor: torch.Tensor) -> bool:
+    # The 4-bit format can represent neither an infinity nor NaN.
     if tensor.numel() == 0 or tensor.dtype == torch.float4_e2m1fn_x2:
         return False
     return tensor.is_floating_point() or tensor.is_complex()
@@ -95,7 +97,11 @@ def _largest_magnitude(tensor: torch.Tensor) -> torch.Tensor:
 def _reduce(
     tensors: dict[int, torch.Tensor], reduction: Callable[[torch.Tensor], torch.Tensor]
 ) -> dict[int, float]:
-    """Reduce each tensor to a number, with one synchronization for each device."""
+    """Reduce each tensor to a number, with one synchronization for each device.
+
+    ``reduction`` must also be able to combine its own partial results, as a sum or a maximum can.
+    """
+    # The results of a batch are stacked, so they must have the same device and dtype.
     by_kind = collections.defaultdict(list)
     for index, tensor in tensors.items():
         by_kind[tensor.device, tensor.dtype].append(index)
@@ -105,19 +111,25 @@ def _reduce(
     for indices in by_kind.values():
         for start in range(0, len(indices), _TENSORS_PER_DOWNLOAD):
             batch = indices[start : start + _TENSORS_PER_DOWNLOAD]
-            try:
-                values = _stack([_apply(reduction, tensors[index]) for index in batch])
-            except torch.OutOfMemoryError:
-                values = _stack(
-                    [_apply(reduction, tensor_bytes.to_host(tensors[index])) for index in batch]
-                )
+            values = _reduce_batch([tensors[index] for index in batch], reduction)
             results.append((batch, downloads.start(values)))
-    downloads.wait()
+    downloads.wait()  # The host tensors in `results` are valid only after this call.
 
     reduced: dict[int, float] = {}
     for batch, values in results:
         reduced.update(zip(batch, values.tolist(), strict=True))
     return reduced
+
+
+def _reduce_batch(
+    tensors: Sequence[torch.Tensor], reduction: Callable[[torch.Tensor], torch.Tensor]
+) -> torch.Tensor:
+    """Return a vector with one result for each tensor."""
+    try:
+        return _stack([_apply(reduction, tensor) for tensor in tensors])
+    except torch.OutOfMemoryError:
+        # The check must not fail a job that fills its device, so it falls back to the CPU.
+        return _stack([_apply(reduction, tensor_bytes.to_host(tensor)) for tensor in tensors])
 
 
 def _stack(scalars: list[torch.Tensor]) -> torch.Tensor:

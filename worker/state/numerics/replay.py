@@ -11,6 +11,9 @@ from .origin import OriginTracer
 class FaultReplay:
     """A replay that has neither reproduced its fault nor passed the fault's step yet.
 
+    After a fault, the ranks restart from the latest good state and repeat the steps, to find out
+    whether the fault was transient. ``NumericalGuard`` holds this object during those steps.
+
     Attributes:
         fault: The fault that has ended the previous attempt.
         tracer: Finds the origin of a non-finite value. It exists only for such a fault, and only
@@ -22,7 +25,11 @@ class FaultReplay:
         self.tracer: OriginTracer | None = None
 
     def start_tracing(self, items: Items) -> None:
-        """Trace the items of a training, if the fault was a non-finite value."""
+        """Trace the items of a training, if the fault was a non-finite value.
+
+        Call :meth:`stop_tracing` when the training or the replay ends, to remove the tracer's
+        hooks.
+        """
         if self.fault.kind == "non-finite":
             self.tracer = OriginTracer(items)
 

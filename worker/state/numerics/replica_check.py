@@ -34,7 +34,9 @@ class ReplicaCheck:
     """Compares the replicas of each DDP model of one training within its process group.
 
     After :meth:`record_baseline`, each check is a local :meth:`read` followed by a collective
-    :meth:`compare`. A difference counts only if the replicas were equal in the previous check.
+    :meth:`compare`. A difference counts only if the replicas were equal in the previous check,
+    because a script may keep them different on purpose. Models are identified by their path in the
+    ``State``.
     """
 
     def __init__(self, group: Group) -> None:
@@ -42,15 +44,18 @@ class ReplicaCheck:
         # The checksums of the latest read, by model and parameter, with which a difference is
         # located.
         self._checksums: dict[str, dict[str, int]] = {}
+        # The digests of the latest read. `read` replaces this dictionary instead of clearing it,
+        # because `_previous` may be the same object.
         self._current: dict[str, ReplicaDigest] = {}
         # The digests of the previous check or of the baseline, by model.
         self._previous: dict[str, ReplicaDigest] = {}
-        # The models whose replicas differed from the start.
+        # The models whose replicas differed in the baseline or in an earlier check. They are no
+        # longer read.
         self._unequal: set[str] = set()
 
     def record_baseline(self, items: Items) -> None:
         """Record the parameters with which training starts. This is not collective."""
-        self.read(items, {})
+        self.read(items, cached_checksums={})
         self._previous = self._current
 
     def read(self, items: Items, cached_checksums: Mapping[Any, int]) -> None:
@@ -66,7 +71,7 @@ class ReplicaCheck:
             self._current[path] = ReplicaDigest(min(ranks), len(ranks), digest)
 
     def compare(self) -> ReplicaDifference | None:
-        """Return how the replicas that were equal now differ.
+        """Return the first new difference between replicas, or ``None`` if there is none.
 
         This is collective, and normally reduces one number. The digests that were read become the
         baseline of the next call.
@@ -78,7 +83,14 @@ class ReplicaCheck:
         # Three replicas with the digests a, b and c contribute -2a, b and c, which cancel if equal.
         if group.total(rules.imbalance(self._current.values(), group.rank)) == 0:
             return None
+        return self._find_new_difference(previous)
 
+    def _find_new_difference(self, previous: dict[str, ReplicaDigest]) -> ReplicaDifference | None:
+        """Gather all digests, and stop reading the models that already differed in ``previous``.
+
+        This is collective. All ranks receive the same digests, so they take the same branches.
+        """
+        group = self._group
         before = rules.find_divergences(group.all_gather(previous, dict[str, ReplicaDigest]))
         now = rules.find_divergences(group.all_gather(self._current, dict[str, ReplicaDigest]))
         self._unequal.update(
@@ -91,9 +103,12 @@ class ReplicaCheck:
 
     def _locate(self, divergence: rules.DivergedPair) -> ReplicaDifference:
         """Find the first parameter in which two replicas differ. This is collective."""
+        # A rank without this model still takes part in both broadcasts, but its values are unused.
         local = self._checksums.get(divergence.model, {})
         reference = self._group.broadcast(local, dict[str, int], source=divergence.reference_rank)
         differing = [name for name, checksum in local.items() if reference.get(name) != checksum]
+        # The digests also differ if the replica lacks a parameter, or has them in a different
+        # order.
         name = differing[0] if differing else "parameters"
         name = self._group.broadcast(name, str, source=divergence.rank)
         rank = divergence.rank if divergence.is_outvoted else None

@@ -30,11 +30,11 @@ class ReplicaDigest(NamedTuple):
 
 
 class DivergedPair(NamedTuple):
-    """Two ranks whose replicas of a model were equal, and now differ."""
+    """Two ranks whose replicas of a model differ."""
 
     model: str
-    rank: int
-    reference_rank: int
+    rank: int  # A rank outside the largest set of equal replicas.
+    reference_rank: int  # The lowest rank in that set.
     is_outvoted: bool  # Whether all replicas but that of `rank` agree, and form a majority.
 
 
@@ -110,7 +110,12 @@ def imbalance(replicas: Collection[ReplicaDigest], rank: int) -> int:
 def find_divergences(
     replicas: Sequence[Mapping[str, ReplicaDigest]],
 ) -> dict[tuple[str, int], DivergedPair]:
-    """Return the differences between all ranks' replicas, by model and first rank of its group."""
+    """Return the differences between all ranks' replicas, by model and first rank of its group.
+
+    ``replicas`` has each rank's digests by model. For example, the digests a, b, a yield rank 1 as
+    outvoted, with rank 0 as the reference. With only a and b, neither rank is outvoted.
+    """
+    # For each model and process group, the ranks that have each digest.
     groups: dict[tuple[str, int], dict[int, list[int]]] = collections.defaultdict(dict)
     for rank, models in enumerate(replicas):
         for model, replica in models.items():
@@ -141,7 +146,7 @@ def find_origin(
     The first symptom that only some ranks have decides, and the lowest of those ranks is returned.
     For example, if all ranks have non-finite gradients, but only rank 2 has a non-finite loss, the
     origin is rank 2. Without such a symptom, the rank is None, unless the job has a single rank
-    with a symptom.
+    with a symptom. If no rank has evidence, the step is ``detected_step``.
     """
     by_rank = {rank: record for rank, record in enumerate(evidence) if record is not None}
     step = min((record.step for record in by_rank.values()), default=detected_step)

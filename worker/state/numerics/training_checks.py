@@ -10,13 +10,18 @@ from .replica_check import ReplicaCheck
 
 
 class TrainingChecks:
-    """The numerical checks of one training. No method communicates or ends the attempt.
+    """The numerical checks of one training, which ``NumericalGuard`` replaces for the next one.
+
+    Call :meth:`ensure_baseline` after any saved state has been restored, and before each check.
+    The methods of this class do not communicate, but ``replicas.compare()`` is collective. It still
+    works after :meth:`release_items`, because it uses only the digests that were read before.
 
     Attributes:
-        items: The items of the training, which are empty after :meth:`release_items`.
+        items: The objects that are declared in ``State``, or none after :meth:`release_items`.
         finite: Finds non-finite values.
         replicas: Compares the tensors that must be equal on several ranks.
-        can_skip_steps: Whether the training supports ``--skip-steps``.
+        can_skip_steps: Whether a fault's report may suggest ``--skip-steps``. The guard clears it
+            for a Trainer.
     """
 
     def __init__(self, items: Items, group: Group) -> None:

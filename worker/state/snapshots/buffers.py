@@ -35,6 +35,8 @@ class SnapshotMemory:
     A fork never duplicates the pages: a child gets zeros in place of anonymous memory, and shares
     the pages of a file.
 
+    This class is not thread-safe, and does not track the arrays that it has returned.
+
     Args:
         spill: The directory for that file. It defaults to the temporary directory.
         free: Returns the free memory in bytes.
@@ -42,7 +44,7 @@ class SnapshotMemory:
 
     def __init__(self, spill: Path | None = None, *, free: Callable[[], int] | None = None) -> None:
         self.size = 0  # Number of bytes that are currently mapped.
-        self.spilled = False  # Whether the memory is backed by a file.
+        self.spilled = False  # Whether the latest allocation fell back to a file.
         self._spill = spill or Path(tempfile.gettempdir())
         self._free = free or free_memory
         self._map: mmap.mmap | None = None
@@ -50,7 +52,8 @@ class SnapshotMemory:
     def reserve(self, size: int) -> npt.NDArray[np.uint8]:
         """Return a byte array of length ``size`` for a snapshot.
 
-        If the buffer has to grow, its content is lost.
+        The array shares its memory with earlier results, so the caller must have finished using
+        those. If the buffer has to grow, the array is instead a new one that is filled with zeros.
 
         Raises:
             StateError: If neither the memory nor the spill directory has enough free space.
@@ -107,17 +110,18 @@ class SnapshotMemory:
 
 @dataclasses.dataclass(eq=False, slots=True)
 class Snapshot:
-    """All or part of the serialized state after ``step`` steps.
+    """All or part of the serialized state after ``step`` steps, in ring mode.
 
-    Its memory is reused when no view of it remains.
+    A pool may reuse ``memory`` when no view of it remains. A reader must therefore keep a view,
+    and not only an address.
 
     Attributes:
         step: Number of committed steps, which is also the index of the next step.
         chain: Rolling hash of the results of those steps.
-        generation: The generation in which the snapshot was taken.
+        generation: The number of the worker membership in which the snapshot was taken.
         layout: The offset of each tensor in the serialized state.
         memory: The serialized state, starting at the offset `offset`.
-        script_state: The serialized ``ScriptState``, which is the position in an iterable dataset.
+        script_state: The serialized position in an iterable dataset, or empty if there is none.
         seconds: Seconds that the snapshot cost the training, including the CPU time of the copy.
         offset: The offset of `memory` in the serialized state.
         digests: The digests of the weights and of the optimizer state, or 0 if unknown.

@@ -9,7 +9,7 @@ weights, followed by the tensors that only this rank has and by its metadata. Se
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 import msgspec
@@ -47,7 +47,7 @@ BufferContents = frozenset[_PieceKey]
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class WrittenPart:
-    """One rank's part of a snapshot, in host memory."""
+    """One rank's part of a snapshot in host memory, which is valid until its buffer is reused."""
 
     part: Part
     description: Description
@@ -67,6 +67,10 @@ def agree_on_holders(
 ) -> dict[int, sharing.Holders]:
     """Return the ranks that share each of this rank's buckets, by bucket ID. This is collective.
 
+    The holders rarely change, so this assumes the previous ones, or all ranks for a new bucket. One
+    all-reduce checks the assumption, and the ranks gather only the keys of the buckets that fail.
+    A bucket's ``id`` is the same in each snapshot, whereas its ``key`` also hashes its values.
+
     Args:
         buckets: This rank's buckets.
         previous: The result for the previous snapshot. It is checked before it is used.
@@ -82,7 +86,7 @@ def agree_on_holders(
     # nonzero value at the index `bucket.check` therefore means that its holders must be determined
     # again.
     failures = group.xor(sharing.check_terms(buckets, holders, sample, group.rank))
-    if any(failures):
+    if any(failures):  # All ranks have the same result, so all of them join the all-gather.
         changed = [bucket for bucket in buckets if failures[bucket.check]]
         keys = group.all_gather([bucket.key for bucket in changed], list[int])
         holders |= sharing.find_holders(changed, keys, group.rank)
@@ -93,6 +97,9 @@ def agree_on_holders(
 class PartContents:
     """The share of a snapshot that this rank stores. :meth:`agree` creates it.
 
+    It refers to the live tensors, whose checksums it has already recorded. They must not change
+    until :meth:`write` has returned.
+
     Attributes:
         part: The complete header.
         holders: The ranks that share each bucket, by its ID.
@@ -100,7 +107,7 @@ class PartContents:
 
     part: Part
     holders: dict[int, sharing.Holders]
-    _tensors: list[torch.Tensor]
+    _tensors: list[torch.Tensor]  # In the order of `_description.tensors`.
     _description: Description
     _encoded: bytes  # The metadata that follows the tensors.
 
@@ -132,9 +139,8 @@ class PartContents:
         stored, slices = sharing.place(stored, buckets, holders, group.rank)
         description = msgspec.structs.replace(description, tensors=tuple(stored), position=position)
 
-        trained = (*description.parameters, *captured.optimizer_tensors)
-        replicated = [stored[index] for index in trained if not stored[index].sharded_like]
-        header = msgspec.structs.replace(header, replicated_digest=_digest(replicated))
+        digest = _replicated_digest(description, captured.optimizer_tensors)
+        header = msgspec.structs.replace(header, replicated_digest=digest)
         part, encoded = append_metadata(header, slices, description)
         return cls(part, holders, captured.tensors, description, encoded)
 
@@ -151,7 +157,8 @@ class PartContents:
         Args:
             buffer: The target.
             present: The second result of the previous call for this buffer. Unchanged tensors are
-                not copied again.
+                not copied again. Omit it if anything else, including a failed call, has modified
+                the buffer since then.
         """
         stored = self._description.tensors
         pieces = {}
@@ -196,6 +203,7 @@ def append_metadata(
 
 
 def _with_checksums(captured: CapturedState) -> list[StoredTensor]:
+    """Return the tensors' entries with checksums, reusing those of the capture if possible."""
     values = captured.checksums
     if not values:
         values = checksums(captured.tensors)
@@ -204,6 +212,17 @@ def _with_checksums(captured: CapturedState) -> list[StoredTensor]:
         msgspec.structs.replace(entry, checksum=value, device_checksum=uses_device_checksum(tensor))
         for entry, tensor, value in zip(entries, captured.tensors, values, strict=True)
     ]
+
+
+def _replicated_digest(description: Description, optimizer_tensors: Iterable[int]) -> int:
+    """Return a digest of the parameters and optimizer states that are not sharded.
+
+    A resume at a different world size compares it across ranks, to check that they held one model.
+    """
+    trained = [
+        description.tensors[index] for index in (*description.parameters, *optimizer_tensors)
+    ]
+    return _digest([entry for entry in trained if not entry.sharded_like])
 
 
 def _first_shard_digest(description: Description) -> int | None:

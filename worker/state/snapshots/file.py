@@ -1,4 +1,4 @@
-"""The shared memory file that holds one worker's data for a snapshot, in both modes.
+"""The shared memory file that holds one worker's data for a snapshot.
 
 The file contains a header, a journal of the steps that were completed since the snapshot, and the
 data. The header is written last, so an interrupted write leaves the file marked as invalid. Writers
@@ -38,7 +38,7 @@ _RECORD = struct.Struct(f"<{1 + len(StepDigests._fields)}Q")
 # The offset of the journal's first record in the file.
 _RECORDS_OFFSET = JOURNAL_OFFSET + _COUNTS.size
 _MAX_RECORDS = (DATA_OFFSET - _RECORDS_OFFSET) // _RECORD.size
-# cudaHostRegisterPortable
+# cudaHostRegisterPortable, which pins the memory for all CUDA contexts.
 _PORTABLE = 1
 _log = log.get("state")
 
@@ -58,6 +58,10 @@ class SnapshotFile:
     For each snapshot, a writer calls :meth:`invalidate`, fills the buffer from :meth:`allocate`,
     and calls :meth:`seal`. It may then :meth:`record` the following steps.
 
+    This class has no lock, so its callers must ensure that a file has one writer at a time. A
+    reader that does not exclude the writer must verify checksums, or check afterward that the
+    header is unchanged.
+
     Args:
         descriptor: The open file, which this object closes when it is deleted.
     """
@@ -67,11 +71,13 @@ class SnapshotFile:
         weakref.finalize(self, os.close, descriptor).atexit = False
         self._map = self._grow(DATA_OFFSET)
         self._data: Buffer = np.empty(0, np.uint8)
-        self._is_pinned = False
-        self._record_count = 0
+        self._has_tried_pinning = False  # A failure is not retried until `_data` is replaced.
+        self._record_count = 0  # The journal records that this object has written since `seal`.
 
     def allocate(self, size: int, *, pin_for: torch.device | None = None) -> Buffer:
         """Return the first ``size`` bytes of the data unchanged, with their pages faulted in.
+
+        The file grows if necessary. Earlier results remain valid, and refer to the same bytes.
 
         Args:
             size: The number of bytes.
@@ -79,19 +85,12 @@ class SnapshotFile:
                 asynchronous and faster.
         """
         if len(self._data) < size:
-            capacity = size + headroom(size)
-            self._data = np.empty(0, np.uint8)  # Unpin the previous mapping first.
-            self._map = self._grow(DATA_OFFSET + capacity)
-            self._data = np.frombuffer(self._map, np.uint8, capacity, DATA_OFFSET)
-            first_bytes = self._data[:: mmap.PAGESIZE]
-            # NumPy releases the GIL for this, but `mmap.madvise` does not.
-            np.add(first_bytes, 0, out=first_bytes)
-            self._is_pinned = False
+            self._remap(size + headroom(size))
 
-        needs_pinning = size > 0 and not self._is_pinned
+        needs_pinning = size > 0 and not self._has_tried_pinning
         if pin_for is not None and needs_pinning:
             _pin(self._data, pin_for)
-            self._is_pinned = True
+            self._has_tried_pinning = True
         return self._data[:size]
 
     def invalidate(self) -> None:
@@ -99,7 +98,7 @@ class SnapshotFile:
         header.write(self.descriptor, None)
 
     def seal(self, part: Part) -> None:
-        """Write the header, which marks the data as complete."""
+        """Reset the journal, and then write the header, which marks the data as complete."""
         self._record_count = 0
         _COUNTS.pack_into(self._map, JOURNAL_OFFSET, part.step, 0)
         header.write(self.descriptor, part)
@@ -113,7 +112,11 @@ class SnapshotFile:
         self._map.madvise(mmap.MADV_REMOVE)
 
     def record(self, step: int, digests: StepDigests | None) -> None:
-        """Record in the journal that a step is complete, and optionally its digests."""
+        """Record in the journal that a step is complete, and optionally its digests.
+
+        A full journal drops further digests, so a resume verifies only the earlier steps. The count
+        is written last, so a process that is killed here leaves no partial record.
+        """
         if digests is not None and self._record_count < _MAX_RECORDS:
             _RECORD.pack_into(
                 self._map, _RECORDS_OFFSET + self._record_count * _RECORD.size, step, *digests
@@ -130,6 +133,17 @@ class SnapshotFile:
     def metadata(self) -> bytes:
         """Return a copy of everything that precedes the data."""
         return self._map[:DATA_OFFSET]
+
+    def _remap(self, capacity: int) -> None:
+        """Replace the mapping with an unpinned one that has ``capacity`` bytes of data."""
+        self._data = np.empty(0, np.uint8)  # This unpins the previous array, unless a view remains.
+        self._map = self._grow(DATA_OFFSET + capacity)
+        self._data = np.frombuffer(self._map, np.uint8, capacity, DATA_OFFSET)
+        # Adding zero to one byte of each page faults the page in without changing it. NumPy
+        # releases the GIL for this, but `mmap.madvise` does not.
+        first_bytes = self._data[:: mmap.PAGESIZE]
+        np.add(first_bytes, 0, out=first_bytes)
+        self._has_tried_pinning = False
 
     def _grow(self, size: int) -> mmap.mmap:
         # Unlike `ftruncate`, this cannot shrink a shared file.
@@ -179,6 +193,7 @@ def _pin(data: Buffer, device: torch.device) -> None:
 
     def unpin() -> None:
         if os.getpid() == owner:  # A forked loader must not call CUDA.
+            # After a device fault, every CUDA call fails, and a finalizer cannot handle that.
             with suppress(torch.AcceleratorError), torch.cuda.device(device):
                 runtime.cudaHostUnregister(address)
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import socket
 from collections.abc import Collection
-from contextlib import suppress
 
 import msgspec
 
@@ -27,9 +26,9 @@ class Inventory(msgspec.Struct, frozen=True, array_like=True):
     """The snapshot copies that a rank has found, which the ranks exchange after a restart."""
 
     node: str
-    address: str
-    copies: list[PartCopy]
-    location: tuple[str, ...]
+    address: str  # Where the node's agent serves its files.
+    copies: list[PartCopy]  # These may include copies on spare nodes, which run no ranks.
+    location: tuple[str, ...]  # The node's region, zone and rack. A missing label is empty.
 
 
 class InheritedSnapshots:
@@ -40,9 +39,21 @@ class InheritedSnapshots:
     :attr:`copies`, and reads it through :meth:`source`. The files occupy memory until
     :meth:`release` is called. A *copy* is one rank's part of a snapshot, or a replica of that part.
 
+    A replica that is still arriving can replace a file while the ranks open it. If that happens
+    before local rank 0 opens the file, the copy is not reported. If it happens afterward, the copy
+    is reported, but another rank of the node may fail to open it. That rank reads the part from a
+    different node, if one has it. A file that is already open remains readable.
+
+    Args:
+        group: The ranks.
+        agent: The socket to this node's agent. The caller owns it.
+        attached: The agent's reply to this rank, which lists the files that the agent holds.
+        context: This rank's configuration.
+
     Attributes:
         inventories: The node of each rank, and the copies that the rank has reported.
-        copies: The copies from before the restart that the current nodes and the spares hold.
+        copies: The copies that the current nodes and the spares held at the restart.
+            :meth:`release` does not update this list.
         has_only_abandoned_copies: Whether copies exist, but a rollback has abandoned all of them.
     """
 
@@ -75,26 +86,36 @@ class InheritedSnapshots:
         os.register_at_fork(after_in_child=self._close_files)
 
     def _open_files(self, attached: agent_channel.Attached) -> list[PartCopy]:
-        """Open the files that the agent holds, and return the complete copies among them."""
+        """Open the files that the agent holds, and return the complete copies among them.
+
+        Incomplete files stay open too, so that :meth:`release` makes the agent free them.
+        """
         copies = []
         for name, path in attached.files.items():
-            with suppress(OSError):  # A replica that was still arriving has replaced the file.
-                descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
-                self._descriptors[name] = descriptor
-                part = header.read(descriptor)
-                if part is None:
-                    continue
-                journal = read_journal(descriptor)
-                copy = PartCopy(
-                    part=part,
-                    name=name,
-                    node=self._context.node,
-                    address=attached.address,
-                    last_step=journal.last_step,
-                    has_digests=bool(journal.digests),
-                )
+            try:
+                self._descriptors[name] = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+                copy = self._describe_file(name, attached.address)
+            except OSError:
+                continue  # A replaced or unreadable file counts as a lost copy.
+            if copy is not None:
                 copies.append(copy)
         return copies
+
+    def _describe_file(self, name: str, address: str) -> PartCopy | None:
+        """Return the copy in an open file, or ``None`` if the file is incomplete."""
+        descriptor = self._descriptors[name]
+        part = header.read(descriptor)
+        if part is None:
+            return None
+        journal = read_journal(descriptor)
+        return PartCopy(
+            part=part,
+            name=name,
+            node=self._context.node,
+            address=address,
+            last_step=journal.last_step,
+            has_digests=bool(journal.digests),
+        )
 
     def _exchange_inventories(
         self, attached: agent_channel.Attached, local_copies: list[PartCopy]
@@ -117,12 +138,20 @@ class InheritedSnapshots:
         return max(copy.last_step for copy in self.copies if copy.part.snapshot >= snapshot)
 
     def is_unchanged(self, snapshot: SnapshotId) -> bool:
-        """Return whether no rank has started to overwrite this node's copies of a snapshot."""
+        """Return whether no rank has started to overwrite this node's copies of a snapshot.
+
+        This is for a process that saves the snapshot while its ranks may still be running. It needs
+        all reported files to be open, so call it only as local rank 0, and before :meth:`release`.
+        """
         copies = self._local_copies(snapshot)
         return all(header.read(self._descriptors[copy.name]) == copy.part for copy in copies)
 
     def source(self, snapshot: SnapshotId) -> MemorySource:
-        """Return a reader for a complete snapshot."""
+        """Return a reader for a complete snapshot. The caller must close it.
+
+        Raises:
+            CheckpointError: If this rank has failed to open the only copy of a part.
+        """
         copies = [copy for copy in self.copies if copy.part.snapshot == snapshot]
         readable = [copy for copy in copies if self._is_readable(copy)]
         return MemorySource(readable, self._descriptors, self._context)
@@ -152,7 +181,11 @@ class InheritedSnapshots:
         return self._descriptors.values()
 
     def release(self, *, keep: SnapshotId | None) -> None:
-        """Release this node's files, except for those of one snapshot."""
+        """Close this node's files, and request that the agent closes them too.
+
+        The files of the snapshot ``keep`` remain, unless it is ``None``. The kernel frees a file's
+        memory once every rank of the node has closed and unmapped it.
+        """
         kept_names = {copy.name for copy in self._local_copies(keep)}
         for name in self._descriptors.keys() - kept_names:
             os.close(self._descriptors.pop(name))

@@ -28,7 +28,8 @@ SnapshotId = tuple[int, int]
 class Part(StoredPart, frozen=True, kw_only=True):
     """The header of one rank's part of a snapshot. A snapshot of ring mode has a single part.
 
-    Checkpoints store these fields. Three flags encode the ``SnapshotKind``::
+    Checkpoints store these fields by name and omit defaults, so neither a name nor a default may
+    change. Three flags encode why the snapshot was taken. Only these combinations are valid::
 
         kind                       planned   is_result   loop_ended
         PERIODIC                   no        no          no
@@ -36,11 +37,17 @@ class Part(StoredPart, frozen=True, kw_only=True):
         RESULT                     yes       yes         no
         RESULT_NEEDING_LAST_STEP   no        yes         yes
 
+    A script may run several *trainings* in sequence, such as pretraining and fine-tuning.
+
     Attributes:
+        step: The number of completed steps.
+        snapshot: The ID that all parts of this snapshot share.
         shard_table_size: The bytes of the table that follows the description; see `shard_table.py`.
-        shard_paths_digest: Covers the paths in that table. Older checkpoints lack it.
-        first_shard_digest: Covers the sharded parameters, if this rank has their first shards.
-        previous: The snapshot that the ranks had last written or resumed from.
+        shard_table_digest: A hash of those bytes.
+        shard_paths_digest: A hash of the tensor paths in that table. Older checkpoints lack it.
+        first_shard_digest: A hash of the sharded parameters, if this rank has their first shards.
+        previous: The snapshot that the ranks had last written or resumed from, if any.
+        seconds_since_previous: Estimates the time that repeating the steps since then would take.
         inside_accumulation: A rank had gradients that its optimizer had not applied yet.
         planned: Whether a restart must prefer this snapshot to the previous one, as after a stop.
         loop_ended: An outermost loop had ended, and a restart should repeat its last iteration.
@@ -130,7 +137,8 @@ class PartCopy(msgspec.Struct, frozen=True, kw_only=True):
     """A copy of one rank's part of a snapshot in the memory of a node.
 
     Attributes:
-        address: Where the node's agent serves it.
+        name: The name under which the node's agent holds the file.
+        address: Where that agent serves the file.
         last_step: The last step that the rank completed while this was its latest snapshot.
         has_digests: Whether its journal has digests, which are too large to send to all ranks.
     """
@@ -151,7 +159,7 @@ class RankSlice(NamedTuple):
 
 
 def slices_by_segment(parts: Sequence[Part]) -> dict[int, list[RankSlice]]:
-    """Return the slices of each segment in ascending order."""
+    """Return the slices of each segment in ascending order, given the parts in rank order."""
     segments: dict[int, list[RankSlice]] = collections.defaultdict(list)
     for part in parts:
         for stored_slice in part.slices:
@@ -162,7 +170,8 @@ def slices_by_segment(parts: Sequence[Part]) -> dict[int, list[RankSlice]]:
 def complete_snapshots(copies: Iterable[PartCopy]) -> dict[SnapshotId, list[PartCopy]]:
     """Return one copy of each part in rank order, for the snapshots that have all their parts."""
     by_snapshot: dict[SnapshotId, dict[int, PartCopy]] = collections.defaultdict(dict)
-    # The original has more digests than its replica.
+    # The copy with the highest `last_step` wins. Only the original records the steps after the
+    # snapshot, so it has more digests than its replica.
     for copy in sorted(copies, key=lambda copy: copy.last_step):
         by_snapshot[copy.part.snapshot][copy.part.rank] = copy
 
@@ -181,6 +190,7 @@ def assign_writers(copies: Iterable[PartCopy]) -> dict[int, str]:
 
     writers: dict[int, str] = {}
     load: collections.Counter[str] = collections.Counter()
+    # The parts with the fewest copies are assigned first, because they have the fewest choices.
     for rank in sorted(holders, key=lambda rank: (len(holders[rank]), rank)):
         writers[rank] = min(holders[rank], key=lambda node: (load[node], node))
         load[writers[rank]] += 1
@@ -201,12 +211,18 @@ def choose(
     * The latest snapshot was taken after the loop ended. The last iteration must run again, because
       the code after the loop may use its variables.
     * No weight hashes were recorded after the latest snapshot, so the resumed run could not be
-      verified, and the steps between the two snapshots are cheap to repeat. With
-      ``fixed_interval``, at most one step is repeated for this purpose. This does not apply to a
-      rollback, which has announced its step.
+      verified, and the steps between the two snapshots are cheap to repeat.
 
     Neither case applies if the latest snapshot was ``planned``, or if one of the two snapshots was
     taken at another world size than the current one.
+
+    Args:
+        complete: The result of :func:`complete_snapshots`, which must not be empty.
+        world_size: The current number of ranks.
+        fixed_interval: Whether the user has set the snapshot interval in steps. At most one step
+            is then repeated for verification.
+        is_rollback: Whether the restart follows a numerical fault. No step is then repeated for
+            verification, because the step to resume from has already been announced.
     """
     latest = complete[max(complete)]
     part = latest[0].part

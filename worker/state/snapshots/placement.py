@@ -36,7 +36,7 @@ class Demand(NamedTuple):
     """One rank's input to the placement. Sizes are in bytes."""
 
     size: int  # Its part of one snapshot.
-    leaving: bool
+    leaving: bool  # Whether its node is about to leave the job.
     budget: int  # The memory that all snapshots on its node may take.
 
     def is_close_to(self, other: Demand) -> bool:
@@ -51,9 +51,9 @@ class NodeDemand:
 
     name: str
     size: int  # Its ranks' parts of one snapshot.
-    budget: int
+    budget: int  # The memory that its own snapshots and the replicas that it holds may take.
     location: tuple[str, ...] = ()  # Its region, zone and rack.
-    leaving: bool = False
+    leaving: bool = False  # Whether it is about to leave the job.
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -71,6 +71,9 @@ def place_replicas(
     nodes: Sequence[NodeDemand], *, own_copies: int = MAX_COPIES_PER_PART
 ) -> Placement:
     """Return the safest placement that fits into the nodes' budgets, or else the balanced one.
+
+    The balanced placement may exceed a budget too, so the caller must check ``needed_bytes``. Each
+    rank computes the placement independently, so the result must be deterministic.
 
     Args:
         nodes: The nodes in rank order.
@@ -122,7 +125,7 @@ def _separate(
 ) -> dict[NodeDemand, NodeDemand]:
     """Move each replica that is in its node's location to the least loaded node outside it.
 
-    Only the first ``depth`` labels of a location count.
+    Only the first ``depth`` labels of a location count. They must not be equal on all nodes.
     """
     holders = {
         node: holder
@@ -134,6 +137,7 @@ def _separate(
     # Only a location with more than half of the nodes is opposite to itself, so there is at most
     # one.
     crowded = {node.location[:depth] for node in remaining}
+    # A heap of the possible holders, with the fewest replicas first. The index breaks ties.
     outside = [
         (replica_counts[node.name], index, node)
         for index, node in enumerate(opposite)
@@ -152,7 +156,9 @@ def _avoid_leaving(
 ) -> Placement:
     """Move the replicas whose holders are leaving to nodes that stay.
 
-    The ranks stop after this snapshot, so a moved replica needs only one copy.
+    The ranks stop after this snapshot, so a moved replica needs only one copy. Its previous holder
+    is still charged for it, because that node keeps the older copies until it leaves. If no node
+    has enough memory, the replica is omitted.
     """
     needed_bytes = dict(initial_bytes)
     holder_names = {
@@ -178,6 +184,7 @@ def _avoid_leaving(
         remote = [choice for choice in choices if choice.location != node.location]
         holder = min(remote or choices, key=memory_load)
         holder_names[node.name] = holder.name
+        # The holder's load changes, so it is inserted again to keep the list sorted.
         staying[holder.location].remove(holder)
         needed_bytes[holder.name] += node.size
         bisect.insort(staying[holder.location], holder, key=memory_load)
