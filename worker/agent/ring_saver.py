@@ -91,7 +91,7 @@ class RingSaver(Saver):
             terms=terms,
             generation=world.generation,
             restored=self._saved.restored,
-            done=self._saved.script_loaded_step,
+            script_loaded_step=self._saved.script_loaded_step,
             event_log=self._event_log(),
             after_failure=after_failure,
         )

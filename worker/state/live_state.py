@@ -39,6 +39,12 @@ class LiveState:
     early, as by ``break``. That state is saved later, when the script may have changed the tensors.
 
     Args:
+        group: The ranks.
+        steps: Provides the current step, and detects failed collectives.
+        guard: Scans the tensors for faults such as NaN. To *roll back*, it ends this process, and
+            the ranks restart from the latest good snapshot.
+        labels: The values that identify the training. Each capture removes those that changed.
+        optimizer_steps: Identifies *stale* gradients, which an optimizer has already applied.
         is_new_run: Whether no earlier attempt has completed a step. Advice about stale gradients
             is printed only once for each run.
 
@@ -86,29 +92,36 @@ class LiveState:
         return RankState(dataclasses.replace(captured, checksums=computed), position)
 
     def copy(self, locate: Locate, *, on_all_ranks: bool) -> RankState:
-        """Return a copy in host memory. This is collective only if ``on_all_ranks``.
+        """Return a copy of the state in host memory.
 
-        With ``on_all_ranks``, the caller must then call ``NumericalGuard.roll_back_if_faulty``.
-        Without it, a non-finite value on this rank causes a rollback, and this does not return.
+        The copy is not validated across ranks, because it can fail on one rank alone. Before it is
+        saved, all ranks must call ``NumericalGuard.roll_back_if_faulty``.
+
+        Args:
+            locate: Returns the position of the loops.
+            on_all_ranks: Whether all ranks are known to make this call, so that it may run
+                collectives. If not, a non-finite value on this rank causes a rollback immediately.
+
+        Raises:
+            MemoryError: If the node has too little memory for the copy.
         """
-        self._steps.check_collectives()  # The copy would wait for a failed collective.
-        self._guard.scan_tensors(cached_checksums={})  # The state has not been captured yet.
-        if not on_all_ranks:
-            # The loop may have been left within a step, which has not been counted.
-            unfinished_step = self._steps.launched + 1
-            self._guard.roll_back_if_locally_faulty(unfinished_step)
-
-        if on_all_ranks or self._group.size == 1:
-            live = self._capture(locate)
-        else:
-            # After an exception on one rank, a collective would hang, or would be paired with one
-            # of a training step.
-            with torch_internals.rejecting_collectives(_COLLECTIVE_AFTER_BREAK):
-                live = self._capture(locate)
-
+        self._steps.check_collectives()  # Reading a tensor would hang after a failed collective.
+        self._guard.scan_tensors(cached_checksums={})  # No checksums exist that it could reuse.
+        live = self._capture(locate) if on_all_ranks else self._capture_alone(locate)
         state = copy_to_host(live)
-        self._steps.check_collectives()
+        self._steps.check_collectives()  # A failure during the copy may have left wrong values.
         return state
+
+    def _capture_alone(self, locate: Locate) -> RankState:
+        """Check and capture the scanned state, while the other ranks may still be training."""
+        # The loop may have been left within a step, which has not been counted.
+        unfinished_step = self._steps.launched + 1
+        self._guard.roll_back_if_locally_faulty(unfinished_step)
+        if self._group.size == 1:
+            return self._capture(locate)
+        # A collective would hang, or would be paired with one of another rank's training step.
+        with torch_internals.rejecting_collectives(_COLLECTIVE_AFTER_BREAK):
+            return self._capture(locate)
 
     def report_unsaved_parameters(self, captured: CapturedState) -> None:
         """Warn on rank 0 about trained parameters that are missing from a captured state."""
@@ -118,6 +131,7 @@ class LiveState:
             self._group.report(warning)
 
     def _capture(self, locate: Locate) -> RankState:
+        """Update the labels, and serialize the items without copying their tensors."""
         position, loop_values = locate()
         self._labels.discard_changed(label_candidates(self._items))
         captured = capture(self._items, {**self._items.values, LOOP_STATE_KEY: loop_values})

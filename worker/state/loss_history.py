@@ -53,13 +53,17 @@ class LossHistory(msgspec.Struct, frozen=True, kw_only=True):
     """The state of the detector. Its size is bounded, and it is saved with each snapshot."""
 
     first_step: int = 0  # The step at which the current training started.
-    latest_step: int | None = None
+    latest_step: int | None = None  # The step of the latest loss, or None before the first one.
     window: tuple[float, ...] = ()  # The latest losses before `pending`.
     scale: float = 0.0  # The median magnitude of the losses during the warmup.
+    # The point to roll back to after a spike. The first loss of the warmup sets it.
     last_normal: Loss | None = None
-    # The losses that have not entered the window. Between calls, they are all outliers.
+    # The losses that have not entered the window. Between calls, they are all outliers, which is
+    # the name that existing checkpoints store.
     pending: tuple[Loss, ...] = msgspec.field(default=(), name="outliers")
-    since_spike: int | None = None  # The number of losses since the latest spike of the training.
+    # The losses that have entered the window since outliers last formed a spike, including those
+    # outliers. It is None until this training has a spike, which is then `spikes[-1]`.
+    since_spike: int | None = None
     spikes: tuple[LossSpike, ...] = ()  # Oldest first.
 
 
@@ -111,12 +115,20 @@ def observe(history: LossHistory, loss: Loss) -> LossHistory:
     clamped = max(-_MAX_MAGNITUDE, min(loss.value, _MAX_MAGNITUDE))
     loss = Loss(loss.step, clamped)
     history = replace(history, latest_step=loss.step, pending=(*history.pending, loss))
-    window = history.window
-    if len(window) < _MIN_VALUES or loss.step - history.first_step < _WARMUP_STEPS:
-        scale = statistics.median(map(abs, (*window, loss.value)))
-        return _extend_window(replace(history, last_normal=loss, scale=scale))
+    if len(history.window) < _MIN_VALUES or loss.step - history.first_step < _WARMUP_STEPS:
+        return _warm_up(history, loss)
+    return _classify(history, loss)
 
-    thresholds = _thresholds(window, history.scale)
+
+def _warm_up(history: LossHistory, loss: Loss) -> LossHistory:
+    """Accept the latest pending loss as normal, and update the scale."""
+    scale = statistics.median(map(abs, (*history.window, loss.value)))
+    return _extend_window(replace(history, last_normal=loss, scale=scale))
+
+
+def _classify(history: LossHistory, loss: Loss) -> LossHistory:
+    """Compare the latest pending loss with the window, and record a spike or a recovery."""
+    thresholds = _thresholds(history.window, history.scale)
     if loss.value <= thresholds.normal:
         history = replace(history, last_normal=loss)
     if loss.value <= thresholds.outlier:

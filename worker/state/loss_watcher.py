@@ -30,6 +30,9 @@ class LossWatcher:
     :meth:`select`. Each report runs on a background thread, because it lists the checkpoints, and
     waits for the previous report so that the agent receives them in order.
 
+    The reporting threads thus run one at a time. They receive immutable spikes, and write only
+    ``_found_checkpoints``. All other mutable attributes belong to the training thread.
+
     Args:
         agent: The socket to the agent, which receives the reports.
         run: The ID of the run.
@@ -93,24 +96,32 @@ class LossWatcher:
         self._history = start_training(self._history, step)
 
     def restore(self, saved: LossHistory | None) -> None:
-        """Continue with the history that a snapshot or checkpoint contains."""
+        """Continue with the history of a snapshot or checkpoint, or an empty one if it has none."""
         self._history = LossHistory() if saved is None else saved
 
     def history_to_save(self) -> LossHistory | None:
-        """Return the history for this rank's part of a snapshot, if any."""
+        """Return the history for a snapshot, or None if another rank saves its history.
+
+        This does not wait for a report in progress. Until that report has found a checkpoint, a
+        spike is saved with the step of its last normal loss, and retention keeps the latest
+        checkpoint up to that step.
+        """
         if not self._is_selected:
             return None
         spikes = tuple(self._with_found_checkpoint(spike) for spike in self._history.spikes)
         return replace(self._history, spikes=spikes)
 
     def flush(self) -> None:
-        """Wait briefly until the agent has the latest report."""
+        """Wait for at most ``LISTING_TIMEOUT`` seconds until the latest report has been sent."""
         if self._latest_report is not None:
             wait([self._latest_report], LISTING_TIMEOUT)
 
     def _with_found_checkpoint(self, spike: LossSpike) -> LossSpike:
-        # Retention must keep the checkpoint that the alert has named, even if a later one is
-        # committed afterward.
+        """Set a spike's rollback step to the checkpoint that was reported for it, if any.
+
+        For example, the loss was normal at step 105, and the report named checkpoint 50 while
+        checkpoint 100 was still being written. Retention must then keep checkpoint 50.
+        """
         return replace(spike, good_step=self._found_checkpoints.get(spike.step, spike.good_step))
 
     def _report_changes(self) -> None:
@@ -122,6 +133,7 @@ class LossWatcher:
         self._latest_report = in_background(lambda: self._send(spikes, after=previous))
 
     def _send(self, spikes: Sequence[LossSpike], *, after: Future[None] | None) -> None:
+        """Find each spike's checkpoint and notify the agent. This runs on a reporting thread."""
         if after is not None:
             wait([after])
         with_earlier_results = [self._with_found_checkpoint(spike) for spike in spikes]
@@ -130,7 +142,7 @@ class LossWatcher:
             spike.step: spike.good_step for spike in located if spike.has_checkpoint
         }
         event = LossSpikesChanged(self._run, located)
-        with suppress(OSError):
+        with suppress(OSError):  # If the agent has exited, the report has no recipient.
             agent_channel.send(self._agent, agent_channel.SpikesChanged(event))
 
     def _locate(self, spike: LossSpike) -> LossSpike:
@@ -142,7 +154,7 @@ class LossWatcher:
         try:
             step = self._find_checkpoint(spike.good_step)
         except (ReknitError, OSError):
-            return spike
+            return spike  # `has_checkpoint` remains None, which the report shows as unknown.
         if step is None:
             return replace(spike, has_checkpoint=False)
         return replace(spike, has_checkpoint=True, good_step=step)

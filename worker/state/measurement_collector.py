@@ -5,28 +5,15 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 
-from reknit.config.child_process_env import WorkerContext
-
-from .accumulation import declared_batch
-from .agent_inbox import AgentInbox
-from .batch_watcher import BatchWatcher
 from .checkpoints.rank_checkpoints import Checkpoints
 from .ddp.bucket_order import BucketOrders
-from .ddp.reduction_servers import RankServers
 from .declared.items import Items
-from .declared.optimizer_steps import OptimizerSteps
 from .group import Group
-from .keep_best import KeepBest
 from .live_state import LiveState
 from .loss_watcher import LossWatcher
+from .measurement_readers import Readers
 from .measurements import Measurements, ResizeWindow, pack, unpack
-from .numerics.guard import NumericalGuard
-from .snapshots.replicated import ReplicatedSnapshots
-from .snapshotter import RankSnapshotter
 from .step_tracker import StepTracker
-from .stop_handshake import StopHandshake
-from .verification.resume_check import ResumeCheck
-from .verification.step_recorder import StepRecorder
 
 
 class MeasurementCollector:
@@ -36,9 +23,18 @@ class MeasurementCollector:
     Their local views differ: for example, only one node may have received a stop request. The
     all-reduce gives every rank the same ``Measurements``, so all ranks make the same decision.
 
-    ``RankComponents`` owns the arguments of the constructor. It passes getters for the objects that
-    it replaces when a training starts. All public methods except :meth:`set_resize_window` are
-    collective.
+    All public methods except :meth:`set_resize_window` are collective. They raise ``UsageError`` on
+    all ranks if the ranks are at different steps.
+
+    Args:
+        group: The ranks.
+        steps: Counts and times this rank's steps.
+        readers: Read the measurements of the other components.
+        bucket_orders: Prepares DDP's gradient buckets for a snapshot.
+        checkpoints: Is notified that an earlier loop's checkpoint is no longer the job's result.
+        live_state: Receives whether any rank is accumulating gradients.
+        losses: Receives which rank reports the loss spikes.
+        get_items: Returns the objects that the script has declared for the current training.
     """
 
     def __init__(
@@ -46,144 +42,100 @@ class MeasurementCollector:
         *,
         group: Group,
         steps: StepTracker,
-        optimizer_steps: OptimizerSteps,
+        readers: Readers,
         bucket_orders: BucketOrders,
-        keep_best: KeepBest,
-        memory: ReplicatedSnapshots,
         checkpoints: Checkpoints,
-        snapshotter: RankSnapshotter,
-        losses: LossWatcher,
-        resume_check: ResumeCheck,
-        step_recorder: StepRecorder,
-        guard: NumericalGuard,
         live_state: LiveState,
-        inbox: AgentInbox,
-        stop_handshake: StopHandshake,
-        context: WorkerContext,
+        losses: LossWatcher,
         get_items: Callable[[], Items],
-        get_batches: Callable[[], BatchWatcher],
-        get_servers: Callable[[], RankServers | None],
     ) -> None:
         self._group = group
         self._steps = steps
-        self._optimizer_steps = optimizer_steps
+        self._readers = readers
         self._bucket_orders = bucket_orders
-        self._keep_best = keep_best
-        self._memory = memory
         self._checkpoints = checkpoints
-        self._snapshotter = snapshotter
-        self._losses = losses
-        self._resume_check = resume_check
-        self._step_recorder = step_recorder
-        self._guard = guard
         self._live_state = live_state
-        self._inbox = inbox
-        self._stop_handshake = stop_handshake
-        self._context = context
+        self._losses = losses
         self._get_items = get_items
-        self._get_batches = get_batches
-        self._get_servers = get_servers
         self._resize_window: Callable[[], ResizeWindow] = lambda: ResizeWindow.ALWAYS
-
-    @property
-    def _step(self) -> int:
-        return self._steps.launched
 
     def set_resize_window(self, window: Callable[[], ResizeWindow]) -> None:
         """Register the function that returns when this rank's open loops allow a resize."""
         self._resize_window = window
 
     def measure_at_boundary(self, *, resumable: bool) -> Measurements:
-        """Measure at a point inside a loop, where the ranks may take a snapshot."""
+        """Prepare for a possible snapshot inside a loop, and call :meth:`poll_and_measure`.
+
+        ``resumable`` is whether a restarted script could return to this position of its loops.
+        """
         self._checkpoints.continue_training()
-        # This is collective, so it must not be skipped.
-        postpone = self._bucket_orders.rebuild_or_postpone()
+        # This is collective, so it must run even if `resumable` already postpones the snapshot.
+        awaits_buckets = self._bucket_orders.rebuild_or_postpone()
         return self.poll_and_measure(
-            postpone=postpone or not resumable,
+            postpone=awaits_buckets or not resumable,
             has_unreduced_gradients=self._get_items().has_unreduced_gradients(),
         )
 
     def measure_at_end(self) -> Measurements:
-        """Measure after the last step of a training."""
+        """Wait for the last step of a training to complete, and call :meth:`poll_and_measure`."""
         self._steps.queue.wait_for_current_stream()
         self._checkpoints.continue_training()
+        # No regular snapshot follows, because the caller saves the final state unconditionally.
         return self.poll_and_measure(postpone=True)
 
     def poll_and_measure(
         self, *, postpone: bool, has_unreduced_gradients: bool = False
     ) -> Measurements:
-        """Handle the agent's messages, and return the combination of all ranks' measurements.
+        """Update the components, and return the combination of all ranks' measurements.
+
+        The phases must run in this order:
+
+        1. Wait for the device.
+        2. Receive the agent's messages, including any that arrived during that wait, and record
+           the latest optimizer steps.
+        3. Read the local measurements, and all-reduce them.
+        4. Pass the result to the components that need it for a snapshot at this point.
 
         Args:
             postpone: Whether this rank cannot take a regular snapshot at this point.
             has_unreduced_gradients: Whether Accelerate, DeepSpeed or FSDP2 is in the middle of a
                 gradient accumulation, which also postpones the snapshot.
         """
-        self._steps.queue.use(self._get_items().device())
-        # A stop would have to wait for all queued steps. One of them remains, so that the device
-        # stays busy.
-        self._steps.queue.wait(remaining=1)
-        self._poll_agent()
+        items = self._get_items()
+        self._limit_queued_steps(items)
 
-        local = self._measure_rank(
-            postpone=postpone, has_unreduced_gradients=has_unreduced_gradients
-        )
-        measured = unpack(self._group.maximum(pack(local)))
-        self._live_state.record_accumulation(on_any_rank=measured.accumulating)
-        self._losses.select(measured.loss_priority)
-        measured.check_steps_are_equal()
-        return measured
-
-    def _poll_agent(self) -> None:
-        self._inbox.poll()
-        servers = self._get_servers()
-        for change in self._inbox.take_server_changes():
-            if servers is not None:
-                servers.pool.on_event(change.event)
-        # The script may have replaced the SIGTERM handler.
-        self._stop_handshake.announce(looping=True)
-
-    def _measure_rank(self, *, postpone: bool, has_unreduced_gradients: bool) -> Measurements:
-        servers = self._get_servers()
+        self._readers.requests.exchange_messages()
         now = time.monotonic()
-        updates = self._optimizer_steps
-        accumulating = has_unreduced_gradients
-        if not accumulating:
-            updates.observe(self._get_items(), self._step)
-            accumulating = updates.is_accumulating(self._get_items(), self._step)
-        expected_interval = self._get_batches().expected_iterations() if accumulating else 1
-        has_node_range = self._context.min_nodes < self._context.max_nodes
-        is_elastic = has_node_range or declared_batch() is not None
+        if has_unreduced_gradients:
+            accumulating = True
+        else:
+            accumulating = self._readers.accumulation.observe_optimizers(
+                items, self._steps.launched
+            )
+
+        progress = self._measure_progress(now, postpone=postpone or has_unreduced_gradients)
+        local = self._readers.read(progress, now, accumulating=accumulating)
+        combined = unpack(self._group.maximum(pack(local)))
+
+        self._live_state.record_accumulation(on_any_rank=combined.accumulating)
+        self._losses.select(combined.loss_priority)
+        combined.check_steps_are_equal()
+        return combined
+
+    def _limit_queued_steps(self, items: Items) -> None:
+        """Wait for the device, because a stop would have to wait for all steps in its queue."""
+        self._steps.use_device(items.device())
+        self._steps.queue.wait(remaining=1)  # The remaining step keeps the device busy.
+
+    def _measure_progress(self, now: float, *, postpone: bool) -> Measurements:
+        """Return measurements with only the position and the speed of this rank's loops."""
         return Measurements(
-            step=self._step,
-            lowest_step=self._step,
-            must_postpone_save=postpone or has_unreduced_gradients,
-            stop_requested=self._inbox.stop is not None,
-            writing=self._checkpoints.is_writing(),
+            # The all-reduce yields the maximum of `step` and the minimum of `lowest_step`, which
+            # reveals ranks that are at different steps.
+            step=self._steps.launched,
+            lowest_step=self._steps.launched,
             step_seconds=self._steps.seconds_per_step(now),
-            snapshot_seconds=self._snapshotter.expected_seconds + self._memory.replication_seconds,
-            digest_seconds=self._step_recorder.seconds,
-            since_snapshot=now - self._snapshotter.last_snapshot.time,
-            since_checkpoint=now - self._snapshotter.last_checkpoint.time,
-            servers_changed=servers is not None and servers.is_outdated,
-            requested_step=self._inbox.requested_step,
-            signaled=self._stop_handshake.sigterm.is_pending,
-            resume_mismatch=self._resume_check.has_mismatch(),
-            is_snapshot_pinned=self._resume_check.is_testing
-            or self._guard.is_replaying(self._step),
-            non_finite_loss=self._guard.needs_early_check(),
-            loss_priority=self._losses.priority,
-            evaluated=self._keep_best.is_pending,
-            evaluated_on_all=self._keep_best.is_pending,
-            saver_running=self._inbox.saver == "running",
-            saver_succeeded=self._inbox.saver == "succeeded",
             has_accelerator=self._steps.queue.device is not None,
-            accumulating=accumulating,
-            update_step=updates.update_step,
-            update_interval=max(updates.longest_interval, expected_interval),
-            may_resize=is_elastic and self._snapshotter.intervals.in_memory,
-            incomplete_update=self._get_batches().meter.is_unconfirmed,
-            stop_timeout=self._stop_handshake.accumulation_timeout(now),
+            must_postpone_save=postpone,
             resize_window=self._resize_window(),
-            resize_deferred=self._inbox.is_resize_deferred,
         )

@@ -27,23 +27,26 @@ class Measurements:
 
     The combination has the maximum of each field, so a flag is set if any rank sets it. Only
     ``lowest_step``, ``stop_timeout`` and ``evaluated_on_all`` have the minimum.
+
+    All ranks receive the same combination, so only the combination may decide whether a collective
+    runs. Each field is sent as a float, and must therefore be a bool, int, float or ``IntEnum``.
     """
 
-    # Progress.
+    # Progress. A rank puts its number of steps into both fields, which yields their range.
     step: int = 0
     lowest_step: int = 0
 
     # Timings, in seconds.
-    step_seconds: float = 0.0
-    snapshot_seconds: float = 0.0  # See `has_snapshot`.
-    digest_seconds: float = 0.0
+    step_seconds: float = 0.0  # To run one step.
+    snapshot_seconds: float = 0.0  # To take and replicate a snapshot, or 0 before the first one.
+    digest_seconds: float = 0.0  # To hash the weights, with which a resume is verified.
     since_snapshot: float = 0.0
     since_checkpoint: float = 0.0
 
-    # Obstacles to a save. `schedule.plan` gives an example of each.
-    must_postpone_save: bool = False
-    is_snapshot_pinned: bool = False
-    incomplete_update: bool = False
+    # Obstacles to a save.
+    must_postpone_save: bool = False  # The script could not resume from this point.
+    is_snapshot_pinned: bool = False  # A check may have to restart from the latest snapshot.
+    incomplete_update: bool = False  # An optimizer step may have had too few samples.
 
     # Stops.
     stop_requested: bool = False  # By the agent.
@@ -56,7 +59,7 @@ class Measurements:
     writing: bool = False  # A checkpoint is being written or committed.
     requested_step: int = 0  # A user has requested a checkpoint of at least this step.
     evaluated: bool = False  # The metric of `--keep-best` was logged for the current state.
-    evaluated_on_all: bool = False
+    evaluated_on_all: bool = False  # The same flag, but combined so that all ranks must set it.
 
     # Gradient accumulation.
     accumulating: bool = False  # An optimizer has not applied its gradients yet.
@@ -72,8 +75,8 @@ class Measurements:
     # Checks of the results.
     resume_mismatch: bool = False  # A repeated step has given a different result.
     non_finite_loss: bool = False  # The state must be checked before the next snapshot.
-    loss_priority: int = 0  # See `LossWatcher.priority`.
-    has_accelerator: bool = False
+    loss_priority: int = 0  # The rank with the highest value reports the loss spikes.
+    has_accelerator: bool = False  # The steps run asynchronously on a device such as a GPU.
 
     @property
     def has_snapshot(self) -> bool:

@@ -10,7 +10,14 @@ from reknit.worker.process import agent_channel, step_counter
 
 
 class Milestones:
-    """Sends the milestones of one attempt to the agent. The first is the end of the setup.
+    """Sends the milestones of one *attempt*, which is one start of the ranks, to the agent.
+
+    For example, if the ranks fail after step 95 and resume from step 90, the next attempt sends:
+
+    1. ``setup`` from :meth:`setup_completed`.
+    2. ``restore`` from :meth:`restored`, at step 90.
+    3. ``first_step`` from :meth:`step_completed`, at step 91.
+    4. ``repeated_steps`` from :meth:`step_completed`, at step 95.
 
     Args:
         agent: The socket to the agent, or None on the ranks that do not report.
@@ -30,11 +37,14 @@ class Milestones:
         """The highest number of steps that an earlier attempt has completed."""
         self.workload: Workload | None = None
         """The workload, which the loops set before they count the first step."""
-        self._restored_step: int | None = None
+        self._restored_step: int | None = None  # None until `restored` is called.
+
+    def setup_completed(self) -> None:
+        """Report that the script has finished its setup, before any state is restored."""
         self._send("setup", step=0)
 
     def set_reached(self, step: int) -> None:
-        """Correct the highest step that the run had completed before this attempt."""
+        """Correct :attr:`reached`, as after a rollback. Call this before :meth:`restored`."""
         self.reached = step
 
     def restored(self, step: int) -> None:
@@ -62,5 +72,5 @@ class Milestones:
             saving_seconds=step_counter.read(self._counter).saving_before,
             workload=self.workload,
         )
-        with suppress(OSError):
+        with suppress(OSError):  # A lost timing report must not interrupt the training.
             agent_channel.send(self._agent, agent_channel.MilestonePassed(event))

@@ -18,7 +18,15 @@ _HIGHEST_MAX_TRAININGS = 500
 class Options:
     """The arguments of ``State`` that are not items.
 
-    The constructor raises ``UsageError`` if one is invalid.
+    Attributes:
+        snapshot_every: The steps between two snapshots, or None to derive them from their cost.
+        on_resize: Called with the old and the new world size after a resume at another size.
+        skip_restore_check: The names of the items that are not read back after a restore.
+        max_trainings: The most outermost loops or calls of a Trainer that the script may run. Each
+            of them keeps a checkpoint.
+
+    Raises:
+        UsageError: If ``snapshot_every`` or ``max_trainings`` is not an integer in its range.
     """
 
     snapshot_every: int | None = None
@@ -45,4 +53,4 @@ class Options:
 
 
 def _is_positive_integer(value: object) -> bool:
-    return type(value) is int and value > 0
+    return type(value) is int and value > 0  # `isinstance` would accept True.

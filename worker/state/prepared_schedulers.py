@@ -40,7 +40,11 @@ _UNVERIFIED = (
 def restrict_world_size(items: Items, saved: SavedState | None, group: Group) -> None:
     """Restrict a job with a declared global batch to its size if a scheduler is not convertible.
 
-    This ends the attempt if such a state was saved at another size.
+    A script declares its global batch with ``reknit.accumulation_steps``. Every resize then needs a
+    conversion, so the restriction can be reported before a resize is attempted.
+
+    ``saved`` is the state to restore, or None for a new training. If the restriction applies and
+    that state has another world size, this ends the attempt.
     """
     if declared_batch() is None:
         return
@@ -52,13 +56,15 @@ def restrict_world_size(items: Items, saved: SavedState | None, group: Group) ->
 def resize(items: Items, saved: SavedState, group: Group, *, has_same_iterations: bool) -> None:
     """Convert the restored schedulers, or end the attempt if that would change a learning rate.
 
+    Call this once on each rank, after ``saved`` has been restored at a different world size.
     ``has_same_iterations`` is true if an iteration has as many samples across all ranks as before
     the resize.
     """
     schedulers = _schedulers(items)
     if not schedulers:
         return
-    if not has_same_iterations and not _adapts_accumulation(items, saved):
+    keeps_global_batch = has_same_iterations or _adapts_accumulation(items, saved)
+    if not keeps_global_batch:
         # The batch follows the world size, so the schedulers still advance in proportion to the
         # samples.
         return

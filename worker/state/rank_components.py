@@ -27,6 +27,7 @@ from .keep_best import KeepBest
 from .live_state import LiveState
 from .loss_watcher import LossWatcher
 from .measurement_collector import MeasurementCollector
+from .measurement_readers import AccumulationReader, CheckReader, Readers, RequestReader, SaveReader
 from .milestones import Milestones
 from .numerics.guard import NumericalGuard
 from .result_saver import ResultSaver
@@ -50,6 +51,12 @@ class RankComponents:
     earlier ones: the counters, the storage, the checks, the stop handling, the objects that start a
     training and take its snapshots, and finally those that run the coordination points.
 
+    All ranks must keep this order, because several components communicate in their constructors.
+    Add a new component to the first layer in which its arguments exist.
+
+    Only ``items``, ``batches`` and ``servers`` are ever replaced. A component that needs one of
+    them must either receive a getter, or be updated in :meth:`switch_items`.
+
     Args:
         agent: The socket to the agent.
         is_trainer: Whether a Trainer runs the script's first training.
@@ -60,8 +67,10 @@ class RankComponents:
         self.context = from_env(WORKER, WorkerContext)
         # The items of the current training, which are empty between trainings.
         self.items = Items({})
+        # The reduction servers, if the job has any and `connect_servers` has been called.
         self.servers: RankServers | None = None
         self.group = Group()
+        # The callback uses later layers, which is safe because no step runs during construction.
         self.steps = StepTracker(self._on_step_completed)
         self.trainings = Trainings(self.group, self.context)
         self.optimizer_steps = OptimizerSteps()
@@ -69,7 +78,13 @@ class RankComponents:
         self.bucket_orders = BucketOrders(self.items, self.group.report)
         self.keep_best = KeepBest(self.context.keep_best, self.group)
 
-        self.attached = self._attach_and_apply_history(is_trainer=is_trainer)
+        reply = agent_channel.attach(agent, self.steps.counter.descriptor)
+        self.milestones = self._create_milestones(reply)
+        # Requests to roll back or to skip steps change what the agent has replied about the run.
+        requests = HistoryRequests(self.group, agent, reply, self.context, is_trainer=is_trainer)
+        self.attached = requests.apply()
+        self.milestones.set_reached(self.attached.reached_step)
+
         self._init_storage()
         self._init_checks()
         self._init_stopping()
@@ -93,19 +108,12 @@ class RankComponents:
         """Connect the hooks to the job's reduction servers, if it has any."""
         self.servers = connect_servers(hooks, self.context, self.group, self.agent, self.attached)
 
-    def _attach_and_apply_history(self, *, is_trainer: bool) -> agent_channel.Attached:
-        """Register with the agent, create ``milestones``, and apply rollbacks and skipped steps."""
-        descriptor = self.steps.counter.descriptor
-        attached = agent_channel.attach(self.agent, descriptor)
+    def _create_milestones(self, reply: agent_channel.Attached) -> Milestones:
+        """Create the reporter of the restart's phases, and report the end of the setup."""
         reporter = self.agent if self.group.rank == 0 else None
-        self.milestones = Milestones(reporter, attached, self.context.run, descriptor)
-
-        requests = HistoryRequests(
-            self.group, self.agent, attached, self.context, is_trainer=is_trainer
-        )
-        attached = requests.apply()
-        self.milestones.set_reached(attached.reached_step)
-        return attached
+        milestones = Milestones(reporter, reply, self.context.run, self.steps.counter.descriptor)
+        milestones.setup_completed()
+        return milestones
 
     def _init_storage(self) -> None:
         """Create the components that write and find snapshots and checkpoints."""
@@ -157,6 +165,7 @@ class RankComponents:
             self.agent,
             attached,
             confirm_reads=self.steps.check_collectives,
+            # This uses `final_save` of the next layer, but runs only once a training has started.
             before_rollback=self._prepare_rollback,
         )
         self.live_state = LiveState(
@@ -245,23 +254,12 @@ class RankComponents:
         self.collector = MeasurementCollector(
             group=self.group,
             steps=self.steps,
-            optimizer_steps=self.optimizer_steps,
+            readers=self._create_readers(),
             bucket_orders=self.bucket_orders,
-            keep_best=self.keep_best,
-            memory=self.memory,
             checkpoints=self.checkpoints,
-            snapshotter=self.snapshotter,
-            losses=self.losses,
-            resume_check=self.resume_check,
-            step_recorder=self.step_recorder,
-            guard=self.guard,
             live_state=self.live_state,
-            inbox=self.inbox,
-            stop_handshake=self.stop_handshake,
-            context=self.context,
+            losses=self.losses,
             get_items=lambda: self.items,
-            get_batches=lambda: self.batches,
-            get_servers=lambda: self.servers,
         )
         self.results = ResultSaver(
             group=self.group,
@@ -282,7 +280,33 @@ class RankComponents:
             get_items=lambda: self.items,
         )
 
+    def _create_readers(self) -> Readers:
+        return Readers(
+            saves=SaveReader(
+                snapshotter=self.snapshotter,
+                memory=self.memory,
+                checkpoints=self.checkpoints,
+                keep_best=self.keep_best,
+                has_node_range=self.context.min_nodes < self.context.max_nodes,
+            ),
+            requests=RequestReader(
+                inbox=self.inbox,
+                stop_handshake=self.stop_handshake,
+                get_servers=lambda: self.servers,
+            ),
+            checks=CheckReader(
+                resume_check=self.resume_check,
+                step_recorder=self.step_recorder,
+                guard=self.guard,
+                losses=self.losses,
+            ),
+            accumulation=AccumulationReader(
+                optimizer_steps=self.optimizer_steps, get_batches=lambda: self.batches
+            ),
+        )
+
     def _on_step_completed(self, step: int) -> None:
+        """Record a step that the device has completed, so that a restart knows how far it got."""
         self.milestones.step_completed(step)
         self.memory.record(step, digests=None)
 

@@ -1,4 +1,11 @@
-"""Reports that a saved state is valid only at its own world size. See docs/design/resizing.md."""
+"""Reports that a saved state is valid only at its own world size. See docs/design/resizing.md.
+
+The ranks report each restriction to their agents, and the job then avoids all other sizes. If the
+ranks already run at another size, the report *ends the attempt*: the call never returns, and the
+agent kills the rank. The job then restarts at the required size, waits for it, or fails.
+
+All ranks must make the same calls, but only :func:`report_snapshot` runs a collective.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +37,13 @@ _INSIDE_ACCUMULATION = (
 def require(world_size: int, reason: str, group: Group, *, source: str = _RESUME_SOURCE) -> None:
     """Restrict the job to one world size.
 
-    If the group has another size, this function ends the attempt.
+    If the group has another size, this function does not return.
+
+    Args:
+        world_size: The only usable size.
+        reason: The explanation that the user sees.
+        group: The current ranks.
+        source: The name of the restriction. It replaces an earlier one with the same name.
     """
     usable_sizes.report(source, UsableSizes((world_size,), reason), world_size=group.size)
 
@@ -43,7 +56,8 @@ def enforce_saved(saved: SavedState, items: Items, group: Group) -> None:
     if not saved.header.is_result:
         require(saved.world_size, _INSIDE_ACCUMULATION, group, source=_ACCUMULATION_SOURCE)
     elif saved.resized:
-        # Scripts usually discard these gradients, and no later snapshot could lift a restriction.
+        # This is the final state of a training, whose unapplied gradients scripts usually discard.
+        # A restriction would be permanent, because that training takes no further snapshot.
         group.report_once(
             f"warning: a training ended inside a gradient accumulation at step {saved.step}; if "
             "the script applies these gradients later, they are weighted for the previous world "
@@ -54,6 +68,8 @@ def enforce_saved(saved: SavedState, items: Items, group: Group) -> None:
 def report_snapshot(contents: PartContents, items: Items, group: Group) -> None:
     """Report the restrictions of a snapshot that is about to be written. This is collective."""
     part = contents.part
+    # The digests are equal if all ranks hold replicas or shards of one model. They differ between
+    # pipeline stages, for example.
     is_reshardable = group.are_equal_on_all([part.replicated_digest, part.first_shard_digest])
     _enforce_partitions(items, group.size, group, is_reshardable=is_reshardable)
     if part.inside_accumulation and not part.is_result:
@@ -71,7 +87,8 @@ def _enforce_partitions(
 ) -> None:
     """Require ``world_size`` if the state cannot be resharded.
 
-    The restriction stays, since a restart loads finished trainings too.
+    This restriction is never lifted. Even if the script continues with a model that can be
+    resharded, a restart first loads the final state of this one.
     """
     if items.engines():
         reason = "the state of a DeepSpeed engine cannot be resharded"

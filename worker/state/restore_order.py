@@ -1,6 +1,10 @@
-"""Chooses between the snapshots and the checkpoints of a run, in both modes.
+"""Chooses between the snapshots in memory and the checkpoints in storage when a run resumes.
 
-All functions are pure.
+Restart mode and ring mode share these pure functions. Two rules exclude a state:
+
+* A snapshot is *superseded* if a checkpoint is newer.
+* A snapshot or checkpoint is *abandoned* if the run has since returned to an earlier step. For
+  example, if generation 3 has restored step 50, then step 80 of generation 2 is abandoned.
 """
 
 from __future__ import annotations
@@ -17,7 +21,8 @@ from .snapshots.parts import Part, SnapshotId
 class RunPosition(NamedTuple):
     """A point in the history of a run.
 
-    The generation is compared first, because a restore can reduce the step.
+    The generation increases with each membership change or restart. It is compared first, because a
+    restore can reduce the step.
     """
 
     generation: int
@@ -43,16 +48,17 @@ def restore_order(
     restored: RunPosition | None = None,
     preferred: SnapshotId | None = None,
 ) -> list[Part]:
-    """Return the snapshots to try, in order.
+    """Return the snapshots to try: the preferred one, and then the rest from latest to earliest.
 
-    If none of them is intact, the run resumes from its checkpoints.
+    If the list is empty or none of them is intact, the run resumes from its checkpoints.
 
     Args:
         snapshots: One header of each complete snapshot.
         checkpoint: The run's latest checkpoint.
         restored: The run's latest restore, if it is known.
         preferred: An earlier snapshot that replaces the latest one, because the steps between them
-            should run again.
+            should run again. It may be older than the checkpoint, provided that the latest snapshot
+            is not.
     """
     if checkpoint is not None and _is_abandoned(checkpoint, restored):
         checkpoint = None

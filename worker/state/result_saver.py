@@ -40,7 +40,26 @@ class ResultSaver:
 
     Both saves are collective. The ranks cannot save at the ``break``, because the loop cannot
     distinguish it from an exception on a single rank. Without a further training, the copy is never
-    written. ``RankComponents`` owns the arguments of the constructor.
+    written.
+
+    Args:
+        group: The ranks.
+        steps: Provides the current step, and accounts for the time spent on saving.
+        trainings: Owns the held copy, and records each training's final checkpoint.
+        keep_best: Provides the final value of the metric of ``--keep-best``.
+        memory: Replicates the snapshot to other nodes.
+        checkpoints: Writes and commits the checkpoint in the background.
+        snapshotter: Provides the step of the previous checkpoint.
+        resume_check: Verifies the steps that were repeated after a restart.
+        guard: Rolls back a faulty state, such as one with NaN weights. A rollback restarts the
+            ranks from an earlier snapshot, so the calling method does not return.
+        live_state: Reads or copies the script's state.
+        final_save: Notifies the agent of the start and the outcome of the save.
+        snapshot_procedure: Takes the snapshot, and starts its checkpoint.
+        context: Names the checkpoint directory in errors.
+        collector: Provides measurements that are equal on all ranks.
+        points: Publishes the verdict of ``resume_check``.
+        get_items: Returns the objects that the script has declared.
     """
 
     def __init__(
@@ -81,7 +100,7 @@ class ResultSaver:
         self._get_items = get_items
 
     def save(self, locate: Locate, *, resumable: bool) -> None:
-        """Save the live state.
+        """Save the live state. If the storage stalls, the write continues in the background.
 
         Args:
             locate: Returns the position of the loops.
@@ -101,7 +120,12 @@ class ResultSaver:
         self._guard.end_replay_if_passed(self._steps.launched)
 
     def hold(self, locate: Locate, *, on_all_ranks: bool) -> None:
-        """Copy the live state. With ``on_all_ranks``, this is collective and may roll back."""
+        """Copy the live state for :meth:`save_held`, which also reports a failure to copy it.
+
+        Args:
+            locate: Returns the position of the loops.
+            on_all_ranks: Whether all ranks are known to make this call. Only then is it collective.
+        """
         self._trainings.hold(lambda: self._live_state.copy(locate, on_all_ranks=on_all_ranks))
         if on_all_ranks:
             self._roll_back_if_faulty()
@@ -123,13 +147,16 @@ class ResultSaver:
             CheckpointError: If that wait ends without a saved checkpoint.
         """
         if (final_state := self._trainings.take_held()) is not None:
-            self._roll_back_if_faulty()
+            self._roll_back_if_faulty()  # `hold` may have been unable to compare the ranks.
             measured = self._collector.measure_at_end()
             self._conclude_resume_check_if_due(measured)
             self._save_result(
                 lambda: final_state, measured, evaluation={}, kind=SnapshotKind.RESULT
             )
+        self._wait_if_memory_is_low()
 
+    def _wait_if_memory_is_low(self) -> None:
+        """Wait for the unwritten final checkpoints, unless all nodes can afford to keep them."""
         if self._group.is_true_on_all(fits_in_memory(self._checkpoints.unsaved_final_bytes)):
             return
         if not self._final_save.wait():
@@ -152,7 +179,11 @@ class ResultSaver:
         evaluation: dict[str, float],
         kind: SnapshotKind,
     ) -> None:
-        """Save the final state of a training. See :meth:`SnapshotProcedure.take_snapshot`."""
+        """Take the final snapshot of the state that ``read`` returns, and wait for its checkpoint.
+
+        ``evaluation`` has the metric of ``--keep-best`` by name, or is empty if none was logged.
+        """
+        # This is first, so that the agent does not start to save an older snapshot meanwhile.
         self._final_save.start(measured, checkpoint_step=self._snapshotter.last_checkpoint.step)
         with self._steps.counter.saving():
             self._snapshot_procedure.take_snapshot(
@@ -163,6 +194,8 @@ class ResultSaver:
                 kind=kind,
             )
             self._trainings.record_final_checkpoint(self._checkpoints.newest_directory)
+            # The script may exit after this method, so the replicas and the report to the agent
+            # must be complete before any rank passes the barrier.
             self._memory.wait_for_replication()
             outcome = self._checkpoints.finish_result()
             self._final_save.end(is_saved=outcome is not ResultOutcome.RETRYING)

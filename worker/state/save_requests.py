@@ -1,5 +1,9 @@
 """What an agent passes to its saver process.
 
+A *saver* writes a snapshot from the node's shared memory to storage, when the training processes
+cannot do so themselves. In restart mode, a snapshot is spread over the nodes, so their savers form
+a group. In ring mode, one node has the whole state.
+
 The agent imports this module, so it must not import torch.
 """
 
@@ -19,7 +23,7 @@ class SaverGroup:
 
     nodes: tuple[str, ...]  # In rank order.
     store: str  # The address of the TCPStore, which the first saver serves.
-    after_failure: bool
+    after_failure: bool  # Whether a rank has made the run fail.
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -29,7 +33,8 @@ class GroupSave:
     context: AgentContext
     group: SaverGroup
     attached: Attached  # This node's snapshot files.
-    listener: socket.socket | None  # The listening socket for the TCPStore, on the first node.
+    # The listening socket on the first node, whose TCPStore takes ownership of it. Otherwise None.
+    listener: socket.socket | None
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -38,12 +43,12 @@ class RingSave:
 
     context: AgentContext
     memory: tuple[str, ...]  # The paths of the node's snapshot files.
-    terms: RunConfiguration
+    terms: RunConfiguration  # The configuration that the checkpoint's manifest records.
     generation: int  # The generation of the latest membership.
-    restored: CheckpointRestored | None  # The run's latest restore.
-    done: int  # The number of steps in a state that the script has loaded itself.
-    event_log: str
-    after_failure: bool
+    restored: CheckpointRestored | None  # The run's latest restore, if it has had one.
+    script_loaded_step: int  # The number of steps in a state that the script has loaded itself.
+    event_log: str  # The ID of the job's event log.
+    after_failure: bool  # Whether the run has failed.
 
 
 SaveRequest = GroupSave | RingSave

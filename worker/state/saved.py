@@ -42,7 +42,7 @@ class PartSource(Protocol):
     """Reads each rank's saved data from an in-memory snapshot or a checkpoint."""
 
     parts: Sequence[Part]  # In rank order.
-    max_copies: int  # The number of copies of each part that are worth trying.
+    max_copies: int  # The number of copies of each part that are worth trying. At least 1.
 
     def read(self, rank: int, offset: int, size: int, copy: int) -> Buffer:
         """Return ``size`` bytes of a copy of the part that ``rank`` saved.
@@ -65,12 +65,23 @@ class SavedState:
     size has increased, each additional rank loads the values of rank ``rank % saved_world_size``.
 
     The object reads from ``source`` on demand. Call :meth:`close` after the last read, which also
-    closes ``source``.
+    closes ``source``. If the constructor raises, the caller must close ``source``. A forked child
+    process closes its copy of the object automatically.
+
+    The methods are not thread-safe. The threads of :meth:`verify` need no lock, because they only
+    add complete entries to the cache, and have ended when it returns.
 
     Args:
         source: The snapshot or checkpoint.
         rank: This rank.
         current_world_size: The size of the job now, or None to read any shards regardless of it.
+
+    Attributes:
+        header: The header of rank 0's part, which also describes the state as a whole.
+        description: The metadata of the values and tensors that this rank loads.
+        resized: Whether the world size differs from the saved one, or is unspecified.
+        rank_is_new: Whether this rank did not exist when the state was saved.
+        is_reshardable: Whether all parts hold replicas or shards of one model.
 
     Raises:
         CheckpointError: If the metadata is damaged.
@@ -115,9 +126,11 @@ class SavedState:
 
         Args:
             own_block: Returns this rank's new shard of a saved DTensor, or None if that is not
-                known yet.
+                known yet. Such a tensor is omitted, as are all DTensors of a resized state that
+                cannot be resharded, which :meth:`check_world_size` rejects.
         """
         needed = []
+        # Tensors with the same layout, such as a parameter and its momentum, need the same block.
         blocks: dict[tuple[str, tuple[int, ...]], Block | None] = {}
         for stored in self.description.tensors:
             if not self._needs_resharding(stored):
@@ -153,6 +166,11 @@ class SavedState:
         needed = self.needed_tensors(own_block)
         if self.resized and self.is_reshardable:
             self._reject_partly_saved_tensors()
+        self._verify_and_cache(needed)
+        return sum(stored.size for stored in needed)
+
+    def _verify_and_cache(self, needed: Sequence[StoredTensor]) -> None:
+        """Read tensors in parallel to verify their checksums, and keep the smallest ones."""
         cached = _select_for_cache(needed)
 
         def check(stored: StoredTensor) -> None:
@@ -167,7 +185,6 @@ class SavedState:
             list(pool.map(check, in_stored_order))  # Reading the results raises the first error.
         finally:
             pool.shutdown(cancel_futures=True)
-        return sum(stored.size for stored in needed)
 
     def read(self, stored: StoredTensor) -> torch.Tensor:
         """Return a stored tensor or shard as a new CPU tensor.
@@ -206,13 +223,14 @@ class SavedState:
     def _reject_partly_saved_tensors(self) -> None:
         """Raise ``StateError`` if another rank has saved a DTensor that the description lacks.
 
-        ``HeldModules`` saves no shards on a rank on which none has changed. To keep the cost
+        A rank omits the shards of a module inside another item if none of them has changed on that
+        rank. Resharding would then lose the changes of the other ranks. To keep the cost
         independent of the world size, this reads one table for each differing set of paths.
         """
         paths = {stored.path for stored in self.description.tensors}.union(self.description.aliases)
         compared = {shard_table.paths_digest(self.description)}
         for part in self._source.parts:
-            digest = part.shard_paths_digest
+            digest = part.shard_paths_digest  # Older checkpoints have None, and are always read.
             is_compared = digest is not None and digest in compared
             if is_compared or not part.shard_table_size:
                 continue
@@ -233,6 +251,7 @@ class SavedState:
         self._cache[stored] = pieces
 
     def _needs_resharding(self, stored: StoredTensor) -> bool:
+        # `sharded_like` is the path of a DTensor with the same layout, or empty for a plain tensor.
         return self.resized and bool(stored.sharded_like)
 
     def _find_shards(self, stored: StoredTensor, wanted: Block) -> list[StoredTensor]:
@@ -375,7 +394,17 @@ def _read_metadata(
 def first_intact(
     source: PartSource, name: str, read: Callable[[int], T], is_intact: Callable[[T], bool]
 ) -> T:
-    """Return the first intact copy of some data, or raise ``CheckpointError`` if there is none."""
+    """Return the first intact copy of some data.
+
+    Args:
+        source: Determines the number of copies.
+        name: Describes the data in an error.
+        read: Reads the copy with the given index, or raises ``CheckpointError``.
+        is_intact: Checks a result of ``read``.
+
+    Raises:
+        CheckpointError: If no copy is intact. It describes the problem of the first copy.
+    """
     problems = []
     for copy in range(source.max_copies):
         try:

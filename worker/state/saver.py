@@ -49,7 +49,11 @@ _ATTEMPT_ID_BITS = 20
 
 
 def save_with_group(request: GroupSave, agent: socket.socket) -> None:
-    """Join the other savers, and write this node's share of the checkpoint."""
+    """Join the other savers, and write this node's share of the checkpoint.
+
+    This needs a dedicated process, because it changes the environment and never destroys its
+    process group. It raises ``CheckpointError`` if a needed checkpoint cannot be written.
+    """
     _init_process_group(request)
     _save_snapshot(
         request.context, agent, request.attached, after_failure=request.group.after_failure
@@ -93,9 +97,7 @@ def _save_snapshot(
         CheckpointError: If no snapshot is complete and intact, or the checkpoint cannot be written.
     """
     group = Group()
-    # Some agents may not have received a rollback yet.
-    histories = group.all_gather(attached.history, History)
-    attached = attached.with_history(max(histories, key=_rollback_generation))
+    attached = _with_latest_rollback(attached, group)
     memory = InheritedSnapshots(group, agent, attached, context)
     checkpoints = Checkpoints(
         group,
@@ -120,14 +122,7 @@ def _save_snapshot(
 
     selected, written = _read_first_intact(_by_preference(headers), memory, group, context.node)
     traces = _gather_snapshot_traces(selected, memory, group, context.node)
-
-    attempt = group.broadcast(secrets.randbits(_ATTEMPT_ID_BITS), int, source=0)
-    evaluation = None
-    if selected.evaluation is not None:
-        evaluation = {metric_of(context.keep_best): selected.evaluation}
-    checkpoints.start(written, saver=attempt, after_failure=after_failure, evaluation=evaluation)
-    if not checkpoints.wait_until_written(seconds=None):
-        raise CheckpointError(f"{context.checkpoint_dir} is unresponsive")
+    _write_files(selected, written, checkpoints, group, context, after_failure=after_failure)
     if not _commit_unless_superseded(selected, latest, checkpoints, memory, group):
         return
 
@@ -137,9 +132,35 @@ def _save_snapshot(
         f"{reached}"
     )
     if any(traces):
+        # The digests only serve to verify a resume, so the checkpoint is valid without them.
         record_written = checkpoints.create_record().copy_from(traces)
         wait([record_written], timeout=LISTING_TIMEOUT)
     group.exit_barrier()
+
+
+def _with_latest_rollback(attached: agent_channel.Attached, group: Group) -> agent_channel.Attached:
+    """Agree on the run's history, since some agents may not have received a rollback yet."""
+    histories = group.all_gather(attached.history, History)
+    return attached.with_history(max(histories, key=_rollback_generation))
+
+
+def _write_files(
+    header: Part,
+    parts: list[WrittenPart],
+    checkpoints: Checkpoints,
+    group: Group,
+    context: AgentContext,
+    *,
+    after_failure: bool,
+) -> None:
+    """Write this node's parts to storage, without committing them. This is collective."""
+    attempt = group.broadcast(secrets.randbits(_ATTEMPT_ID_BITS), int, source=0)
+    evaluation = None
+    if header.evaluation is not None:
+        evaluation = {metric_of(context.keep_best): header.evaluation}
+    checkpoints.start(parts, saver=attempt, after_failure=after_failure, evaluation=evaluation)
+    if not checkpoints.wait_until_written(seconds=None):
+        raise CheckpointError(f"{context.checkpoint_dir} is unresponsive")
 
 
 def _by_preference(headers: list[Part]) -> list[Part]:
@@ -156,7 +177,16 @@ def _commit_unless_superseded(
 ) -> bool:
     """Commit the written files, or return False if the ranks have saved a later step meanwhile.
 
-    This is collective.
+    This is collective. Running ranks may reuse the memory of the snapshot. If they did so before
+    the check, the files may mix two states, and must not be committed. If they do so afterward, the
+    files are already complete.
+
+    ``selected`` is the snapshot that was written. It may be older than ``latest`` on purpose, so
+    only a checkpoint that is newer than ``latest`` counts as progress of the ranks.
+
+    Raises:
+        CheckpointError: If the checkpoint is still needed, but its snapshot was overwritten or the
+            commit has failed.
     """
     is_unchanged = group.is_true_on_all(memory.is_unchanged(selected.snapshot))
     if is_superseded(latest, checkpoints.finder.find_latest_position()):
@@ -210,13 +240,17 @@ def _is_already_saved(
 def _read_first_intact(
     headers: list[Part], memory: InheritedSnapshots, group: Group, node: str
 ) -> tuple[Part, list[WrittenPart]]:
-    """Return a header of the first intact snapshot, and the parts of it that this node writes."""
+    """Return a header of the first intact snapshot, and the parts of it that this node writes.
+
+    This is collective. All savers skip a snapshot if any of them finds a damaged part.
+    """
     for part in headers:
         source = memory.source(part.snapshot)
         writers = assign_writers(
             copy for copy in memory.copies if copy.part.snapshot == part.snapshot
         )
         assigned = [header for header in source.parts if writers[header.rank] == node]
+        written: list[WrittenPart] = []
         problem = None
         try:
             with ThreadPoolExecutor() as threads:

@@ -3,6 +3,9 @@
 To limit overhead, the ranks communicate only at certain steps, called coordination points. At these
 steps they all-reduce their timing measurements, so that every rank calls :func:`plan` with the same
 arguments and gets the same result.
+
+A *snapshot* is a copy of the state in memory, and a *checkpoint* is a snapshot that is also written
+to storage. Nothing in this module performs I/O or reads a clock.
 """
 
 from __future__ import annotations
@@ -53,7 +56,7 @@ class StepTimer:
 
     start_step: int  # The number of steps that had been launched at `start_time`.
     start_time: float
-    seconds: float = 0.0
+    seconds: float = 0.0  # The latest estimate, or 0 before the first one.
 
     def measure(self, now: float, *, completed: int) -> float:
         """Return the seconds per step, or the previous estimate if no step has completed."""
@@ -73,6 +76,9 @@ class SavePlan:
     """The ranks' joint decision whether to take a snapshot, write a checkpoint or stop.
 
     Attributes:
+        snapshot: Whether to take a snapshot now.
+        checkpoint: Whether to also write it to storage. This implies ``snapshot``.
+        stop: Whether to stop afterward. Without ``snapshot``, the latest steps are lost.
         next_coordination: The step of the next coordination point.
         digest_interval: Steps between two hashes of the weights. All ranks hash after the same
             steps, so that the delays overlap.
@@ -170,8 +176,9 @@ def plan(
     The first applicable rule decides: a postponement, a stop, an evaluation for ``--keep-best``, a
     reason to keep the previous snapshot, and finally the regular intervals.
 
-    ``restrictions`` defaults to those that were measured. Its flags, and one of ``measured``, can
-    prevent a save:
+    ``restrictions`` replaces the flags of the same names in ``measured``, and defaults to them. The
+    caller can thus add an obstacle, or ask what would be due without one. Its three flags and
+    ``measured.is_snapshot_pinned`` can prevent a save:
 
     * ``must_postpone_save``: Any save or stop waits for the next step. For example, the script
       could not resume after the last iteration of a loop.

@@ -51,6 +51,21 @@ class SnapshotProcedure:
 
     It shortens the checkpoint queue, reads this rank's state, adds a header, passes both to the
     ``RankSnapshotter``, and notifies the checks that count from the latest snapshot.
+
+    Attributes:
+        group: The ranks.
+        steps: Provides the current step, and detects failed collectives.
+        trainings: Provides the header's record of the script's earlier trainings.
+        snapshotter: Divides the state among the ranks, and stores it.
+        losses: Provides the header's loss history.
+        resume_check: Provides the conditions under which the steps have run.
+        step_recorder: Hashes the steps after a snapshot, so that a resume can be verified.
+        guard: Rolls back to the latest stored snapshot after a numerical fault.
+        checkpoints: Queues the snapshots that are being written to storage.
+        live_state: Knows whether gradients are unapplied, and warns about unsaved parameters.
+        inbox: Knows whether this node is leaving the job.
+        keep_best: Names the metric of ``--keep-best``.
+        batch_planner: Provides the header's batch settings of each Trainer.
     """
 
     group: Group
@@ -76,20 +91,18 @@ class SnapshotProcedure:
         evaluation: dict[str, float],
         kind: SnapshotKind,
     ) -> None:
-        """Take a snapshot on all ranks.
+        """Take a snapshot. This is collective, and does not wait for the new checkpoint.
 
         Args:
             items: The items of the current training.
-            read: Returns this rank's state.
+            read: Returns this rank's state. It is called once, and its duration counts toward the
+                cost of the snapshot. The tensors must not change until this method returns.
             checkpoint: Whether to also write the snapshot to storage.
-            evaluation: The value of the metric of ``--keep-best`` for this state, by name.
+            evaluation: The value of the metric of ``--keep-best`` for this state, by name. It is
+                empty if the script has not evaluated the state.
             kind: Why the snapshot is taken.
         """
-        # A later checkpoint cannot replace an evaluated or final state, so that state is queued
-        # even if the storage is busy. Waiting first limits the snapshots in the queue's memory.
-        if evaluation or kind.is_result:
-            self.checkpoints.wait(schedule.Wait.UNTIL_STALLED)
-        self.checkpoints.drop_superseded()
+        self._shorten_checkpoint_queue(is_irreplaceable=bool(evaluation) or kind.is_result)
 
         start_time = time.monotonic()
         state = read()
@@ -97,9 +110,10 @@ class SnapshotProcedure:
             self.live_state.report_unsaved_parameters(state.captured)
         header = self._header(start_time, evaluation, kind)
         contents = self.snapshotter.start_snapshot(self._annotate(state), header)
-        # All ranks have now read their tensors, and `state_dict()` may have run further
-        # collectives.
+        # A failed collective, including one in a `state_dict()`, leaves wrong values in tensors.
+        # The check must follow the read, and precede `store`, which replaces a good snapshot.
         self.steps.check_collectives()
+        # The agent must know the usable world sizes before a restart can find this snapshot.
         restorable_sizes.report_snapshot(contents, items, self.group)
 
         self.snapshotter.store(
@@ -111,7 +125,18 @@ class SnapshotProcedure:
         )
         self._notify_checks(checkpoint=checkpoint)
 
+    def _shorten_checkpoint_queue(self, *, is_irreplaceable: bool) -> None:
+        """Limit the memory of the queued checkpoints, each of which holds a snapshot.
+
+        A later checkpoint cannot replace an evaluated or final state. Such a state is queued even
+        if the storage is busy, so the ranks first wait for the earlier checkpoints.
+        """
+        if is_irreplaceable:
+            self.checkpoints.wait(schedule.Wait.UNTIL_STALLED)
+        self.checkpoints.drop_superseded()
+
     def _notify_checks(self, *, checkpoint: bool) -> None:
+        """Make the new snapshot the starting point of the step digests and of a rollback."""
         step = self.steps.launched
         self.step_recorder.on_snapshot(step)
         # A state that did not fit in memory is stored only if it is also a checkpoint.
@@ -122,12 +147,14 @@ class SnapshotProcedure:
             self.step_recorder.on_checkpoint(self.checkpoints.create_record())
 
     def _header(self, start_time: float, evaluation: dict[str, float], kind: SnapshotKind) -> Part:
+        """Return this rank's header. Only rank 0 stores the fields that describe the whole run."""
         header = Part(
             step=self.steps.launched,
             rank=self.group.rank,
             world_size=self.group.size,
             seconds_since_previous=start_time - self.snapshotter.last_snapshot.time,
             inside_accumulation=self.live_state.is_accumulating,
+            # These three flags are the stored form of `kind`.
             planned=kind in (SnapshotKind.PLANNED, SnapshotKind.RESULT),
             loop_ended=kind is SnapshotKind.RESULT_NEEDING_LAST_STEP,
             is_result=kind.is_result,

@@ -63,7 +63,8 @@ class RankSnapshotter:
         self._checkpoints = checkpoints
         self._counter = counter
         self._snapshots_taken = 0
-        # The ranks that shared each bucket of tensors in the latest snapshot.
+        # The ranks that held identical copies of each bucket of tensors in the latest snapshot.
+        # Such ranks divide the bucket, so that it is stored only once.
         self._holders: dict[int, Holders] = {}
         # The seconds that the latest snapshots of this training took.
         self._durations: collections.deque[float] = collections.deque(maxlen=2)
@@ -104,14 +105,19 @@ class RankSnapshotter:
         """Count from the run's latest checkpoint instead of from the restart. This is collective.
 
         Frequent failures would otherwise postpone the periodic checkpoints forever.
+
+        Call this once after a resume from a snapshot, and after :meth:`start_at`. It reuses the
+        listing of the checkpoints from the search for that snapshot.
         """
+        # Without a checkpoint, the age is infinite, so a time-based checkpoint is due immediately.
         step, age = self._checkpoints.finder.latest_step_and_age()
-        self.last_checkpoint = SavePoint(step, self.last_checkpoint.time - age)
+        restart_time = self.last_checkpoint.time
+        self.last_checkpoint = SavePoint(step, restart_time - age)
 
     def plan(
         self, measured: Measurements, restrictions: schedule.Restrictions
     ) -> schedule.SavePlan:
-        """Return what is due at a coordination point."""
+        """Return what is due at a coordination point, without side effects."""
         return schedule.plan(
             self.intervals,
             measured,
@@ -123,7 +129,11 @@ class RankSnapshotter:
     def advance_checkpoints(self, measured: Measurements) -> Measurements:
         """Conclude a checkpoint whose files are complete, and wait briefly if the next one is due.
 
-        This is collective. It returns the measurements with an updated field ``writing``.
+        This is collective, so ``measured`` must be the all-reduced measurements.
+
+        Returns:
+            The measurements to pass to :meth:`plan`. Their ``writing`` states whether a checkpoint
+            is still in progress, which postpones the next periodic one.
         """
         if measured.stop_requested and measured.saver_succeeded:
             # The agents have already written the latest snapshot as a checkpoint, which makes the
@@ -135,9 +145,12 @@ class RankSnapshotter:
         step = measured.step
         is_due = self.intervals.checkpoints.is_due_by_steps(step, self.last_checkpoint.step)
         if is_due and not measured.stop_requested:
+            # The wait lets the next checkpoint have exactly the configured step. A stop skips the
+            # wait, because it needs its grace period for the final checkpoint.
             have_ended = self._checkpoints.wait(schedule.Wait.BRIEFLY)
             return dataclasses.replace(measured, writing=not have_ended)
         if self._checkpoints.has_pending and not measured.writing:
+            # No rank is writing, so the files of the oldest checkpoint are ready for its commit.
             self._checkpoints.conclude_oldest()
             return dataclasses.replace(measured, writing=self._checkpoints.has_pending)
         return measured
@@ -167,41 +180,46 @@ class RankSnapshotter:
 
         Args:
             contents: The result of :meth:`start_snapshot`.
-            start_time: When the rank started to read the state.
+            start_time: When the rank started to read the state, on the monotonic clock.
             checkpoint: Whether to start a checkpoint from the snapshot.
             evaluation: The value of the metric of ``--keep-best`` for this state, by name.
             leaving: Whether this node is leaving the job.
         """
         part = contents.part
-        written = self._write(contents, checkpoint=checkpoint, leaving=leaving)
-
-        # The schedule advances even if nothing was written, because the state has been read.
-        now = time.monotonic()
-        self.last_snapshot = SavePoint(part.step, now)
-        self._durations.append(now - start_time - self._memory.allocation_seconds)
-        _log.debug("snapshot taken", step=part.step, rank=part.rank, seconds=self.expected_seconds)
-
-        if checkpoint:
-            assert written is not None
-            self._checkpoints.start([written], evaluation=evaluation)
-            self.last_checkpoint = SavePoint(part.step, time.monotonic())
-
-    def _write(
-        self, contents: PartContents, *, checkpoint: bool, leaving: bool
-    ) -> WrittenPart | None:
-        """Copy a part, or return None if it exceeds the budget and no checkpoint needs it."""
-        part = contents.part
         if self.intervals.in_memory:
             fits = self._memory.prepare(part.size, leaving=leaving)
             self.intervals = dataclasses.replace(self.intervals, in_memory=fits)
 
+        if not self.intervals.in_memory and not checkpoint:
+            # Nothing can be stored, but the schedule advances because the state has been read.
+            self._record_snapshot(part, start_time)
+            return
+
         if self.intervals.in_memory:
-            written = self._memory.write(contents, in_use=self._checkpoints.snapshots_in_use)
-            self._counter.store_snapshot(part.step)
-            return written
-        if not checkpoint:
-            return None
+            written = self._write_to_shared_memory(contents)
+        else:
+            written = self._write_to_private_memory(contents)
+        self._record_snapshot(part, start_time)
+        if checkpoint:
+            self._checkpoints.start([written], evaluation=evaluation)
+            self.last_checkpoint = SavePoint(part.step, time.monotonic())
+
+    def _record_snapshot(self, part: Part, start_time: float) -> None:
+        now = time.monotonic()
+        self.last_snapshot = SavePoint(part.step, now)
+        # Later snapshots reuse the memory, so its allocation does not predict their cost.
+        self._durations.append(now - start_time - self._memory.allocation_seconds)
+        _log.debug("snapshot taken", step=part.step, rank=part.rank, seconds=self.expected_seconds)
+
+    def _write_to_shared_memory(self, contents: PartContents) -> WrittenPart:
+        """Copy a part to memory that outlives this process, and report its step to the agent."""
+        written = self._memory.write(contents, in_use=self._checkpoints.snapshots_in_use)
+        self._counter.store_snapshot(contents.part.step)
+        return written
+
+    def _write_to_private_memory(self, contents: PartContents) -> WrittenPart:
+        """Copy a part for a checkpoint only, once the earlier checkpoints have ended."""
         # The node may not have enough memory for a second private copy.
         self._checkpoints.commit_and_wait()
-        written, _ = contents.write(SnapshotMemory().reserve(part.size))
+        written, _ = contents.write(SnapshotMemory().reserve(contents.part.size))
         return written

@@ -97,7 +97,7 @@ class StateSearch:
         return self._is_saved_on_any_rank(min_step=1)
 
     def find_header(self, training: int) -> Part | None:
-        """Return rank 0's header of the latest saved state.
+        """Return rank 0's header of the latest saved state, or None if the run has none.
 
         A snapshot counts only if it has reached the training with the given number.
         """
@@ -118,8 +118,21 @@ class StateSearch:
     ) -> FoundState | None:
         """Return the state of the current training, if it has one.
 
-        If a later training has a saved state, this also marks the current one as skipped. The
-        options are those of :func:`choose`.
+        If a later training has a saved state, this also marks the current one as skipped.
+
+        The ranks may resume from the second latest snapshot, so that they repeat some steps and can
+        verify the resume. The two flags limit that.
+
+        Args:
+            items: The script's objects, whose sharding determines what this rank reads.
+            fixed_interval: Whether the script has set ``snapshot_every``. At most one step is then
+                repeated for the verification.
+            is_rollback: Whether the ranks have restarted after a numerical fault. No step is then
+                repeated for the verification.
+
+        Raises:
+            CheckpointError: If the run has saved a checkpoint that is needed but unreadable.
+            StateError: If the saved state does not match the script or the world size.
         """
         read = functools.partial(self._read, items)
         snapshot = self._find_snapshot(read, fixed_interval=fixed_interval, is_rollback=is_rollback)
@@ -168,33 +181,47 @@ class StateSearch:
         headers = [copies[0].part for copies in complete.values()]
         checkpoint = self._checkpoints.find_latest_position()
         for part in restore_order(headers, checkpoint, preferred=preferred):
-            if part.training > self._trainings.number:
-                try:
-                    return FromFinishedTraining(self._trainings.skip(part, read))
-                except CheckpointError as error:
-                    # The ranks may have failed before they had committed the final checkpoint of
-                    # this training. An earlier snapshot may still be usable.
-                    self._report_skipped(part, str(error))
-                    continue
             if part.training < self._trainings.number:
                 continue
-            # All ranks have gathered the same headers, so all or none enter the collective.
-            can_repeat_end = part.is_resumable_result and part.previous in complete
-            if can_repeat_end and not self._is_saved_on_any_rank(min_step=part.step):
-                # The ranks have failed between the final snapshot and the commit of its checkpoint.
-                # A Trainer that resumed after its last step would not write that checkpoint again,
-                # so it repeats the steps since the previous snapshot.
+            found: FoundState | None
+            if part.training > self._trainings.number:
+                found = self._try_skip_training(part, read)
+            elif part.previous in complete and self._is_uncommitted_result(part):
+                # A Trainer that resumed after its last step would not write the final checkpoint
+                # again, so it repeats the steps since the previous snapshot.
                 continue
-            snapshot = self._from_memory(complete[part.snapshot], read)
-            if snapshot is not None:
-                return snapshot
+            else:
+                found = self._from_memory(complete[part.snapshot], read)
+            if found is not None:
+                return found
         return None
+
+    def _try_skip_training(self, later: Part, read: _Read) -> FromFinishedTraining | None:
+        """Read this training's final checkpoint, which the snapshot of a later training names.
+
+        Return None on all ranks if it is unreadable, as when the ranks failed before its commit. An
+        earlier snapshot may then still be usable.
+        """
+        try:
+            return FromFinishedTraining(self._trainings.skip(later, read))
+        except CheckpointError as error:
+            self._report_skipped(later, str(error))
+            return None
+
+    def _is_uncommitted_result(self, part: Part) -> bool:
+        """Return whether the ranks failed between this final snapshot and its checkpoint."""
+        # All ranks have gathered the same headers, so all or none enter the collective.
+        return part.is_resumable_result and not self._is_saved_on_any_rank(min_step=part.step)
 
     def _report_skipped(self, part: Part, problem: str) -> None:
         self._group.report(f"warning: skipped the snapshot of step {part.step}: {problem}")
 
     def _is_saved_on_any_rank(self, *, min_step: int) -> bool:
-        """Return whether the storage or the event log has such a checkpoint. This is collective."""
+        """Return whether the storage or the event log has a checkpoint of at least ``min_step``.
+
+        This is collective. It reuses the listing of ``find_latest_position``, which must precede
+        it.
+        """
         latest, _ = self._checkpoints.latest_step_and_age()
         if self._announced_step is not None:
             latest = max(latest, self._announced_step)

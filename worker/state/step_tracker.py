@@ -18,6 +18,11 @@ from .tensors.device_queue import DeviceQueue
 class StepTracker:
     """Follows each step from its launch on the host to its completion on the device.
 
+    A step is *launched* when its Python code has run, and *completed* when its kernels have run
+    too. Without an accelerator, the two coincide. No thread watches the device: :meth:`advance` and
+    the methods that poll or wait detect completions, and call ``on_completed`` themselves. They
+    raise ``DistBackendError`` if a collective has failed.
+
     Args:
         on_completed: Called with the number of each step that the device has completed.
 
@@ -32,7 +37,7 @@ class StepTracker:
         self.counter = StepCounter()
         self.queue = DeviceQueue(self._publish_completed)
         self._on_completed = on_completed
-        self.reset_timer()
+        self._timer = StepTimer(self.launched, time.monotonic())
 
     @property
     def completed(self) -> int:
@@ -48,12 +53,15 @@ class StepTracker:
         self.queue.add(self.launched)
 
     def skip_to(self, step: int) -> None:
-        """Continue after a skipped training, without reporting its steps to the agent."""
+        """Set the step count without reporting it to the agent. The queue must be empty.
+
+        A restarted script uses this to pass a training that had already finished.
+        """
         self.launched = step
         recorder.step = step
 
     def start_at(self, step: int) -> None:
-        """Start to train after ``step``."""
+        """Set the step count, report it to the agent, and time the steps after it."""
         self.skip_to(step)
         self._timer.start_step = step
         self.counter.store(step)
@@ -63,7 +71,7 @@ class StepTracker:
         self.counter.store_first_accumulation(is_first)
 
     def use_device(self, device: torch.device | None) -> None:
-        """Follow the next steps on ``device``."""
+        """Follow the next steps on ``device``. None keeps the current device, if there is one."""
         self.queue.use(device)
 
     def poll_device(self) -> None:
@@ -75,11 +83,11 @@ class StepTracker:
         self.queue.wait()
 
     def check_collectives(self) -> None:
-        """Raise an error if a collective has failed, so that the tensors may have wrong values."""
+        """Raise an error if a collective has failed, since tensors may then have wrong values."""
         check_process_groups(self.queue.device)
 
     def seconds_per_step(self, now: float) -> float:
-        """Return an estimate of the duration of a step."""
+        """Update and return the estimate at the monotonic time ``now``. It is initially 0."""
         return self._timer.measure(now, completed=self.completed)
 
     def start_next_measurement(self) -> None:

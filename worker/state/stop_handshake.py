@@ -19,6 +19,15 @@ class StopHandshake:
     save, and :meth:`wait_for_signal` replies with ``ReadyToStop``. The agent then sends the signal,
     followed by ``SignalSent``.
 
+    A scheduler such as Slurm may also send SIGTERM directly to the rank. ``sigterm`` records that
+    signal. It is then delivered after the save, replaced by the agent's signal, or passed to the
+    agent if the loop ends first.
+
+    Args:
+        agent: The socket to the agent.
+        inbox: Holds the agent's stop request, once it has arrived.
+        grace: The seconds that a stop may take if the agent has not set a deadline.
+
     Attributes:
         sigterm: Defers a signal that is sent directly to the rank.
         has_stopped: Whether the ranks have saved for a stop. If the script handles the signal and
@@ -44,10 +53,17 @@ class StopHandshake:
         self.announce(looping=False, sigterm_pending=was_pending)
 
     def announce(self, *, looping: bool, sigterm_pending: bool = False) -> None:
-        """Notify the agent if the way in which this rank handles a stop has changed."""
+        """Notify the agent if the way in which this rank handles a stop has changed.
+
+        Args:
+            looping: Whether the rank can save, so that the agent should request a stop first.
+            sigterm_pending: Whether the rank leaves its loop with an undelivered SIGTERM.
+        """
         message = agent_channel.Looping(looping, self.sigterm.replaces_default, sigterm_pending)
         if message != self._announced:
             self._announced = message
+            # An agent that has exited needs no notification. This also runs while a loop unwinds,
+            # where an error would hide the script's own exception.
             with suppress(OSError):
                 agent_channel.send(self._agent, message)
 
@@ -61,12 +77,15 @@ class StopHandshake:
     def wait_for_signal(self) -> None:
         """Let the agent send its stop signal, which replaces a deferred one.
 
-        This method returns only if the script handles the signal.
+        Call this only after the agent has requested a stop and the ranks have saved. It returns
+        only if the script handles the signal. It needs no timeout, because the socket raises
+        ``EOFError`` or ``OSError`` if the agent exits.
         """
         self.sigterm.stop()
         self.has_stopped = True
         rank_exit.expect_stop_signal()
         agent_channel.send(self._agent, agent_channel.ReadyToStop())
+        # The rank saves nothing more, so it can discard all other messages.
         while True:
             message, _ = agent_channel.receive(self._agent)
             if isinstance(message, agent_channel.SignalSent):

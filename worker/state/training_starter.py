@@ -32,6 +32,23 @@ class TrainingStarter:
     """Finds the saved state of a training, and moves this rank's counters and checks to its step.
 
     It does not load the saved items. The loops do that when they reach the saved position.
+
+    Attributes:
+        context: This rank's configuration.
+        group: The ranks.
+        steps: Counts the steps across all trainings of the script.
+        trainings: Numbers the *trainings*, which are outermost loops or calls of a Trainer.
+        search: Finds and verifies the saved state.
+        memory: Holds the snapshots. Those in ``inherited`` were taken before the restart.
+        snapshotter: Schedules the next snapshot and checkpoint.
+        losses: Continues the saved loss history.
+        resume_check: Compares the repeated steps with a *trace*, which has their hashes from before
+            the restart. An empty trace leaves nothing to compare. It is used after a resize, which
+            changes the results.
+        step_recorder: Records the trace for the next restart.
+        guard: Rolls back to the latest good step after a numerical fault.
+        milestones: Knows the highest step before the restart.
+        optimizer_steps: Counts the steps of a gradient accumulation.
     """
 
     context: WorkerContext
@@ -51,7 +68,8 @@ class TrainingStarter:
     def start(self, items: Items) -> SavedState | None:
         """Return the state to resume from, or ``None`` if the run starts from the beginning.
 
-        This is collective.
+        This is collective. The caller must close the state. If the state needs another world size,
+        this does not return, and the agent ends the process.
         """
         result = self.search.find_or_skip_training(
             items,
@@ -65,38 +83,47 @@ class TrainingStarter:
         restorable_sizes.enforce_saved(result.saved, items, self.group)
         match result:
             case FromFinishedTraining(saved):
+                # This training runs no steps, so it needs neither a schedule nor checks.
                 self.losses.restore(saved.losses)
                 self.steps.skip_to(saved.step)
             case FromSnapshot(saved, copies):
                 self._resume_from_snapshot(saved, copies)
             case FromCheckpoint(saved, directory):
-                self._resume(saved)
-                trace = {} if saved.resized else read_trace(self.context, directory, self.group)
-                self.resume_check.start(saved, trace)
-                self.group.report(f"resuming after step {saved.step} from checkpoint {directory}")
+                self._resume_from_checkpoint(saved, directory)
         return result.saved
 
     def _start_from_beginning(self, items: Items) -> None:
-        self.resume_check.start(None, {})
+        self.resume_check.start(None, {})  # There is neither a saved state nor a trace.
         if self.memory.inherited.copies:
             self.group.report(
                 "warning: no complete snapshot or checkpoint exists, so training starts again"
             )
-        path = self.context.init_from
-        if path and self.trainings.number == 1:
-            digest = self.context.init_digest
-            summary = initialize(items, path, digest, self.group.is_true_on_all)
-            self.group.report(summary)
+        self._load_initial_weights(items)
         self.group.report(
             "State is saved to memory, so a failure costs only the steps since the latest snapshot"
         )
-        self._start_at(self.steps.launched)
+        self._start_at(self.steps.launched)  # The count includes the steps of earlier trainings.
+
+    def _load_initial_weights(self, items: Items) -> None:
+        """Apply ``--init-from``, which affects only the script's first training."""
+        path = self.context.init_from
+        if path and self.trainings.number == 1:
+            summary = initialize(items, path, self.context.init_digest, self.group.is_true_on_all)
+            self.group.report(summary)
+
+    def _resume_from_checkpoint(self, saved: SavedState, directory: str) -> None:
+        self._resume(saved)
+        trace = {} if saved.resized else read_trace(self.context, directory, self.group)
+        self.resume_check.start(saved, trace)
+        self.group.report(f"resuming after step {saved.step} from checkpoint {directory}")
 
     def _resume_from_snapshot(self, saved: SavedState, copies: list[PartCopy]) -> None:
+        """Resume from memory. ``copies`` has one copy of each saved rank's part, in rank order."""
         part = copies[0].part
         self.memory.mark_resumed(part.snapshot)
         self.steps.counter.store_snapshot(saved.step)
         self._resume(saved)
+        # This must follow `_resume`, which counts the next checkpoint from the snapshot's step.
         self.snapshotter.continue_checkpoint_schedule()
 
         reached = self.memory.inherited.last_step_since(part.snapshot)
@@ -113,6 +140,7 @@ class TrainingStarter:
         self.guard.resume(saved.description)
 
     def _start_at(self, step: int) -> None:
+        """Make all components count from ``step``, as if a snapshot had just been taken there."""
         self.steps.start_at(step)
         self.snapshotter.start_at(step)
         self.step_recorder.on_snapshot(step)

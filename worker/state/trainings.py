@@ -66,6 +66,7 @@ def copy_to_host(state: RankState) -> RankState:
             whole = staging.Piece(tensor=0, start=0, size=tensor.nbytes, offset=0)
             staging.copy([tensor], [whole], copy.view(-1).view(torch.uint8).numpy())
         copies.append(copy)
+    # `indices` identifies the script's live tensors, so it does not apply to the copies.
     captured = dataclasses.replace(state.captured, tensors=copies, indices={})
     return RankState(captured, state.position)
 
@@ -77,7 +78,11 @@ def label_candidates(items: Items) -> dict[str, object]:
 
 @dataclasses.dataclass(slots=True)
 class _FinalState:
-    """What is known about the final state of one training."""
+    """What is known about the final state of one training.
+
+    All fields are None while it runs. ``checkpoint`` is equal on all ranks, and makes the other
+    fields irrelevant. Those can differ, because a copy can fail on a single rank.
+    """
 
     checkpoint: str | None = None  # Its directory, once it has one.
     held: RankState | None = None  # A copy, if the training has ended without a checkpoint.
@@ -113,7 +118,10 @@ class Trainings:
         return len(self.earlier) + 1
 
     def hold(self, copy: Callable[[], RankState]) -> None:
-        """Keep the final state of a training without a checkpoint, in case a training follows."""
+        """Keep the final state of a training without a checkpoint, in case a training follows.
+
+        This calls ``copy`` immediately. If that fails, :meth:`take_held` reports the error.
+        """
         try:
             self._final.held = copy()
         except Exception as error:  # noqa: BLE001
@@ -129,7 +137,8 @@ class Trainings:
     def take_held(self) -> RankState | None:
         """Return the final state that still needs a checkpoint, if all ranks have it.
 
-        This is collective.
+        This is collective, and releases the held copy in any case. It returns None if a checkpoint
+        exists, or with a warning if any rank lacks a copy.
         """
         held = self._final.held
         self._final.held = None
@@ -168,9 +177,13 @@ class Trainings:
         self.is_skipped = False
 
     def skip(self, later: Part, read: Callable[[PartSource], SavedState]) -> SavedState:
-        """Return the final state of the current training, given a state of a ``later`` one.
+        """Mark the current training as skipped, and return its final state.
 
-        This is collective.
+        This is collective. The caller must close the state.
+
+        Args:
+            later: Rank 0's header of a later training's state, which names the final checkpoints.
+            read: Opens and verifies a checkpoint.
 
         Raises:
             CheckpointError: On all ranks, if any rank cannot read it.
@@ -178,6 +191,29 @@ class Trainings:
                 current one.
         """
         directory = later.final_checkpoints[self.number - 1]
+        saved = self._read_final_state(directory, read, later_training=later.training)
+        try:
+            self._check_labels(saved.header, later)
+        except StateError:
+            saved.close()
+            raise
+        self._final.checkpoint = directory
+        self.is_skipped = True
+        self._group.report(
+            f"skipping training {self.number}, and restoring its final state from checkpoint "
+            f"{directory}; undeclared variables that it assigns are not set; if the script has "
+            "omitted that training itself, a different training now receives this state"
+        )
+        return saved
+
+    def _read_final_state(
+        self,
+        directory: str | None,
+        read: Callable[[PartSource], SavedState],
+        *,
+        later_training: int,
+    ) -> SavedState:
+        """Open a final checkpoint, or raise ``CheckpointError`` on all ranks if any rank fails."""
         saved = None
         problem = None
         if directory is None:
@@ -194,7 +230,7 @@ class Trainings:
                 saved.close()
             raise CheckpointError(
                 f"the final state of training {self.number} is unavailable, so the script cannot "
-                f"return to training {later.training}: {problem}",
+                f"return to training {later_training}: {problem}",
                 hint=(
                     "restore that checkpoint, or delete the later ones with `reknit checkpoints "
                     "rm` to repeat their steps, or start a new run with --resume never"
@@ -202,18 +238,6 @@ class Trainings:
             )
 
         assert saved is not None
-        try:
-            self._check_labels(saved.header, later)
-        except StateError:
-            saved.close()
-            raise
-        self._final.checkpoint = directory
-        self.is_skipped = True
-        self._group.report(
-            f"skipping training {self.number}, and restoring its final state from checkpoint "
-            f"{directory}; undeclared variables that it assigns are not set; if the script has "
-            "omitted that training itself, a different training now receives this state"
-        )
         return saved
 
     def _check_labels(self, expected: Part, later: Part) -> None:
@@ -222,7 +246,8 @@ class Trainings:
         For example, a script omits fold 0 because its output exists. Its first training then has
         ``fold=1``, and would receive the final weights of fold 0.
         """
-        name = self.labels.compare(expected=expected.labels, later=later.labels)
+        name = self.labels.reconcile(expected=expected.labels, later=later.labels)
+        # Only rank 0 saves its labels, so only its comparison is meaningful.
         if name := self._group.broadcast(name, str | None, source=0):
             raise StateError(
                 f"the script starts training {self.number} with the value of {name} that training "
@@ -236,6 +261,7 @@ class Trainings:
             )
 
     def _explain(self, limit: int) -> None:
+        """Print the rules for a script with several trainings, when its second one starts."""
         self._group.report(
             "a second training starts; a restart skips each finished training and restores only "
             "its declared state, from a checkpoint that is kept; a script can run at most "

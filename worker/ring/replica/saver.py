@@ -149,7 +149,7 @@ def _save_if_newer(
             terms=request.terms,
             chain=snapshot.chain,
             verified_steps=partial(
-                verified_steps, snapshot.step, request.terms, ledger, request.done
+                verified_steps, snapshot.step, request.terms, ledger, request.script_loaded_step
             ),
         ),
     )
