@@ -27,21 +27,34 @@ class DeferredSigterm:
     The caller polls that flag, saves the state, and calls :meth:`deliver`. Only the main thread can
     install or remove the handler.
 
+    The handler runs in the main thread between any two statements, so it must not take a lock. It
+    can also remain reachable after :meth:`stop`, if another thread has called that method or the
+    script has kept a reference to the handler. It then passes signals on without deferring them.
+
+    Create one instance per process, because its fork and exit hooks are never removed. A forked
+    child restores the previous handler.
+
     Args:
         is_urgent: Returns whether the agent has sent the signal after a failure, so that saving is
-            impossible.
+            impossible. It is called inside the signal handler, and must not block.
+
+    Attributes:
+        is_pending: Whether a signal awaits delivery. Several signals count as one.
     """
 
     def __init__(self, is_urgent: Callable[[], bool]) -> None:
         self._is_urgent = is_urgent
-        # The handler that `start` has replaced.
+        self._owner_pid = os.getpid()
+        # The handler that `start` has replaced: a callable or SIG_DFL, and None before `start`.
         self._previous: Any = None
+        # Whether that handler is running. See `_handle`.
         self._is_in_previous = False
         # This flag is in shared memory, because the worker processes of loaders read it.
         self._deferring = RawValue(ctypes.c_bool, False)
         self.is_pending = False
         os.register_at_fork(after_in_child=self._uninstall)
-        # multiprocessing terminates the worker processes at exit, and waits for them.
+        # At exit, multiprocessing sends SIGTERM to the loaders' workers and waits for them. It
+        # would wait forever if they still ignored the signal.
         atexit.register(self.stop)
 
     @property
@@ -50,11 +63,17 @@ class DeferredSigterm:
         return self._is_installed() and self._previous == signal.SIG_DFL
 
     def start(self) -> None:
-        """Start to defer SIGTERM. Does nothing if the signal is ignored or has a native handler."""
-        previous = signal.getsignal(signal.SIGTERM)
-        if previous not in (None, signal.SIG_IGN, self._handle) and _in_main_thread():
-            self._previous = previous
-            self._deferring.value = True
+        """Start to defer SIGTERM.
+
+        This does nothing outside the main thread, or if the signal is ignored or has a native
+        handler.
+        """
+        current = signal.getsignal(signal.SIGTERM)
+        if current in (None, signal.SIG_IGN) or not _in_main_thread():
+            return
+        self._deferring.value = True
+        if not self._is_installed():
+            self._previous = current
             signal.signal(signal.SIGTERM, self._handle)
 
     def stop(self) -> bool:
@@ -62,7 +81,9 @@ class DeferredSigterm:
 
         The caller must then raise that signal itself, because :meth:`deliver` no longer does.
         """
-        self._deferring.value = False
+        # A forked child inherits the exit hook, and must not clear the flag for its parent.
+        if os.getpid() == self._owner_pid:
+            self._deferring.value = False
         self._uninstall()
         was_pending = self.is_pending
         self.is_pending = False
@@ -71,7 +92,8 @@ class DeferredSigterm:
     def deliver(self, frame: FrameType | None = None) -> None:
         """Deliver a pending SIGTERM to the previous handler.
 
-        If the script continues, later signals are deferred.
+        The default handler ends the process. If the script's handler returns, later signals are
+        deferred again.
         """
         if not self.is_pending:
             return
@@ -88,11 +110,11 @@ class DeferredSigterm:
 
         The loader would otherwise raise an exception in the rank before it has saved.
         """
-        # Accelerate's wrappers only claim to be instances.
+        # Accelerate's wrappers override `__class__` to pass `isinstance`, so check the real type.
         if not issubclass(type(loader), DataLoader):
             yield
             return
-        assert isinstance(loader, DataLoader)
+        assert isinstance(loader, DataLoader)  # For the type checker.
         original = loader.worker_init_fn
         loader.worker_init_fn = _WorkerInit(original, self._deferring)
         try:

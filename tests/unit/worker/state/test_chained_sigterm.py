@@ -1,8 +1,10 @@
-"""Tests for a SIGTERM handler of the script that calls the handler that it has replaced."""
+"""Tests for deferring SIGTERM in a script that installs signal handlers or forks."""
 
 from __future__ import annotations
 
+import os
 import signal
+from collections.abc import Iterator
 
 import pytest
 
@@ -30,3 +32,37 @@ def test_chaining_handler_receives_the_signal_once(is_urgent: bool) -> None:
     finally:
         sigterm.stop()
         signal.signal(signal.SIGTERM, original)
+
+
+@pytest.fixture
+def deferring() -> Iterator[DeferredSigterm]:
+    original = signal.signal(signal.SIGTERM, lambda *_: None)
+    sigterm = DeferredSigterm(lambda: False)
+    sigterm.start()
+    yield sigterm
+    sigterm.stop()
+    signal.signal(signal.SIGTERM, original)
+
+
+def test_next_loop_defers_when_script_has_reinstalled_handler(deferring: DeferredSigterm) -> None:
+    replaced = signal.signal(signal.SIGTERM, lambda *_: None)
+    deferring.stop()
+    signal.signal(signal.SIGTERM, replaced)
+
+    deferring.start()
+    signal.raise_signal(signal.SIGTERM)
+    assert deferring.is_pending
+
+
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+def test_parent_defers_when_forked_child_has_run_exit_hook(deferring: DeferredSigterm) -> None:
+    child = os.fork()
+    if child == 0:
+        try:
+            deferring.stop()
+        finally:
+            os._exit(0)
+    os.waitpid(child, 0)
+
+    signal.raise_signal(signal.SIGTERM)
+    assert deferring.is_pending
