@@ -13,6 +13,7 @@ from reknit.worker.process import usable_sizes
 
 from .global_batch import GlobalBatch
 
+# The script may declare its batch before any `State` exists, so the value belongs to the process.
 _declared: GlobalBatch | None = None
 
 
@@ -45,24 +46,25 @@ def accumulation_steps(
     batch = GlobalBatch(global_batch_size, micro_batch_size, model_parallel_size)
     world_size = _world_size()
 
-    # A restart repeats the calls of earlier trainings, so a second batch must not replace the first
-    # restriction.
+    # A report replaces the previous one of the same source. A script with two different batches
+    # repeats both calls after a restart, so each batch needs a separate source to stay in effect.
     source = f"batch-{batch.micro_batches}x{model_parallel_size}"
     sizes = UsableSizes(batch.world_sizes(), batch.reason)
     usable_sizes.report(source, sizes, world_size=world_size)
 
     _declared = batch
     steps = batch.accumulation_steps(world_size)
-    assert steps is not None
+    assert steps is not None  # `report` does not return at an unusable world size.
     return steps
 
 
 def declared_batch() -> GlobalBatch | None:
-    """Return the arguments of the latest call of :func:`accumulation_steps` in this process."""
+    """Return the batch of the latest :func:`accumulation_steps` call, or ``None`` before any."""
     return _declared
 
 
 def _world_size() -> int:
+    """Return the size of the default process group, or the launcher's value before it exists."""
     distributed = sys.modules.get("torch.distributed")
     if distributed is not None and distributed.is_available() and distributed.is_initialized():
         return int(distributed.get_world_size())

@@ -1,7 +1,15 @@
-"""Decides for how long a save waits for the end of a gradient accumulation. It performs no I/O."""
+"""Decides for how long a save waits for the end of a gradient accumulation. It performs no I/O.
+
+A *step* is one iteration of the training loop, and an *update* is a call of ``optimizer.step()``.
+Between updates, each rank holds partial gradients that are valid only at the current world size.
+
+A *coordination point* is a step boundary at which the ranks all-reduce their ``Measurements``. All
+ranks must pass that result to these classes, so that they make the same decisions.
+"""
 
 from __future__ import annotations
 
+import dataclasses
 import math
 
 from .measurements import Measurements
@@ -12,10 +20,21 @@ TIMEOUT = 120.0
 """Seconds after which a save no longer waits, unless the job may be resized."""
 
 
+@dataclasses.dataclass(slots=True)
+class _Wait:
+    """A wait in progress.
+
+    Its clock is ``Measurements.since_snapshot``, which is equal on all ranks. That clock is not
+    reset during the wait, because the wait postpones all snapshots.
+    """
+
+    start_step: int
+    start_time: float
+    stop_deadline: float | None = None  # Set once, when the wait first sees a pending stop.
+
+
 class AccumulationWait:
     """Postpones a due snapshot, checkpoint or stop until the gradients have been applied.
-
-    Its decisions depend only on values that are equal on all ranks.
 
     A wait starts when :meth:`advance` finds a save due inside an accumulation. It ends when the
     gradients have been applied, when the save is no longer due, or when it *expires* at a limit of
@@ -26,39 +45,41 @@ class AccumulationWait:
     """
 
     def __init__(self) -> None:
-        # The measurements at the start of the current wait, or None between waits.
-        self._start: Measurements | None = None
-        # The value of `Measurements.since_snapshot` at which a pending stop ends the wait.
-        self._stop_deadline: float | None = None
+        self._wait: _Wait | None = None
         # The step at which a wait last expired.
         self._expired_step: int | None = None
 
     @property
     def is_waiting(self) -> bool:
         """Whether the latest coordination point has postponed a save for an accumulation."""
-        return self._start is not None
+        return self._wait is not None
 
     def advance(self, measured: Measurements, *, is_due: bool) -> bool:
-        """Advance to a coordination point, and return whether the ranks must not save there."""
-        # No save is possible at a position to which the script could not return. Such a step still
-        # counts toward the limits if the script accumulates gradients.
-        is_unresumable = measured.must_postpone_save
+        """Advance to a coordination point, and return whether the ranks must not save there.
+
+        The result is always true with ``measured.must_postpone_save``, which marks a position from
+        which the script could not resume. No limit overrides that flag.
+
+        Args:
+            measured: The all-reduced measurements of the point.
+            is_due: Whether the ranks would save at this point if nothing postponed the save.
+        """
         if not is_due:
-            self._end()
-            return is_unresumable
+            self._wait = None
+            return measured.must_postpone_save
 
-        uses_accumulation = measured.accumulating or measured.update_interval > 1
-        if is_unresumable and not uses_accumulation:
+        if measured.must_postpone_save:
+            # If the script accumulates gradients, this delay counts toward the limits of the wait.
+            if measured.accumulating or measured.update_interval > 1:
+                self._start_or_continue(measured)
             return True
 
-        start = self._start_wait(measured)
-        if is_unresumable:
-            return True
         if _should_wait(measured):
-            if not self._has_expired(start, measured):
+            wait = self._start_or_continue(measured)
+            if not self._has_expired(wait, measured):
                 return True
             self._expired_step = measured.step
-        self._end()
+        self._wait = None
         return False
 
     def abandons_accumulation(self, measured: Measurements) -> bool:
@@ -70,38 +91,31 @@ class AccumulationWait:
         """
         if not measured.is_stopping or not _should_wait(measured):
             return False
-        is_progressing = measured.step - measured.update_step < _step_limit(measured)
-        return is_progressing and _needs_boundary(measured)
+        # If updates have ceased, every stop would discard its steps, so the gradients are saved.
+        has_recent_update = measured.step - measured.update_step < _step_limit(measured)
+        return has_recent_update and _needs_boundary(measured)
 
-    def _start_wait(self, measured: Measurements) -> Measurements:
-        """Start the wait and a stop's deadline if needed, and return the wait's start."""
-        if self._start is None:
-            self._start = measured
-        if self._stop_deadline is None and measured.is_stopping:
-            self._stop_deadline = measured.since_snapshot + measured.stop_timeout
-        return self._start
+    def _start_or_continue(self, measured: Measurements) -> _Wait:
+        """Return the current or a new wait, with a deadline if a stop is pending."""
+        if self._wait is None:
+            self._wait = _Wait(measured.step, measured.since_snapshot)
+        if self._wait.stop_deadline is None and measured.is_stopping:
+            self._wait.stop_deadline = measured.since_snapshot + measured.stop_timeout
+        return self._wait
 
-    def _has_expired(self, start: Measurements, measured: Measurements) -> bool:
-        """Return whether the wait has reached a limit.
-
-        ``since_snapshot`` serves as the clock, because it is equal on all ranks. No coordination
-        point resets it during a wait, since the wait postpones all snapshots.
-        """
+    def _has_expired(self, wait: _Wait, measured: Measurements) -> bool:
+        """Return whether one more step would exceed a limit of the wait."""
         if self._expired_step is not None and measured.update_step <= self._expired_step:
             return True  # An earlier save has already waited for this accumulation.
 
         deadline = math.inf
         if not _needs_boundary(measured):
-            deadline = start.since_snapshot + TIMEOUT
-        if self._stop_deadline is not None:
-            deadline = min(deadline, self._stop_deadline)
+            deadline = wait.start_time + TIMEOUT
+        if wait.stop_deadline is not None:
+            deadline = min(deadline, wait.stop_deadline)
         if measured.since_snapshot + measured.step_seconds > deadline:
             return True
-        return measured.step - start.step >= _step_limit(measured)
-
-    def _end(self) -> None:
-        self._start = None
-        self._stop_deadline = None
+        return measured.step - wait.start_step >= _step_limit(measured)
 
 
 class NonFiniteWait:
@@ -137,5 +151,8 @@ def _step_limit(measured: Measurements) -> float:
 
 
 def _needs_boundary(measured: Measurements) -> bool:
-    """Return whether the job may be resized, and its accumulations are known to end."""
+    """Return whether a snapshot must directly follow an update, to be valid at any world size.
+
+    That applies if the job may be resized and its accumulations are known to end.
+    """
     return measured.may_resize and measured.update_interval > 1

@@ -18,16 +18,25 @@ _POLL_MILLISECONDS = 100
 class AgentInbox:
     """The requests and notifications that this rank has received.
 
-    Other ranks may receive them at different steps.
+    The *agent* is the process that supervises the ranks of a node. Its messages reach the ranks at
+    different steps, so the ranks must all-reduce an attribute before it decides on a collective.
+    Callers only read the attributes, which change only in :meth:`poll`.
+
+    The class has no lock, because the SIGTERM handler can call :meth:`poll_terminating` between any
+    two statements, including those of :meth:`poll`. The socket delivers whole messages, so each is
+    handled once. Handling a message must remain a single assignment or append that never blocks.
 
     Args:
-        agent: The socket to the agent.
-        checkpoints: Receives the ID of a new event log.
+        agent: The socket to the agent. The caller owns it.
+        checkpoints: If the job's event log is replaced, polling stores the new ID in this object,
+            which needs it to commit checkpoints.
 
     Attributes:
-        stop: The request to save and stop, if there is one.
-        saver: The status of the agent's saver, if it has started one.
-        requested_step: The minimum step of the latest checkpoint that a user has requested.
+        stop: The request to save and stop, if there is one. It is never cleared.
+        saver: The status of the process with which the agent writes an in-memory snapshot to
+            storage, or ``None`` if the agent has not started one.
+        requested_step: The minimum step of the latest checkpoint that a user has requested. It
+            starts at 0, which requests nothing.
         is_terminating: Whether the agent has announced a stop signal that must not be deferred.
         is_resize_deferred: Whether a resize is waiting for the end of the epoch.
     """
@@ -43,7 +52,11 @@ class AgentInbox:
         self.is_resize_deferred = False
 
     def poll(self) -> None:
-        """Receive the pending messages without blocking."""
+        """Receive the pending messages without blocking, and drop those of unhandled types.
+
+        Raises:
+            EOFError: If the agent has closed the socket.
+        """
         with suppress(BlockingIOError):
             while True:
                 message, _ = agent_channel.receive(self._agent, wait=False)
@@ -76,13 +89,14 @@ class AgentInbox:
         poller = select.poll()
         poller.register(self._agent, select.POLLIN)
         while self.stop is None and not self.is_terminating:
-            poller.poll(_POLL_MILLISECONDS)  # A signal handler may receive the message first.
+            # The signal handler may consume the awaited message, so the wait needs a timeout.
+            poller.poll(_POLL_MILLISECONDS)
             self.poll()
 
     def poll_terminating(self) -> bool:
-        """Return whether a stop signal must take effect immediately.
+        """Receive the pending messages, and return whether SIGTERM must take effect immediately.
 
-        A signal handler calls this method.
+        That also applies if the agent is unreachable, because a graceful stop needs the agent.
         """
         try:
             self.poll()

@@ -1,4 +1,12 @@
-"""The public class ``reknit.State``."""
+"""The public class ``reknit.State``, and the internal entry points that operate on it.
+
+Each ``State`` has a ``_Runner``, which holds its items and options. Scripts reach the runner
+through ``State.loop``, framework integrations through :class:`TrainerHandle`, and ring mode through
+:func:`enter_ring_mode`.
+
+The step counter, the snapshots and the DDP communication hooks belong to the process, so all
+runners share them. Only one training can run at a time, and nothing here is thread-safe.
+"""
 
 from __future__ import annotations
 
@@ -145,11 +153,16 @@ class State:
 
     @property
     def __dict__(self) -> dict[str, Any]:  # type: ignore[override]
-        """The plain values, in which ring mode detects changes if a dataset refers to the state."""
+        """The plain values among the items.
+
+        Ring mode inspects the ``__dict__`` of the objects that a dataset refers to, to detect
+        changes. Without this property, ``__slots__`` would hide the values.
+        """
         return self._runner.items.plain_values()
 
     def __getattr__(self, name: str) -> Any:
         """Return the declared item with this name."""
+        # `copy` and `pickle` create an instance without `_runner`, whose lookup must not recurse.
         if name != "_runner" and name in self._runner.items.values:
             return self._runner.items.values[name]
         raise AttributeError(f"State has no item {name!r}")
@@ -164,6 +177,7 @@ class State:
         _check_name(name)
         self._runner.items.assign(name, value, in_loop=self._runner.open_loops > 0)
         if isinstance(value, nn.Module):
+            # A new model needs the same check and hooks as one that the constructor receives.
             self._runner.items.reject_fsdp1()
             self._runner.hooks.register(ddp_models(self._runner.items))
 
@@ -185,7 +199,13 @@ class Loop(Generic[T]):
 
 
 class _Runner:
-    """Runs ``state.loop()``, with snapshots under ``reknit run`` and without them otherwise."""
+    """Runs ``state.loop()`` in the way that the process was launched.
+
+    * In restart mode, the process has a socket to its node's agent. :attr:`saves` is true, and the
+      loops take snapshots.
+    * Under ``python`` or ``torchrun``, and in a child of a rank, the loops only iterate.
+    * In ring mode, ``in_ring_mode`` is true, and callers must not start a loop.
+    """
 
     def __init__(self, items: Items, options: Options) -> None:
         items.reject_fsdp1()
@@ -210,12 +230,14 @@ class _Runner:
             )
 
         if self._agent is None:
+            # "ring" names the default all-reduce algorithm here, and is unrelated to ring mode.
             self.hooks = OrderedHooks("ring", compress=False)
         else:
             self.hooks = _process_hooks()
         self.hooks.register(ddp_models(items))
 
     def run(self, iterable: Iterable[T], *, replay: bool, resizable: Resizable) -> Iterator[T]:
+        """Return the iterator of a loop. Nothing is restored until its first item is requested."""
         if not self.open_loops:
             # The script may have wrapped layers since it declared their model.
             self.items.reject_fsdp1()
@@ -342,6 +364,13 @@ def enter_ring_mode(state: State) -> Items:
 
 class TrainerHandle:
     """Gives the integration of a framework access to a ``State``.
+
+    If ``saves`` is true, all ranks perform these calls for each training. Otherwise, they must not
+    use :meth:`prepare`, :attr:`batch_planner` or :meth:`start`, which need the agent.
+
+    1. :meth:`prepare`, before any use of :attr:`batch_planner`.
+    2. :meth:`start`, which returns the object that receives the Trainer's epochs and steps.
+    3. ``close()`` on that object, which also removes the framework's items from the ``State``.
 
     Args:
         state: The script's further items and options, if it has any.

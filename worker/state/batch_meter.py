@@ -31,7 +31,7 @@ class Update(NamedTuple):
     """The size of an optimizer step."""
 
     iterations: int
-    samples_per_iteration: int | None  # Across all ranks.
+    samples_per_iteration: int | None  # Across all ranks. None if the loader does not show it.
     world_size: int
 
     @property
@@ -42,7 +42,10 @@ class Update(NamedTuple):
         return self.iterations * self.samples_per_iteration
 
     def iterations_like(self, other: Update) -> float:
-        """Return how many iterations of ``other`` contain as many samples as this update."""
+        """Return how many iterations of ``other`` contain as many samples as this update.
+
+        If a sample count is unknown, the batch size per rank is assumed to be equal in both.
+        """
         if self.samples is not None and other.samples_per_iteration is not None:
             return self.samples / other.samples_per_iteration
         return self.iterations * self.world_size / other.world_size
@@ -86,7 +89,10 @@ class _Comparison:
     Attributes:
         before: The usual update before the resize.
         declared_size: The global batch size that the script has declared, if any.
-        updates: The updates since the resize.
+        updates: The updates since the resize, oldest first.
+        saving: Whether the state may be saved. It is ``BEFORE_FIRST_UPDATE`` exactly while
+            ``updates`` is empty. It can be ``SUSPENDED`` only while ``updates[0]`` is an
+            ``Update``.
     """
 
     before: Update
@@ -136,21 +142,33 @@ class _Comparison:
         return max(before.iterations, math.ceil(equivalent), math.ceil(exclusive_limit) - 1)
 
     def usual_update(self) -> Update | None:
-        """Return the usual update at the new size, once it is known."""
-        first = self.updates[0]
-        is_declared = self.declared_size is not None and self.declared_size == self.before.samples
-        if isinstance(first, Update) and is_declared:
-            equivalent = self.before.iterations_like(first)
-            if first.iterations == equivalent:
-                return first
-            # Until the loop has continued, the first update may be the last one of an epoch of
-            # unknown length.
-            if first.iterations < equivalent and len(self.updates) > 1:
-                return first._replace(iterations=int(equivalent))
+        """Return the usual update at the new size, or ``None`` if it is not known yet.
 
+        It follows from the script's declaration, or else from two equal updates in a row. At least
+        one update must have been recorded.
+        """
+        declared = self._declared_update()
+        if declared is not None:
+            return declared
         latest = self.updates[-1]
         if isinstance(latest, Update) and self.updates[-2:] == [latest, latest]:
             return latest
+        return None
+
+    def _declared_update(self) -> Update | None:
+        """Return the update that keeps the global batch, if the script has declared that batch."""
+        first = self.updates[0]
+        is_declared = self.declared_size is not None and self.declared_size == self.before.samples
+        if isinstance(first, _IrregularUpdate) or not is_declared:
+            return None
+
+        equivalent = self.before.iterations_like(first)
+        if first.iterations == equivalent:
+            return first
+        # A shorter update may be the last one of an epoch of unknown length. `on_loop_start` would
+        # then mark it as irregular, which is ruled out only once a second update has followed.
+        if first.iterations < equivalent and len(self.updates) > 1:
+            return first._replace(iterations=int(equivalent))
         return None
 
     def findings(self, usual: Update) -> list[ChangedBatch | ShortUpdate]:
@@ -179,7 +197,9 @@ class BatchMeter:
 
     def __init__(self, world_size: int) -> None:
         self._world_size = world_size
+        # How often each size of a regular update has occurred in this process.
         self._update_counts: collections.Counter[Update] = collections.Counter()
+        # The latest regular update. After a resume, it is the saved one, with the saved world size.
         self._latest_update: Update | None = None
         # The completed iterations of the current accumulation.
         self._accumulated_iterations = 0
@@ -200,7 +220,10 @@ class BatchMeter:
 
     @property
     def usual_update(self) -> Update | None:
-        """The size of nearly all optimizer steps, or ``None`` if it is unknown or varies."""
+        """The latest regular update if nearly all updates have its size, and otherwise ``None``.
+
+        After a resume, this is the saved value until a regular update has been counted.
+        """
         if self._latest_update is None:
             return None
         if self._update_counts[self._latest_update] < _USUAL_SHARE * self._update_counts.total():
@@ -232,7 +255,11 @@ class BatchMeter:
             self._comparison = _Comparison(saved, declared_size)
 
     def on_loop_start(self, *, is_accumulating: bool) -> None:
-        """Start to count in a new or a resumed loop."""
+        """Start to count in a new or a resumed loop.
+
+        ``is_accumulating`` is whether unapplied gradients exist, which makes the next update
+        irregular.
+        """
         if self._comparison is not None:
             self._comparison.on_loop_start(interrupts_accumulation=self._accumulated_iterations > 0)
         self._accumulated_iterations = 0

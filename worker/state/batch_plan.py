@@ -1,5 +1,9 @@
 """Decides how a Trainer keeps its global batch at each world size.
 
+The *global batch* is the number of samples in one optimizer step across all ranks. The functions
+compare two plans. The *run plan* is saved with the state, and defines the global batch to keep. The
+*script plan* has the settings that the script passes to its Trainer now, at the current world size.
+
 This module is pure; see docs/design/resizing.md.
 """
 
@@ -16,12 +20,15 @@ from .global_batch import GlobalBatch
 
 
 class BatchPlan(msgspec.Struct, frozen=True):
-    """The batch settings of a script's Trainer, and the world size to which they apply."""
+    """The batch settings of a script's Trainer, and the world size to which they apply.
+
+    Snapshots and checkpoints store this structure, so a new field needs a default.
+    """
 
     world_size: int
     micro_batch_size: int
     accumulation_steps: int
-    model_parallel_size: int = 1
+    model_parallel_size: int = 1  # The number of ranks that process the same micro-batch.
     batch_counts: dict[str, int] = {}  # The other settings that count batches, by name.
 
     @property
@@ -74,34 +81,46 @@ def usable_sizes(
     if constraints.fixed_size_reason is not None:
         return UsableSizes((run_plan.world_size,), constraints.fixed_size_reason)
 
+    # These sizes give the run's global batch without a change of the accumulation.
     sizes = {run_plan.world_size}
-    is_adapted = script_plan.global_batch_size == run_plan.global_batch_size
-    if is_adapted:
+    if script_plan.global_batch_size == run_plan.global_batch_size:
         sizes.add(script_plan.world_size)
     if constraints.fixed_accumulation_reason is not None:
         return UsableSizes(tuple(sorted(sizes)), constraints.fixed_accumulation_reason)
 
+    derived = _derived_sizes(run_plan, script_plan, declared, constraints.epoch_samples)
+    reason = derived.reason
+    needs_smaller_batches = run_plan.accumulation_steps == 1 and run_plan.micro_batch_size > 1
+    if declared is None and needs_smaller_batches:
+        reason += f"; to use more ranks, set the batch size per device to {_declaration(run_plan)}"
+    return UsableSizes(tuple(sorted(sizes.union(derived.sizes))), reason)
+
+
+def _derived_sizes(
+    run_plan: BatchPlan,
+    script_plan: BatchPlan,
+    declared: GlobalBatch | None,
+    epoch_samples: int | None,
+) -> UsableSizes:
+    """Return the world sizes to which reknit or the script can adapt the batch settings."""
     layout = _micro_batch_layout(run_plan, script_plan)
     batch = GlobalBatch(
         run_plan.global_batch_size, layout.micro_batch_size, layout.model_parallel_size
     )
-    if is_adapted and declared is not None and script_plan.has_batch(declared):
+    keeps_global_batch = script_plan.global_batch_size == run_plan.global_batch_size
+    if keeps_global_batch and declared is not None and script_plan.has_batch(declared):
         batch = declared
 
-    derivable = batch.world_sizes()
-    reason = batch.reason
-    samples = constraints.epoch_samples
-    if samples is not None and samples % run_plan.global_batch_size:
-        derivable = _sizes_that_divide_epoch(derivable, layout, samples)
-        reason += (
-            f", and likewise the last {samples % run_plan.global_batch_size} samples of an epoch "
-            "that drop_last or a limit has shortened"
-        )
+    if epoch_samples is None or epoch_samples % run_plan.global_batch_size == 0:
+        return UsableSizes(batch.world_sizes(), batch.reason)
 
-    needs_smaller_batches = run_plan.accumulation_steps == 1 and run_plan.micro_batch_size > 1
-    if declared is None and needs_smaller_batches:
-        reason += f"; to use more ranks, set the batch size per device to {_declaration(run_plan)}"
-    return UsableSizes(tuple(sorted(sizes.union(derivable))), reason)
+    # The last optimizer step of an epoch is smaller, and the ranks must share it equally too.
+    remainder = epoch_samples % run_plan.global_batch_size
+    return UsableSizes(
+        _sizes_that_divide_epoch(batch.world_sizes(), layout, epoch_samples),
+        f"{batch.reason}, and likewise the last {remainder} samples of an epoch "
+        "that drop_last or a limit has shortened",
+    )
 
 
 def _micro_batch_layout(run_plan: BatchPlan, script_plan: BatchPlan) -> BatchPlan:
@@ -125,7 +144,10 @@ def _sizes_that_divide_epoch(
 
 
 def _declaration(run_plan: BatchPlan) -> str:
-    """Return the call that computes a rank's share of the global batch."""
+    """Return the source code of a call that computes a rank's share of the global batch.
+
+    With micro-batches of one sample, the number of accumulation steps equals that share.
+    """
     arguments = f"global_batch_size={run_plan.global_batch_size}, micro_batch_size=1"
     if run_plan.model_parallel_size > 1:
         arguments += f", model_parallel_size={run_plan.model_parallel_size}"

@@ -17,7 +17,12 @@ from .snapshots.parts import Part
 class BatchPlanner:
     """The batch plans of the trainings of one process.
 
-    For each training, all ranks call :meth:`prepare`, :meth:`choose` and :meth:`apply` in order.
+    A *training* is one call of a Trainer or one outermost ``state.loop()``, numbered from 1. Its
+    *plan* fixes the global batch. For example, a plan with 4 ranks and an accumulation of 2 gives
+    an accumulation of 4 after a resize to 2 ranks.
+
+    For each Trainer, all ranks call :meth:`prepare`, :meth:`choose` and :meth:`apply` in order.
+    Only :meth:`prepare` is collective. :meth:`choose` has no side effects, and may be repeated.
 
     Args:
         group: The ranks.
@@ -27,7 +32,7 @@ class BatchPlanner:
     Attributes:
         plans: The plan of each Trainer that has started, by the number of its training. Each
             snapshot includes them.
-        saved: The saved plan of the current training.
+        saved: The saved plan of the current training, or ``None`` if :meth:`prepare` found none.
     """
 
     def __init__(self, group: Group, find_header: Callable[[int], Part | None]) -> None:
@@ -79,26 +84,40 @@ class BatchPlanner:
         return script_plan
 
     def apply(self, plan: BatchPlan, script_plan: BatchPlan, constraints: Constraints) -> int:
-        """Report the usable sizes, and return the accumulation.
+        """Adopt a plan, and return the accumulation that the caller must set on its Trainer.
 
-        At an unusable size, this ends the attempt.
+        This restricts the job to the world sizes that can keep the plan's global batch. If the
+        current size is not among them, the call blocks until the agent kills the rank.
+
+        Args:
+            plan: The result of :meth:`choose`.
+            script_plan: The settings that were passed to :meth:`choose`.
+            constraints: The Trainer's other restrictions of the world size.
+
+        Raises:
+            UsageError: If the script's settings were edited, and contradict the plan.
         """
         usable = batch_plan.usable_sizes(plan, script_plan, constraints, declared_batch())
-        # This ends the attempt unless the current world size is usable.
         usable_sizes.report(f"trainer-{self._training}", usable, world_size=script_plan.world_size)
         steps = batch_plan.accumulation_steps(plan, script_plan)
         self.plans[self._training] = plan
+        if steps != script_plan.accumulation_steps:
+            self._script_world_size = plan.world_size  # For rule 4 of `choose`.
+        self._report(plan, script_plan, steps, is_resizable=len(usable.sizes) > 1)
+        return steps
 
+    def _report(
+        self, plan: BatchPlan, script_plan: BatchPlan, steps: int, *, is_resizable: bool
+    ) -> None:
+        """Print a changed accumulation, or a new global batch that later resizes will keep."""
         is_new = self.saved is None or self.saved.global_batch_size != plan.global_batch_size
         if steps != script_plan.accumulation_steps:
-            self._script_world_size = plan.world_size
             self._group.report_once(
                 "changed the Trainer's gradient accumulation from "
                 f"{script_plan.accumulation_steps} to {steps}, to keep the global batch that it "
                 f"has with {format_count(plan.world_size, 'rank')}"
             )
-        elif is_new and len(usable.sizes) > 1:
+        elif is_new and is_resizable:
             self._group.report_once(
                 f"the Trainer's global batch has {format_count(plan.global_batch_size, 'sample')}"
             )
-        return steps

@@ -32,7 +32,11 @@ _COUNTER_HINT = (
 
 
 class SavedBatches(TypedDict, total=False):
-    """The part of a snapshot that belongs to :class:`BatchWatcher`. It is empty if not saved."""
+    """The part of a snapshot that belongs to :class:`BatchWatcher`.
+
+    The keys and the order of the fields of ``Update`` are a stored format. A missing key means that
+    nothing was measured.
+    """
 
     update: list[Any] | None  # The fields of the usual `Update`, if it is known.
     steps_at_epoch_end: bool  # Whether an epoch has ended with a shortened accumulation.
@@ -49,7 +53,12 @@ class BatchWatcher:
     Call :meth:`resume` if a state was restored, :meth:`loop_starts` before the first item of each
     loop, and :meth:`iteration_completed` after each step.
 
-    No method communicates with other ranks.
+    A ``step`` argument counts iterations of the loop, whereas an *update* is an optimizer step. No
+    method communicates with other ranks, which run the same iterations and reach the same findings.
+
+    Attributes:
+        meter: Callers must not save the state while ``meter.is_unconfirmed`` is true, because a
+            short update could then no longer be discarded. Only this class updates the meter.
     """
 
     def __init__(self, items: Items, optimizer_steps: OptimizerSteps, group: Group) -> None:
@@ -60,6 +69,8 @@ class BatchWatcher:
         self._saved_world_size = group.size
         # The latest step that was counted.
         self._step: int | None = None
+        # The remaining flags serve only the warning of `_check_epoch_end`.
+        # Whether the current loop has started in the middle of its epoch.
         self._is_resumed_epoch = False
         # Whether an epoch has ended with a shortened accumulation.
         self._has_short_last_update = False
@@ -93,31 +104,46 @@ class BatchWatcher:
         return max(declared, self.meter.expected_iterations)
 
     def loop_starts(self, step: int, *, is_inside_epoch: bool) -> None:
-        """Record that a loop is about to yield its first item in this process, after ``step``."""
+        """Record that a loop is about to yield its first item in this process, after ``step``.
+
+        ``is_inside_epoch`` is whether the loop resumes in the middle of its iterable.
+        """
         self._is_resumed_epoch = is_inside_epoch
         self._optimizer_steps.observe(self._items, step)
         is_accumulating = self._optimizer_steps.is_accumulating(self._items, step)
+        if is_accumulating:
+            self._warn_if_resize_affects_accumulation()
+        self.meter.on_loop_start(is_accumulating=is_accumulating)
+
+    def _warn_if_resize_affects_accumulation(self) -> None:
+        """Warn about an accumulation that spans two epochs, if the world size has changed."""
         is_resized = self._saved_world_size != self._group.size
         usual = self.meter.usual_update
-        usually_accumulates = usual is not None and usual.iterations > 1
-        if is_accumulating and is_resized and usually_accumulates:
+        if is_resized and usual is not None and usual.iterations > 1:
             self._group.report_once(_SPANS_EPOCHS)
-        self.meter.on_loop_start(is_accumulating=is_accumulating)
 
     def iteration_completed(
         self, step: int, samples: int | None, *, is_last: bool, is_skipped: bool
     ) -> None:
         """Count an iteration, and report what a resize has changed.
 
-        If an incomplete accumulation can still be discarded, this method ends the attempt.
+        If a short update can still be discarded, this blocks until the agent kills the rank.
+
+        Args:
+            step: The number of completed iterations, including this one.
+            samples: The samples in this iteration across all ranks, or ``None`` if unknown.
+            is_last: Whether this is known to be the last iteration of its epoch.
+            is_skipped: Whether the loop has skipped this iteration instead of yielding it.
         """
+        # If a script handles a stop signal and continues, the caller's counter no longer advances.
         if step == self._step:
-            return  # The script continues after a stop, so steps are no longer counted.
+            return
 
         self._step = step
         self._optimizer_steps.observe(self._items, step)
         has_stepped = self._optimizer_steps.update_step == step
         if is_last and not is_skipped:
+            # This reads the current accumulation, which `on_iteration_end` resets.
             self._check_epoch_end(step, has_stepped=has_stepped)
 
         findings = self.meter.on_iteration_end(
@@ -157,7 +183,6 @@ class BatchWatcher:
         if has_stepped:
             self._has_short_last_update |= self.meter.would_step_early
         elif self._is_resumed_epoch:
-            self._optimizer_steps.observe(self._items, step)
             self._has_missed_epoch_end = self._optimizer_steps.is_accumulating(self._items, step)
         if self._has_short_last_update and self._has_missed_epoch_end:
             self._group.report_once(_MISSED_LAST_UPDATE)

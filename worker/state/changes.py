@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable
+from typing import NamedTuple
 
 import msgspec
 
@@ -31,6 +32,16 @@ class _Record(msgspec.Struct, frozen=True):
     optimizers: dict[str, Hyperparameters]
 
 
+class _RestoredOptimizer(NamedTuple):
+    """The hyperparameters of an optimizer that has been restored, but not compared yet."""
+
+    # The values from the saved state. `Items.hyperparameters` holds this same object until the
+    # script assigns another optimizer to the name, so its identity reveals a replacement.
+    saved: Hyperparameters
+    # The values with which the current script has created the optimizer.
+    declared: Hyperparameters
+
+
 def _decode(record: bytes) -> _Record:
     return msgpack_codec.decode(record, _Record)
 
@@ -50,6 +61,16 @@ class ScriptChanges:
     A resume calls :meth:`compare_sources` before the restore, :meth:`optimizers_restored` after it,
     and :meth:`step_completed` after each step. Hyperparameters are reported only after a step,
     because the script may apply its new values in that step.
+
+    A ``record`` argument is the saved result of :meth:`record`, or ``None`` if the state has none.
+    This class edits ``Items.hyperparameters``, which is only a description for later comparisons.
+    It never changes an optimizer, and runs no collectives.
+
+    Args:
+        rank: The rank of this process.
+        report: Prints a message for the user.
+        note_change: Receives each change that takes effect, as an explanation for why the resumed
+            steps may differ from the original ones.
     """
 
     def __init__(
@@ -59,13 +80,10 @@ class ScriptChanges:
         self._report = report
         self._note_change = note_change
         self._sources = _source_digests() if self._is_enabled else {}
-        # For each restored optimizer, the saved values and the ones that the script has declared.
-        # The saved object stays in `Items.hyperparameters` until the script replaces the optimizer,
-        # which `step_completed` detects by identity.
-        self._pending: dict[str, tuple[Hyperparameters, Hyperparameters]] = {}
+        self._pending: dict[str, _RestoredOptimizer] = {}  # By the name of the item.
 
     def record(self, items: Items) -> bytes | None:
-        """Return the value to save for a later comparison."""
+        """Return the value to save for a later comparison, or ``None`` on ranks other than 0."""
         if not self._is_enabled:
             return None
         return msgpack_codec.encode(_Record(self._sources, items.hyperparameters))
@@ -73,15 +91,16 @@ class ScriptChanges:
     def compare_sources(self, record: bytes | None) -> None:
         """Report the edited files.
 
-        This precedes the restore, because an edit may be the reason that it fails.
+        Call this before the restore, because an edit may be the reason that it fails. Files that
+        only one of the two processes has imported are ignored.
         """
-        if record is None:
+        if record is None or not self._is_enabled:
             return
         saved = _decode(record).sources
         edited = [
             os.fsdecode(path)
             for path, digest in self._sources.items()
-            if saved.get(path, digest) != digest
+            if path in saved and saved[path] != digest
         ]
         if edited:
             self._report(
@@ -99,7 +118,7 @@ class ScriptChanges:
             return
         for name, saved in _decode(record).optimizers.items():
             if name in items.hyperparameters:
-                self._pending[name] = saved, items.hyperparameters[name]
+                self._pending[name] = _RestoredOptimizer(saved, items.hyperparameters[name])
                 items.hyperparameters[name] = saved
 
     def step_completed(self, items: Items) -> None:
@@ -116,6 +135,7 @@ class ScriptChanges:
             for change in hyperparameters.compare(saved, declared):
                 current = change.value_in(items.values.get(name))
                 self._report(change.describe(name, current))
-                if current == change.now:
+                is_applied = current == change.now
+                if is_applied:
                     items.hyperparameters[name][change.option] = declared[change.option]
                     self._note_change(Condition.HYPERPARAMETERS)

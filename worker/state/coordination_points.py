@@ -37,8 +37,27 @@ class CoordinationPoints:
     A *resume check* verifies that the steps which are repeated after a restart give the same
     results. A *resume test* (``--test-resume``) causes such a restart on purpose.
 
+    A *snapshot* is a copy of the state in memory, and a *checkpoint* is a snapshot that is also
+    written to storage. This class owns only their schedule. ``RankComponents`` owns the arguments.
+
+    Args:
+        steps: Counts the steps, and separates the time for saving from the time for training.
+        keep_best: Holds the logged metric of ``--keep-best`` until a checkpoint takes it.
+        snapshotter: Tracks when saves are due, and the checkpoints in progress.
+        resume_check: Runs resume checks and resume tests.
+        step_recorder: Records the digests of steps, which a later resume check compares.
+        guard: Rolls the job back if the state contains NaN or Inf.
+        live_state: Reads the state from the script's objects.
+        epoch_restriction: Defers a resize until the end of an epoch, if the data requires that.
+        final_save: Waits for the saves in progress before the ranks exit.
+        snapshot_procedure: Takes a snapshot, and starts its checkpoint.
+        stop: Runs the actions before and after the last snapshot of a stop.
+        get_items: Returns the objects of the ``State``, which change with each training.
+        get_servers: Returns the connections to the gradient reduction servers, if the job has any.
+
     Attributes:
-        next_step: The step after which the next regular coordination point follows.
+        next_step: The step after which the next regular coordination point follows. It starts at 0,
+            so that a point follows the first step of each training.
     """
 
     def __init__(
@@ -100,6 +119,13 @@ class CoordinationPoints:
         4. Take the snapshot, and stop if that is planned.
 
         This does not return if the ranks roll back, restart for a resume test, or exit for a stop.
+
+        Args:
+            locate: Returns the position of the loops, which a snapshot includes.
+            reduced: The all-reduced measurements of this point.
+
+        Raises:
+            UsageError: If a resume test is due, but snapshots are not kept in memory.
         """
         measured = self._handle_events(reduced)
         if measured.non_finite_loss:
@@ -112,6 +138,7 @@ class CoordinationPoints:
             plan.digest_interval, has_accelerator=measured.has_accelerator
         )
 
+        # A test restarts from a snapshot of this point, so it waits for a point that can be saved.
         starts_test = is_test_due and not postpone and not measured.incomplete_update
         self._execute(plan, locate, measured, starts_test=starts_test)
         self._steps.start_next_measurement()
@@ -148,8 +175,8 @@ class CoordinationPoints:
         """Take the snapshot that the plan or a resume test needs, and carry out a planned stop."""
         takes_snapshot = plan.snapshot or starts_test
         if takes_snapshot:
-            # This wait is training time. If it hangs, the agent must remain free to save the
-            # previous snapshot.
+            # Wait for the device before `_stop.prepare` announces the final save. If a step hangs,
+            # the agent can then still write the previous snapshot to storage.
             self._steps.queue.wait_for_current_stream()
 
         if plan.stop:
@@ -157,21 +184,28 @@ class CoordinationPoints:
                 self.conclude_resume_check()
             self._stop.prepare(plan, measured)
         if takes_snapshot:
-            evaluation = self._keep_best.take() if measured.evaluated else {}
-            is_planned = plan.stop or starts_test
-            with self._steps.counter.saving():
-                self._snapshot_procedure.take_snapshot(
-                    self._get_items(),
-                    lambda: self._live_state.capture_and_validate(locate),
-                    checkpoint=plan.checkpoint,
-                    evaluation=evaluation,
-                    kind=SnapshotKind.PLANNED if is_planned else SnapshotKind.PERIODIC,
-                )
+            kind = SnapshotKind.PLANNED if plan.stop or starts_test else SnapshotKind.PERIODIC
+            self._take_snapshot(locate, measured, kind, checkpoint=plan.checkpoint)
             self._update_resume_test(starts_test=starts_test)
         if plan.stop:
             self._stop.complete(plan, measured)
 
+    def _take_snapshot(
+        self, locate: Locate, measured: Measurements, kind: SnapshotKind, *, checkpoint: bool
+    ) -> None:
+        """Take a snapshot, with the metric of ``--keep-best`` if any rank has logged it."""
+        evaluation = self._keep_best.take() if measured.evaluated else {}
+        with self._steps.counter.saving():
+            self._snapshot_procedure.take_snapshot(
+                self._get_items(),
+                lambda: self._live_state.capture_and_validate(locate),
+                checkpoint=checkpoint,
+                evaluation=evaluation,
+                kind=kind,
+            )
+
     def _update_resume_test(self, *, starts_test: bool) -> None:
+        """Start or restart a resume test from the snapshot that has just been taken."""
         if starts_test and not self._snapshotter.intervals.in_memory:
             raise UsageError(
                 "--test-resume needs snapshots in memory",

@@ -2,6 +2,9 @@
 
 The ranks communicate only at a *coordination point*, which follows a step about once per second.
 This module decides where those points are, and ``coordination_points.py`` runs them.
+
+After a restart, the *resume check* compares the digests (hashes) of the repeated steps with those
+that were recorded before. Its *verdict* reports to the user whether the resume was exact.
 """
 
 from __future__ import annotations
@@ -21,7 +24,7 @@ from .batch_watcher import BatchWatcher
 from .ddp.ordered_reduction import OrderedHooks
 from .declared.items import Items
 from .live_state import Locate
-from .measurements import ResizeWindow
+from .measurements import Measurements, ResizeWindow
 from .options import Options
 from .rank_components import RankComponents
 from .saved import SavedState
@@ -30,7 +33,11 @@ from .verification.verdict import Condition
 
 
 class _Phase(enum.Enum):
-    """The phase of a process, which is equal on all ranks and determines which collectives run."""
+    """The phase of a process, which is equal on all ranks and determines which collectives run.
+
+    It only moves forward in this order, and may omit phases. ``start_training`` enters ``SKIPPING``
+    or ``TRAINING``, and any coordination point can enter ``STOPPED``.
+    """
 
     BEFORE_FIRST_TRAINING = enum.auto()
     SKIPPING = enum.auto()  # The latest training had finished before the restart.
@@ -58,7 +65,10 @@ class Coordinator:
        ends without one.
     4. :meth:`end_training`.
 
-    If the script continues after the ranks have saved for a stop, nothing more is saved.
+    Several methods take ``locate`` and ``resumable``, which :meth:`step_completed` describes.
+
+    A method that runs a coordination point does not return if the ranks stop or roll back there. If
+    the script handles the agent's stop signal and continues, nothing more is saved.
 
     Args:
         agent: The socket to the agent.
@@ -129,23 +139,17 @@ class Coordinator:
         if previous_phase is _Phase.STOPPED:
             return None
 
+        if previous_phase is _Phase.BEFORE_FIRST_TRAINING:
+            # The constructor is too early for this, because a Trainer has not wrapped its model
+            # yet.
+            components.connect_servers(self._hooks)
+        else:
+            self._advance_to_next_training(options)
+        self._has_started = True
+        self._reset_for_training(items, options)
+
         # Once a training has run in this process, the script is past everything that was saved.
         may_have_saved_state = previous_phase is not _Phase.TRAINING
-        if previous_phase is not _Phase.BEFORE_FIRST_TRAINING:
-            self.group.renew()
-            self._results.save_held()
-            self._trainings.start_next(options.max_trainings)
-            components.losses.start_training(self.step)
-        else:  # A Trainer creates the coordinator before it has wrapped its model.
-            components.connect_servers(self._hooks)
-        self._has_started = True
-
-        self._trainings.labels.start(label_candidates(items))
-        self.guard.start_training(items)
-        components.snapshotter.start_training(options.snapshot_every)
-        self._points.start_training()
-        components.steps.reset_timer()
-
         saved = None
         if may_have_saved_state:
             saved = components.starter.start(items)
@@ -153,6 +157,23 @@ class Coordinator:
                 self.restored()
         prepared_schedulers.restrict_world_size(items, saved, self.group)
         return saved
+
+    def _advance_to_next_training(self, options: Options) -> None:
+        """Save the previous training's held state, and advance the training number. Collective."""
+        # The script may have destroyed its process groups, and the save needs one.
+        self.group.renew()
+        # The held state must be saved under the number of the previous training.
+        self._results.save_held()
+        self._trainings.start_next(options.max_trainings)
+        self._components.losses.start_training(self.step)
+
+    def _reset_for_training(self, items: Items, options: Options) -> None:
+        """Reset the per-training state. The search for a saved state depends on the result."""
+        self._trainings.labels.start(label_candidates(items))
+        self.guard.start_training(items)
+        self._components.snapshotter.start_training(options.snapshot_every)
+        self._points.start_training()
+        self._components.steps.reset_timer()
 
     def hold_final_state(self, locate: Locate, *, on_all_ranks: bool) -> None:
         """Copy the state of a training that ends without a checkpoint.
@@ -175,10 +196,13 @@ class Coordinator:
     def prepare_trainer(self) -> bool:
         """Read the batch plan of the next training, and return whether it has a saved state.
 
+        A Trainer calls this before :meth:`start_training`, so that it can adapt its accumulation.
+
         Collective.
         """
         if self._has_started:
             number = self._trainings.number + 1
+            # The previous training is skipped only if the saved run had reached the next one.
             has_saved_state = self._trainings.is_skipped
             if has_saved_state:
                 self.group.renew()
@@ -224,8 +248,9 @@ class Coordinator:
         if looping and self._phase is not _Phase.STOPPED:
             self._components.stop_handshake.enter_loop()
             return
-        # After `break` or an exception, Python closes the loop's generator, which cannot raise into
-        # the script.
+        # Polling raises RuntimeError after a device failure. This code also runs while Python
+        # closes the loop's generator, which cannot raise into the script, and the agent must be
+        # notified.
         with suppress(RuntimeError):
             self._components.steps.poll_device()
         self._components.stop_handshake.leave_loop()
@@ -261,12 +286,10 @@ class Coordinator:
         """
         if self._phase is _Phase.STOPPED or not self.epoch_restriction.is_active:
             return
-        if schedule.allows_deferred_resize(
-            self._collector.poll_and_measure(postpone=not resumable)
-        ):
-            self._points.coordinate(
-                locate, self._collector.measure_at_boundary(resumable=resumable)
-            )
+        # Preparing for a snapshot has side effects, so first check whether the resize can happen.
+        measured = self._collector.poll_and_measure(postpone=not resumable)
+        if schedule.allows_deferred_resize(measured):
+            self._coordinate(locate, resumable=resumable)
 
     def inner_loop_starts(self, locate: Locate, *, resumable: bool) -> None:
         """Perform a waiting save before an epoch, since an accumulation may end with an epoch.
@@ -274,9 +297,12 @@ class Coordinator:
         Collective.
         """
         if self._points.awaits_optimizer_step and self._phase is not _Phase.STOPPED:
-            self._points.coordinate(
-                locate, self._collector.measure_at_boundary(resumable=resumable)
-            )
+            self._coordinate(locate, resumable=resumable)
+
+    def _coordinate(self, locate: Locate, *, resumable: bool) -> None:
+        """Run an additional coordination point between epochs. Collective."""
+        measured = self._collector.measure_at_boundary(resumable=resumable)
+        self._points.coordinate(locate, measured)
 
     def discard_evaluation(self) -> None:
         """Discard an unsaved value of the ``--keep-best`` metric, before the weights change."""
@@ -348,7 +374,11 @@ class Coordinator:
         irregular: bool,
         resumable: bool,
     ) -> None:
-        """Run a coordination point if one must follow this step. Collective."""
+        """Run a coordination point if one must follow this step. Collective.
+
+        The ranks decide this without communicating, so each condition must be equal on all ranks.
+        Only ``evaluated`` depends on the script, and :meth:`_measure_after_step` checks it.
+        """
         components = self._components
         evaluated = resumable and self._keep_best.is_pending
         confirms_digests = components.step_recorder.needs_confirmation(step)
@@ -356,14 +386,24 @@ class Coordinator:
         if not (irregular or evaluated or confirms_digests or is_scheduled):
             return
 
+        measured = self._measure_after_step(resumable=resumable, evaluated=evaluated)
+        # The all-reduce has proved that all ranks completed the step, so its digests are valid.
+        if confirms_digests and digests is not None:
+            components.step_recorder.store_confirmed(step, digests)
+        self._points.coordinate(locate, measured)
+
+    def _measure_after_step(self, *, resumable: bool, evaluated: bool) -> Measurements:
+        """Return the all-reduced measurements. Collective.
+
+        Raises:
+            UsageError: If only some ranks have logged the metric of ``--keep-best`` in this step.
+        """
         delay_warning = self._keep_best.explaining_delay() if evaluated else nullcontext()
         with delay_warning:
             measured = self._collector.measure_at_boundary(resumable=resumable)
         if resumable and measured.evaluated and not measured.evaluated_on_all:
             raise self._keep_best.missing_on_some_ranks()
-        if confirms_digests and digests is not None:
-            components.step_recorder.store_confirmed(step, digests)
-        self._points.coordinate(locate, measured)
+        return measured
 
     def outer_iteration_completed(self, locate: Locate, *, resumable: bool) -> None:
         """Write a checkpoint after an epoch, if a rank has logged the metric of ``--keep-best``.
@@ -375,7 +415,7 @@ class Coordinator:
         if self._phase is _Phase.STOPPED or not resumable or not self._keep_best.metric:
             return
         if self.group.is_true_on_any(self._keep_best.is_pending):
-            self._points.coordinate(locate, self._collector.measure_at_boundary(resumable=True))
+            self._coordinate(locate, resumable=True)
 
     def loop_ended(self, locate: Locate, *, resumable: bool) -> None:
         """Write and commit a checkpoint after an outermost ``state.loop()`` has finished.
@@ -412,6 +452,13 @@ class Coordinator:
 
         if self._phase is not _Phase.STOPPED:
             self.guard.end_replay()
+        self._report_unfinished_work()
+        components.checkpoints.wait_before_exit(exit_code)
+        components.losses.flush()
+
+    def _report_unfinished_work(self) -> None:
+        """Report unsaved steps to the user, and an omitted training to the agent."""
+        components = self._components
         if components.final_save.is_needed:
             self.group.report(
                 "the training loop was left early, so reknit's latest checkpoint may be older "
@@ -424,7 +471,5 @@ class Coordinator:
                 "including the finished ones; if it has omitted one, the files that it wrote "
                 "since the restart may contain the weights of another training"
             )
-            with suppress(OSError):
+            with suppress(OSError):  # The agent may already have exited.
                 agent_channel.send(components.agent, agent_channel.ResultChanged(error))
-        components.checkpoints.wait_before_exit(exit_code)
-        components.losses.flush()

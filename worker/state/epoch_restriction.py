@@ -14,7 +14,7 @@ from .group import Group
 from .measurements import Measurements, ResizeWindow
 from .schedule import allows_deferred_resize
 
-_SOURCE = "data position"
+_SOURCE = "data position"  # The key under which the agent stores this restriction.
 _REASON = (
     "the position in its data cannot be transferred to another world size until the epoch ends "
     "(pass resizable=True to state.loop() or attach() if the loader's state_dict() is valid at any "
@@ -23,6 +23,12 @@ _REASON = (
 
 
 class _Phase(enum.Enum):
+    """The state of the restriction, which is equal on all ranks.
+
+    ``UNRESTRICTED`` and ``RESTRICTED`` alternate as loops start and end. ``RESIZING`` follows only
+    ``RESTRICTED``, and lasts until the process exits.
+    """
+
     UNRESTRICTED = enum.auto()
     RESTRICTED = enum.auto()
     RESIZING = enum.auto()  # The ranks save and stop, so no coordination point follows.
@@ -31,7 +37,8 @@ class _Phase(enum.Enum):
 class EpochRestriction:
     """The restriction of a job to its current world size.
 
-    All ranks call its methods with equal arguments.
+    All ranks call its methods with equal arguments. No method is collective: each rank reports to
+    its *agent*, the process that supervises the ranks of its node.
 
     For example, each rank reads a separate stream, and a node joins in the middle of an epoch. The
     positions in these streams cannot be divided among more ranks, so the resize is deferred. At the
@@ -58,27 +65,29 @@ class EpochRestriction:
     def require(self, world_size: int) -> None:
         """Restrict the job to one world size.
 
-        If the current size differs, this method does not return.
+        If the current size differs, this blocks until the agent kills the rank. The job then
+        restarts at ``world_size``, or waits for enough nodes.
         """
         sizes = UsableSizes((world_size,), _REASON, temporary=True)
         usable_sizes.report(_SOURCE, sizes, world_size=self._group.size)
         self._phase = _Phase.RESTRICTED
 
     def advance(self, measured: Measurements) -> Measurements:
-        """Update the restriction at a coordination point.
+        """Update the restriction at a step boundary at which the ranks can save.
 
-        If a deferred resize is possible there, request a stop. Rank 0 then blocks until its agent
-        has sent the stop request.
+        Args:
+            measured: The all-reduced measurements of that boundary.
+
+        Returns:
+            The measurements from which the caller must plan its save. If a deferred resize can
+            happen now, they have ``stop_requested`` set. Otherwise, they are unchanged.
         """
         if self.is_active and allows_deferred_resize(measured):
-            self._lift()
-            self._phase = _Phase.RESIZING
-            if self._group.rank == 0:
-                agent_channel.send(self._agent, agent_channel.ResizeAllowed())
-                self._inbox.wait_for_stop()
+            self._start_resize()
             return dataclasses.replace(measured, stop_requested=True)
 
-        if measured.resize_window != ResizeWindow.ALWAYS:
+        needs_epoch_boundary = measured.resize_window != ResizeWindow.ALWAYS
+        if needs_epoch_boundary:
             self.require(self._group.size)
             if measured.resize_deferred:
                 self._group.report_once(
@@ -87,6 +96,19 @@ class EpochRestriction:
         elif self.is_active:
             self._lift()
         return measured
+
+    def _start_resize(self) -> None:
+        """Lift the restriction, and let the job proceed with its deferred resize.
+
+        Rank 0 blocks until its agent requests the stop or announces a stop signal, so that the
+        ranks do not save for a stop that has not started. The other ranks wait in their next
+        collective.
+        """
+        self._lift()
+        self._phase = _Phase.RESIZING
+        if self._group.rank == 0:
+            agent_channel.send(self._agent, agent_channel.ResizeAllowed())
+            self._inbox.wait_for_stop()
 
     def _lift(self) -> None:
         usable_sizes.report(_SOURCE, None, world_size=self._group.size)

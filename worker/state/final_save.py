@@ -20,11 +20,22 @@ from .snapshots.replicated import ReplicatedSnapshots
 class FinalSave:
     """The save after which the ranks may exit. All ranks must call the same methods.
 
-    :meth:`start` and :meth:`end` enclose the save, during which the caller takes the snapshot and
-    waits for it. :meth:`wait` can also be called alone, to complete the saves in progress.
+    The caller calls :meth:`start`, takes the snapshot, waits for its checkpoint (for example with
+    :meth:`wait`), and calls :meth:`end`. The class does not enforce this order, because two methods
+    are also valid alone: :meth:`wait` completes the saves in progress, and ``end(is_saved=False)``
+    withdraws any announced save before a rollback.
+
+    Args:
+        group: The ranks.
+        agent: The socket to the process that supervises this node's ranks.
+        inbox: Provides the deadline of a stop.
+        memory: The in-memory snapshots, and their replicas on other nodes.
+        checkpoints: Writes snapshots to storage in the background.
+        counter: Records the waits as time for saving instead of training.
 
     Attributes:
-        is_needed: Whether a step has been completed since the latest final save.
+        is_needed: Whether a step has been completed since the latest :meth:`start`, regardless of
+            whether that save succeeded. It serves only to warn about a loop that was left early.
     """
 
     def __init__(
@@ -57,13 +68,21 @@ class FinalSave:
         written, the grace period may suffice for only one checkpoint. The periodic checkpoint is
         then cancelled, unless it is the only one that can still finish in time.
 
-        ``checkpoint_step`` is the step of the checkpoint that was started last.
+        This is collective.
+
+        Args:
+            measured: The all-reduced measurements of the current step.
+            checkpoint_step: The step of the latest checkpoint, for the message that it was
+                cancelled.
         """
         agent_channel.send(self._agent, agent_channel.FinalSaveStarted())
         self.is_needed = False
-        if not (measured.stop_requested and self._checkpoints.has_pending):
-            return
+        if measured.stop_requested and self._checkpoints.has_pending:
+            self._cancel_pending_if_slow(measured, checkpoint_step)
 
+    def _cancel_pending_if_slow(self, measured: Measurements, checkpoint_step: int) -> None:
+        """Cancel the periodic checkpoint unless it is written in time. This is collective."""
+        # The nodes can have different deadlines, and the earliest one applies to all ranks.
         timeout = self._group.minimum(self._pending_timeout(measured))
         with self._counter.saving():
             if math.isfinite(timeout) and not self._checkpoints.wait_until_written(timeout):
@@ -73,7 +92,11 @@ class FinalSave:
                 )
 
     def wait(self, success_message: str | None = None) -> bool:
-        """Wait for all replicas and checkpoints, and return whether the latest was committed."""
+        """Wait for all replicas and checkpoints, and return whether the latest was committed.
+
+        This is collective. After a commit, rank 0 prints ``success_message`` before any rank can
+        exit.
+        """
         with self._counter.saving():
             self._memory.wait_for_replication()
             is_committed = self._checkpoints.commit_and_wait()
@@ -83,12 +106,19 @@ class FinalSave:
         return is_committed
 
     def end(self, *, is_saved: bool) -> None:
-        """Report to the agent whether the latest snapshot has a checkpoint."""
+        """Report to the agent whether the latest snapshot has a checkpoint.
+
+        Without one, the agent may write that snapshot to storage itself. This is not collective.
+        """
         snapshot = self._memory.latest if is_saved else None
         agent_channel.send(self._agent, agent_channel.FinalSaveEnded(snapshot))
 
     def _pending_timeout(self, measured: Measurements) -> float:
-        """Return the seconds of the grace period that an earlier checkpoint may still use."""
+        """Return the seconds of the grace period that an earlier checkpoint may still use.
+
+        The result is infinite if this rank has no reason to cancel: either it has received no stop
+        request, or the remaining time is too short for a new checkpoint.
+        """
         stop = self._inbox.stop
         if stop is None:
             return math.inf

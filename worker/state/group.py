@@ -33,7 +33,12 @@ _MIN_TIMEOUT = datetime.timedelta(minutes=30)
 class Group:
     """A separate gloo process group, so that reknit's collectives never mix with the script's.
 
-    Values are sent as msgpack, not pickle, and the argument ``kind`` is their type.
+    The constructor and all public methods except :meth:`report` and :meth:`report_once` are
+    collective: all ranks must call them in the same order, from one thread at a time. They block,
+    and raise ``RuntimeError`` if a rank fails or times out. A single rank needs no process group.
+
+    Values are sent as msgpack, not pickle. ``kind`` is the type to decode, such as ``list[int]``.
+    With a single rank, the methods that take ``kind`` return the caller's object without a copy.
 
     Raises:
         UsageError: If there are several ranks and the script has not initialized a process group.
@@ -42,13 +47,18 @@ class Group:
     def __init__(self) -> None:
         self.rank, self.size = _rank_and_size()
         self._group: Any = None
-        # Kept so that no gloo thread frees its tensor while the interpreter exits.
+        # The latest collective. If a gloo thread held the last reference to it, that thread could
+        # free its tensor while the interpreter exits.
         self._work: Any = None
         if self.size > 1:
             self._create()
 
     def renew(self) -> None:
-        """Create the group again if the script has destroyed and reinitialized its groups."""
+        """Create the group again if the script has destroyed and reinitialized its groups.
+
+        Raises:
+            UsageError: If the rank or the world size has changed.
+        """
         if _rank_and_size() != (self.rank, self.size):
             raise UsageError(
                 "the rank or the world size of the default process group has changed between two "
@@ -58,7 +68,7 @@ class Group:
         if self.size > 1:
             try:
                 dist.get_backend(self._group)
-            except ValueError:
+            except ValueError:  # torch raises this for a destroyed group.
                 self._create()
 
     def _create(self) -> None:
@@ -115,8 +125,12 @@ class Group:
         return not self.is_true_on_any(not condition)
 
     def are_equal_on_all(self, digests: Sequence[int | None]) -> bool:
-        """Return whether each digest is equal on all ranks that have it."""
+        """Return whether each digest is equal on all ranks on which it is not ``None``.
+
+        All ranks must pass the same number of digests. Only the lowest 53 bits are compared.
+        """
         # With each value and its negation, one all-reduce gives both the maximum and the minimum.
+        # A missing digest affects neither. If all ranks lack it, the result is -inf <= inf.
         values: list[float] = []
         for digest in digests:
             if digest is None:
@@ -150,7 +164,9 @@ class Group:
         if self.size == 1:
             return [value]
 
-        # gloo's own all-gather would pad each message to the largest one.
+        # gloo's own all-gather would pad each message to the largest one. Instead, each rank fills
+        # its slice of a zeroed buffer, so that a sum concatenates first the sizes and then the
+        # data.
         message = _as_tensor(msgpack_codec.encode(value))
         sizes = torch.zeros(self.size, dtype=torch.int32, device="cpu")
         sizes[self.rank] = len(message)
@@ -180,7 +196,7 @@ class Group:
     def scatter(self, values: Sequence[object], kind: Any) -> Any:
         """Return this rank's element of the ``values`` of rank 0.
 
-        The argument is ignored on the other ranks.
+        Rank 0 must pass one value for each rank. The argument is ignored on the other ranks.
         """
         if self.size == 1:
             return values[0]
@@ -212,7 +228,7 @@ class Group:
     def rotate(self, size: int) -> None:
         """Send ``size`` zeros to the next rank while receiving as many from the previous one.
 
-        The caller times this exchange to measure the bandwidth between the ranks.
+        The caller times this exchange to measure the bandwidth. It needs at least two ranks.
         """
         outgoing = torch.zeros(size, dtype=torch.uint8, device="cpu")
         incoming = torch.zeros_like(outgoing)

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import functools
 import socket
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import closing, suppress
 from pathlib import Path
 from typing import TypeVar
@@ -97,26 +97,34 @@ class HistoryRequests:
         self._runs = {context.run, context.resume_run, context.first_run} - {""}
 
     def apply(self) -> agent_channel.Attached:
-        """Return the agent's reply with the resulting history, which is the same on all ranks.
+        """Apply the pending requests, and return ``attached`` with the resulting history.
 
-        This is collective.
+        This is collective, and the history is the same on all ranks.
 
         Raises:
-            UsageError: If the request of `reknit run` is refused. A running job continues unchanged
-                instead.
+            UsageError: If a request from the flags of ``reknit run`` is refused. A refused request
+                to a running job only causes a warning.
+            StoreUnreachable: If the storage does not respond. The request then stays pending.
         """
         if self._group.rank == 0:
             self._reconcile_history()
         self._history = self._group.broadcast(self._history, History, source=0)
 
+        # `History` is immutable, so applying an outcome does not affect this iteration.
         for request in self._history.pending:
             outcome = self._apply_or_refuse(request)
             self._apply_and_publish(outcome)
-            # The steps that a replay would check are no longer the next ones.
             if isinstance(outcome, HistoryChanged):
-                checks = msgspec.structs.replace(self._attached.numerical_checks, replay=None)
-                self._attached = msgspec.structs.replace(self._attached, numerical_checks=checks)
+                self._cancel_fault_replay()
         return self._attached.with_history(self._history)
+
+    def _cancel_fault_replay(self) -> None:
+        """Drop the agent's request to repeat the steps that led to a NaN or Inf, if there is one.
+
+        After a rollback or a skip, those steps are no longer the next ones.
+        """
+        checks = msgspec.structs.replace(self._attached.numerical_checks, replay=None)
+        self._attached = msgspec.structs.replace(self._attached, numerical_checks=checks)
 
     def _reconcile_history(self) -> None:
         """Apply the changes that the checkpoint directory records, but the event log lacks.
@@ -127,6 +135,7 @@ class HistoryRequests:
         """
         changes = []
         if self._history.pending:
+            # This read must succeed, or a recorded request could be applied twice.
             changes = self._retrying(self._read_changes)
         elif self._history.may_be_stale:
             # A storage outage must not prevent a resume from an in-memory snapshot.
@@ -171,6 +180,7 @@ class HistoryRequests:
         """Call ``work``, and raise ``_Refused`` on all ranks if it fails on any rank.
 
         ``StoreUnreachable`` propagates instead, so the request stays pending for the next attempt.
+        It ends this rank, which also fails the collective in which the other ranks wait.
         """
         result = None
         problem = None
@@ -204,12 +214,7 @@ class HistoryRequests:
             target = self._describe(manifest)
             target_number = manifest.number
 
-        latest_step = max(self._snapshot_steps(), default=0)
-        for item in usable:  # The latest checkpoint is first.
-            if item.manifest is not None and item.manifest.finite:
-                latest_step = max(latest_step, item.manifest.step)
-                break
-
+        latest_step = self._latest_saved_step(item.manifest for item in usable)
         event = HistoryChanged(
             run=context.run,
             generation=self._attached.generation,
@@ -222,7 +227,19 @@ class HistoryRequests:
         runs = {earlier for run in self._runs for earlier in ancestry(manifests, run)}
         return RecordedChange(event=event, runs=tuple(sorted(runs)), target_number=target_number)
 
+    def _latest_saved_step(self, manifests: Iterable[Manifest | None]) -> int:
+        """Return the step of the latest snapshot or finite checkpoint, or 0 if there is neither.
+
+        ``manifests`` starts with the latest checkpoint, and has ``None`` for an unreadable one.
+        """
+        snapshot_step = max(self._snapshot_steps(), default=0)
+        for manifest in manifests:
+            if manifest is not None and manifest.finite:
+                return max(snapshot_step, manifest.step)
+        return snapshot_step
+
     def _describe(self, target: Manifest) -> CheckpointCommitted:
+        """Return a rollback's target in the form of an event. Its write duration is not needed."""
         path = str(self._directory / target.directory)
         return CheckpointCommitted(target.checkpoint, target.step, path, target.bytes, seconds=0.0)
 
@@ -230,6 +247,7 @@ class HistoryRequests:
         """Return the steps of this node's snapshots that no rollback has abandoned."""
         steps = []
         for path in self._attached.files.values():
+            # The ranks could not resume from a missing or unreadable file, so it does not count.
             with suppress(OSError), Path(path).open("rb") as file:
                 part = header.read(file.fileno())
                 if part is not None and not self._history.abandons(part.generation):
@@ -239,7 +257,7 @@ class HistoryRequests:
     def _verify(self, target: CheckpointCommitted | None) -> None:
         """Check this rank's share of the files, because a damaged target would lose the run."""
         if target is None:
-            return
+            return  # The request only skips steps.
         path = self._directory / directory_name(target.step, target.checkpoint)
         source = CheckpointSource(path)
         for stored in source.manifest.files[self._group.rank :: self._group.size]:
@@ -248,36 +266,41 @@ class HistoryRequests:
             saved.check_world_size()
 
     def _commit_change(self, change: RecordedChange) -> None:
-        """Append a change to the stored history, and delete the step records that it invalidates.
-
-        A retry does not append the change twice.
-        """
-        context = self._context
-        records = RunRecords(self._directory.parent, context.job)
-
-        def append() -> None:
-            # Like a checkpoint, a change may be written only on behalf of the event log that the
-            # storage records as the current one for this run.
-            if self._attached.event_log:
-                records.wait_for_term(context.run, self._attached.event_log)
-            for item in list_checkpoints(context.checkpoint_dir, context.job):
-                # The steps after this checkpoint are now meant to differ.
-                if run_of_listed(item) in change.runs:
-                    remove_step_record(item.path)
-            # Another writer may take the next number first, so read back until the change is there.
-            changes = self._read_changes()
-            while change not in changes:
-                path = change_path(self._directory, len(changes) + 1)
-                write_record(path, msgspec.json.encode(change), overwrite=False)
-                changes = self._read_changes()
-
+        """Store a change with retries. Once it is stored, every later resume applies it."""
         try:
-            self._retrying(append)
+            self._retrying(lambda: self._store_change(change))
         except (CheckpointError, OSError):
             # The write may have succeeded despite the error. Every later resume would then apply
             # the change, so this attempt must apply it too.
             if change not in self._retrying(self._read_changes):
                 raise
+
+    def _store_change(self, change: RecordedChange) -> None:
+        """Delete the step records that a change invalidates, and append it to the stored history.
+
+        This is idempotent, so it can be retried after a failure at any point.
+        """
+        context = self._context
+        # This is the fencing check: it raises if another run or event log has taken over the
+        # directory. It needs the ID of the event log, which is empty if the agent has none.
+        if self._attached.event_log:
+            records = RunRecords(self._directory.parent, context.job)
+            records.wait_for_term(context.run, self._attached.event_log)
+
+        # A step record holds the digests of the steps after a checkpoint, with which a resume is
+        # verified. The records are deleted first: a missing one only skips that verification, but a
+        # stale one would report the intended change as an inexact resume.
+        for item in list_checkpoints(context.checkpoint_dir, context.job):
+            if run_of_listed(item) in change.runs:
+                remove_step_record(item.path)
+
+        # If another writer takes the next number first, the write has no effect, and the loop tries
+        # the following number. If this writer is first, the change appears in the next read.
+        changes = self._read_changes()
+        while change not in changes:
+            path = change_path(self._directory, len(changes) + 1)
+            write_record(path, msgspec.json.encode(change), overwrite=False)
+            changes = self._read_changes()
 
     def _apply_and_publish(self, event: HistoryChanged | HistoryChangeRefused) -> None:
         """Apply an outcome to this rank's history, and send it to the agent on rank 0."""

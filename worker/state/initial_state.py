@@ -8,9 +8,8 @@ created them.
 
 from __future__ import annotations
 
-import collections
-from collections.abc import Callable, Iterable, Iterator, Mapping
-from typing import Any, NamedTuple
+from collections.abc import Callable, Iterable, Mapping
+from typing import NamedTuple
 
 import torch
 from torch import nn
@@ -20,21 +19,14 @@ from reknit._utils.errors import CheckpointError, StateError, UsageError
 from reknit._utils.formatting import format_names
 from reknit.checkpoint.formats.read_weights import find_groups, read_weights
 from reknit.checkpoint.formats.weight_files import WeightFiles, weight_files
-from reknit.checkpoint.formats.weight_names import (
-    AVERAGED_MODEL_BUFFER,
-    Match,
-    choose,
-    match,
-    strip_wrappers,
-)
-from reknit.worker.process.object_walker import walk
+from reknit.checkpoint.formats.weight_names import AVERAGED_MODEL_BUFFER, Match, choose, match
 
+from . import weight_copies
 from .checkpoints.lazy import LazyCheckpoint
-from .declared import optimizers
-from .declared.capture import identity
 from .declared.items import Items
+from .initial_optimizer import load_optimizer
 from .tensors import dtensors
-from .tensors.dtensors import is_dtensor, local
+from .tensors.dtensors import local
 
 
 class _Pair(NamedTuple):
@@ -45,11 +37,9 @@ class _Pair(NamedTuple):
 
 
 Tensors = Mapping[str, torch.Tensor]
-_Pairs = dict[int, _Pair]  # By the ID of the target.
+_Pairs = dict[int, _Pair]  # By the ID of the target, so that tied tensors have one entry.
 
-_MAX_LISTED = 20
-_SEARCH_DEPTH = 3  # The levels of attributes that are searched for copies of the weights.
-_PROBED_ELEMENTS = 16
+_MAX_LISTED = 20  # The number of keys that an error message lists.
 _LOAD_IN_SCRIPT_HINT = (
     "load the weights in the script before it copies the model: model.load_state_dict(…)"
 )
@@ -61,7 +51,8 @@ def initialize(
     """Load the initial state into the items of a ``State``, and describe what was loaded.
 
     A declared copy of a trained model, such as a moving average or a teacher, receives the same
-    weights.
+    weights. All models are matched before any is changed. A later error, while reading the weights
+    or loading an optimizer, leaves the items partly initialized.
 
     Args:
         items: The items. Their parameters may be DTensors.
@@ -74,6 +65,7 @@ def initialize(
         UsageError: If the file has no weights that match the models. The message lists missing and
             unexpected keys.
         CheckpointError: If the file is damaged, or has changed since the run was submitted.
+        StateError: If two parameters are tied in a model, but differ in the file.
     """
     if items.engines():
         raise UsageError(
@@ -99,6 +91,7 @@ def initialize(
     }
     loaded, pairs = _match_models(models, tensors, source, path)
 
+    # Copies are recognized by their values, so they must be found before the models change.
     copy_names, copy_pairs = _match_copies(tensors, loaded, pairs, is_true_on_all)
     pairs |= copy_pairs
     source.copy(pairs.values())
@@ -110,11 +103,11 @@ def initialize(
     if kept:
         notes.append(f"did not change {', '.join(kept)}, for which the file has no weights")
     if source.checkpoint is not None:
+        origins = {target_id: pair.source for target_id, pair in pairs.items()}
         for name, item in items.values.items():
             if isinstance(item, torch.optim.Optimizer):
-                notes.append(
-                    _load_optimizer(name, item, source.checkpoint, source.state_dicts, pairs)
-                )
+                note = load_optimizer(name, item, source.checkpoint, source.state_dicts, origins)
+                notes.append(note)
         notes.append("learning rates, schedulers and plain values start as the script has set them")
     return "; ".join(notes)
 
@@ -124,6 +117,10 @@ class _Source:
 
     For a reknit checkpoint, their tensors are *placeholders*, which have a shape and a dtype but
     no data. ``state_dicts`` keeps them alive, so their IDs identify the saved weights.
+
+    Attributes:
+        checkpoint: The reader of a reknit checkpoint, or ``None`` for a plain weights file.
+        state_dicts: Each state dict by its dotted path in the file, such as ``"model"``.
     """
 
     def __init__(self, files: WeightFiles) -> None:
@@ -151,11 +148,13 @@ class _Source:
             raise UsageError(f"{files.path} contains no module with weights")
 
     def read(self, tensor: torch.Tensor) -> torch.Tensor:
+        """Return the values of a tensor in ``state_dicts``."""
         if self.checkpoint is None:
             return tensor
         return self.checkpoint.read(tensor)
 
     def copy(self, pairs: Iterable[_Pair]) -> None:
+        """Overwrite each target in place. A DTensor receives only this rank's shard."""
         if self.checkpoint is not None:
             self.checkpoint.copy(pairs)
             return
@@ -254,8 +253,12 @@ def _find_state_dict(
 ) -> str | None:
     """Return the name of the state dict in a weights file that matches a model, if there is one.
 
+    The *main model* is named "model", or is the only trained one. It must receive weights, and
+    accepts a state dict of any name. Any other model accepts only a state dict with its name.
+
     Raises:
-        UsageError: If several state dicts match, or if the one with the model's name does not.
+        UsageError: If the choice is ambiguous, if the state dict with the model's name does not
+            match, or if the main model has no match.
     """
     same_name = [
         matches[saved_name] for saved_name in matches if saved_name.rpartition(".")[2] == name
@@ -355,100 +358,11 @@ def _match_copy(
         matched = match(model, {key: id(tensor) for key, tensor in tensors.items()})
         pairs = [_Pair(tensors[key], model[source]) for key, source in matched.taken.items()]
         has_same_names = matched.is_complete and bool(pairs)
-        is_copy = has_same_names and all(_same_values(*pair) for pair in pairs)
+        is_copy = has_same_names and all(weight_copies.same_values(*pair) for pair in pairs)
+        # Each rank compares only its shards, so all ranks must vote, even after a local mismatch.
         if is_true_on_all(is_copy):
             return pairs
     return []
-
-
-def _load_optimizer(
-    name: str,
-    optimizer: torch.optim.Optimizer,
-    checkpoint: LazyCheckpoint,
-    state_dicts: Mapping[str, Tensors],
-    pairs: _Pairs,
-) -> str:
-    """Load the saved state of each parameter that has received weights, and describe the result."""
-    kind = optimizers.kind_of(optimizer)
-    if not kind.startswith("torch.optim."):
-        # Other optimizers may keep state in their parameter groups, where it cannot be
-        # distinguished from the new run's options.
-        return f"{name} starts without state, because it is not an optimizer of torch.optim"
-    candidates = [
-        other for other, saved in checkpoint.description.optimizers.items() if saved.kind == kind
-    ]
-    if not candidates:
-        return (
-            f"{name} starts without state, because the checkpoint records no "
-            f"{type(optimizer).__name__}"
-        )
-
-    if name in candidates:
-        candidates = [name]
-    saved: dict[int, Mapping[str, Any]] = {}
-    for candidate in candidates:
-        saved |= _states_by_weight(checkpoint, candidate, state_dicts)
-
-    state_dict = optimizer.state_dict()
-    parameters = list(optimizers.numbered_parameters(optimizer, state_dict))
-    transfers: list[_Pair] = []
-    states = {}
-    for number, parameter in parameters:
-        pair = pairs.get(id(parameter))
-        if pair is None:
-            continue
-        if state := saved.get(id(pair.source)):
-            states[number] = {
-                key: _allocate(f"{name}.{key}", value, parameter, transfers)
-                for key, value in state.items()
-            }
-
-    checkpoint.copy(transfers)
-    optimizer.load_state_dict({**state_dict, "state": state_dict["state"] | states})
-    return f"loaded the state of {name} for {len(states)} of {len(parameters)} parameters"
-
-
-def _states_by_weight(
-    checkpoint: LazyCheckpoint, name: str, state_dicts: Mapping[str, Tensors]
-) -> dict[int, Any]:
-    """Return a saved optimizer's state for each parameter, by the ID of its placeholder."""
-    weights = {
-        strip_wrappers(f"{root}.{key}"): placeholder
-        for root, model_state in state_dicts.items()
-        for key, placeholder in model_state.items()
-    }
-    state_dict = checkpoint.state_dict(name)
-    numbers = [number for group in state_dict["param_groups"] for number in group["params"]]
-    names = [
-        strip_wrappers(key)
-        for group in checkpoint.description.optimizers[name].groups
-        for key in group
-    ]
-    return {
-        id(weights[key]): state_dict["state"].get(number)
-        for number, key in zip(numbers, names, strict=True)
-        if key in weights
-    }
-
-
-def _allocate(path: str, value: Any, parameter: torch.Tensor, transfers: list[_Pair]) -> Any:
-    """Replace the placeholders in an optimizer state with tensors, and extend ``transfers``."""
-    if isinstance(value, list):
-        return [_allocate(path, element, parameter, transfers) for element in value]
-    if not isinstance(value, torch.Tensor):
-        return value
-    if value.shape == parameter.shape and not path.endswith(".step"):
-        # It has the parameter's sharding and memory format.
-        tensor = torch.empty_like(parameter, dtype=value.dtype)
-    elif value.dim() and is_dtensor(parameter):
-        raise UsageError(
-            f"--init-from cannot shard {path}, because it does not have the shape of its parameter",
-            hint="to load only the weights, export them first: reknit checkpoints export",
-        )
-    else:
-        tensor = torch.empty_like(value, device="cpu")
-    transfers.append(_Pair(tensor, value))
-    return tensor
 
 
 def _reject_copies_outside_modules(items: Items) -> None:
@@ -457,79 +371,9 @@ def _reject_copies_outside_modules(items: Items) -> None:
     For example, an optimizer clones the random initial weights as its fp32 master weights. Its
     first step would overwrite the weights that ``--init-from`` has loaded into the model.
     """
-    declared = set()
-    weights_by_shape = collections.defaultdict(list)
-    for root, module in items.modules().items():
-        for name, parameter in module.named_parameters(root):
-            declared.add(id(parameter))
-            # A constant tensor, such as a zero bias, can equal other state without being its
-            # source.
-            if not _is_constant(local(parameter)):
-                weights_by_shape[parameter.shape].append((name, parameter))
-
-    for path, tensor in _tensors_outside_modules(items):
-        if id(tensor) in declared:
-            continue
-        for name, parameter in weights_by_shape.get(tensor.shape, ()):
-            if _is_copy(local(tensor), local(parameter)):
-                raise UsageError(
-                    f"--init-from would not update {path}, which is a copy of {name}",
-                    hint=_LOAD_IN_SCRIPT_HINT,
-                )
-
-
-def _tensors_outside_modules(items: Items) -> Iterator[tuple[str, torch.Tensor]]:
-    """Yield the tensors that items other than modules hold, with their paths."""
-
-    def is_container(value: object) -> bool:
-        return not isinstance(value, nn.Module | torch.Tensor)
-
-    # The attributes are searched, because `state_dict()` may have side effects before the first
-    # step.
-    roots = {name: item for name, item in items.values.items() if not isinstance(item, nn.Module)}
-    for root, path, value in walk(roots, _SEARCH_DEPTH, is_container):
-        if isinstance(value, nn.Module):
-            for parameter in value.parameters():
-                yield f"{root}.{path}", parameter
-        elif isinstance(value, torch.Tensor):
-            yield f"{root}.{path}", value
-
-
-def _is_constant(tensor: torch.Tensor) -> bool:
-    if tensor.numel() <= 1:
-        return True
-    return not (tensor != tensor.reshape(-1)[0]).any()
-
-
-def _is_copy(value: torch.Tensor, original: torch.Tensor) -> bool:
-    return _same_values(value, original) and identity(value) != identity(original)
-
-
-def _same_values(left: torch.Tensor, right: torch.Tensor) -> bool:
-    """Return whether two tensors have the same values, in any precision and on any device."""
-    left = local(left)
-    right = local(right)
-    if not _are_comparable(left, right):
-        return False
-
-    # Most tensors differ in their first elements, which avoids a large conversion.
-    for count in (_PROBED_ELEMENTS, left.numel()):
-        left_values = left.detach().reshape(-1)[:count]
-        right_values = right.detach().reshape(-1)[:count]
-        if not (_rounds_to(right_values, left_values) or _rounds_to(left_values, right_values)):
-            return False
-    return True
-
-
-def _are_comparable(left: torch.Tensor, right: torch.Tensor) -> bool:
-    if any(tensor.is_meta or tensor.layout != torch.strided for tensor in (left, right)):
-        return False
-    return (
-        left.shape == right.shape
-        and left.is_floating_point() == right.is_floating_point()
-        and left.is_complex() == right.is_complex()
-    )
-
-
-def _rounds_to(tensor: torch.Tensor, result: torch.Tensor) -> bool:
-    return torch.equal(tensor.to(result), result)
+    copy = weight_copies.find_outside_modules(items)
+    if copy is not None:
+        raise UsageError(
+            f"--init-from would not update {copy.path}, which is a copy of {copy.original}",
+            hint=_LOAD_IN_SCRIPT_HINT,
+        )

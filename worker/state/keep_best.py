@@ -26,16 +26,24 @@ class KeepBest:
     ``reknit.log`` leaves the value in ``recorder.evaluation``. It is pending until :meth:`take`
     assigns it to a checkpoint of the same weights, or :meth:`discard` drops it.
 
+    ``recorder`` is global, and the constructor sets the metric that it watches. A process must
+    therefore have only one instance. Only :meth:`take` is collective.
+
     Args:
-        goal: The value of ``--keep-best``, which may be empty.
+        goal: The value of ``--keep-best``, such as ``"max:accuracy"``. It is empty without the
+            flag.
         group: The ranks.
+
+    Attributes:
+        metric: The name of the metric, such as ``"accuracy"``. It is empty without the flag, and no
+            value is ever pending then.
     """
 
     def __init__(self, goal: str, group: Group) -> None:
         self.metric = metric_of(goal)
         recorder.keep_best_metric = self.metric
         self._group = group
-        self._was_logged = False
+        self._was_logged = False  # Whether a value was taken or discarded, for `warn_if_unused`.
 
     @property
     def is_pending(self) -> bool:
@@ -43,11 +51,17 @@ class KeepBest:
         return recorder.evaluation is not None
 
     def take(self) -> dict[str, float]:
-        """Return the value of the lowest rank that has one, by name, unless it is not finite.
+        """Consume the pending value on all ranks, and return the metrics for the checkpoint.
 
-        This is collective.
+        This is collective. If several ranks have a value, that of the lowest rank applies.
+
+        Returns:
+            ``{metric: value}``, or an empty dictionary if no rank has a value or the value is NaN
+            or Inf. A checkpoint without the metric cannot become the best one.
         """
         value = self._group.first(recorder.evaluation, float)
+        if value is None:
+            return {}
         recorder.clear_evaluation()
         self._was_logged = True
         if not math.isfinite(value):
@@ -66,7 +80,7 @@ class KeepBest:
         recorder.clear_evaluation()
 
     def warn_if_unused(self) -> None:
-        """Warn once if the script has not logged the metric."""
+        """Warn once if the script has not logged the metric. Take any pending value first."""
         if self.metric and not self._was_logged:
             self._group.report_once(
                 f"warning: --keep-best has found no value of {self.metric} since the ranks "
