@@ -1,4 +1,10 @@
-"""Stores a rank's snapshots in shared memory, and chooses the node that holds their replicas."""
+"""Stores a rank's snapshots in shared memory, and chooses the node that holds their replicas.
+
+A *snapshot* is the training state after one step, of which each rank stores one *part* in a memory
+file. The *agent*, which supervises the ranks of a node, keeps these files open. The next *attempt*
+(the ranks after a restart) therefore inherits them. A *spare* is a node that runs no ranks in this
+attempt, but may hold files from an earlier one.
+"""
 
 from __future__ import annotations
 
@@ -30,11 +36,17 @@ class ReplicatedSnapshots:
     so one complete snapshot survives the loss of any rank or of any one node.
 
     Each new snapshot needs :meth:`prepare` and then :meth:`write`. The replica is sent in the
-    background, and the next :meth:`prepare` waits for it.
+    background, and the next :meth:`prepare` waits for it. This class is not thread-safe.
+
+    Args:
+        group: All ranks of the job.
+        agent: The connection to this node's agent, which the caller owns.
+        attached: The agent's description of this attempt and of the inherited files.
+        context: The job's settings and credentials.
 
     Attributes:
         inherited: The snapshots of earlier attempts, which the first two writes release.
-        latest: The snapshot that was last written, or passed to :meth:`mark_resumed`.
+        latest: The snapshot that was last written or passed to :meth:`mark_resumed`, if any.
         allocation_seconds: The time that the latest snapshot spent on new memory, which later
             snapshots do not repeat.
     """
@@ -57,8 +69,9 @@ class ReplicatedSnapshots:
         self._file_pair = FilePair()
         # What was last written to each file, by number, so that unchanged tensors are not copied.
         self._file_contents: dict[int, BufferContents] = {}
+        # The file of `latest`. It is None until the first write, even if `latest` is inherited.
         self._latest_file: SnapshotFile | None = None
-        self._budget: int | None = None
+        self._budget: int | None = None  # The cached result of `_memory_budget`.
         # The demand for which `_replica_holder` was chosen, or None if a new placement is needed.
         self._placed_demand: Demand | None = None
         # The node that receives this rank's replicas, if any.
@@ -83,8 +96,8 @@ class ReplicatedSnapshots:
     def addresses(self) -> dict[str, str]:
         """Where the agent of each node serves its snapshot files, by node.
 
-        Spares are included until the ranks have taken a snapshot, because a saver may need their
-        parts.
+        Spares are included until this attempt has taken a snapshot. If the job stops before that,
+        the agents save an inherited snapshot as a checkpoint, and may need the parts on the spares.
         """
         addresses = {}
         if self._latest_file is None:
@@ -96,7 +109,9 @@ class ReplicatedSnapshots:
     def prepare(self, size: int, *, leaving: bool) -> bool:
         """Wait until all ranks may overwrite their older file, and return whether the parts fit.
 
-        If they do not fit, this releases all files but those of the latest snapshot.
+        All ranks get the same result. If the parts exceed the memory budget of any node, this
+        warns and releases all files but those of the latest snapshot. The caller must then skip
+        :meth:`write`, and may try again for a later snapshot.
 
         Args:
             size: The size of this rank's next part, in bytes.
@@ -105,17 +120,13 @@ class ReplicatedSnapshots:
         self.wait_for_replication()
         demand = Demand(size, leaving, self._memory_budget())
         has_placement = self._placed_demand is not None and self._placed_demand.is_close_to(demand)
+        # This collective is also the barrier after which no rank is still sending its replica.
         if self._group.is_true_on_all(has_placement):
             return True
 
         self._placed_demand = None
         nodes = self._node_demands(self._group.all_gather(demand, Demand))
-        own_copies = MAX_COPIES_PER_PART
-        if self._context.keep_best:
-            # During a storage outage, the best checkpoint waits in memory behind the one that is
-            # being written.
-            own_copies += 1
-        placement = place_replicas(nodes, own_copies=own_copies)
+        placement = place_replicas(nodes, own_copies=self._own_copies())
         inventories = {inventory.node: inventory for inventory in self.inherited.inventories}
         holder = placement.holders.get(self._context.node)
         self._replica_holder = None if holder is None else inventories[holder]
@@ -123,13 +134,7 @@ class ReplicatedSnapshots:
         for node in nodes:
             needed = placement.needed_bytes[node.name]
             if needed > node.budget:
-                shortage = describe_shortage(node.name, needed, node.budget)
-                self._group.report(
-                    f"warning: {shortage}, so a failure costs all steps since the latest checkpoint"
-                )
-                self.inherited.release(keep=self.latest)
-                self._release_older_file()
-                self._replicator.clear_error()
+                self._handle_shortage(node, needed)
                 return False
         self._placed_demand = demand
         return True
@@ -141,6 +146,10 @@ class ReplicatedSnapshots:
             contents: The part.
             in_use: The snapshots that must not be overwritten, because checkpoints are being
                 written from them.
+
+        Returns:
+            A view of the part in its file. The second write after this one overwrites it, unless
+            that call lists the snapshot in ``in_use``.
         """
         start_time = time.monotonic()
         number = self._prepare_next_file(in_use)
@@ -160,7 +169,11 @@ class ReplicatedSnapshots:
         return written
 
     def record(self, step: int, digests: StepDigests | None) -> None:
-        """Record a completed step and its digests with the latest snapshot, to verify a resume."""
+        """Record a completed step with the latest snapshot, if this attempt has written one.
+
+        A resume that repeats the step compares its ``digests``. With None, only the progress is
+        recorded. Replicas do not receive these records.
+        """
         if self._latest_file is not None:
             self._latest_file.record(step, digests)
 
@@ -170,13 +183,31 @@ class ReplicatedSnapshots:
             self._latest_file.discard_digests()
 
     def wait_for_replication(self) -> None:
-        """Wait until this rank's latest snapshot has been copied to another node."""
+        """Wait until the latest replica has been sent. A failed transfer only causes a warning."""
         self._replicator.wait()
+
+    def _own_copies(self) -> int:
+        """Return how many versions of its own parts a node may hold at the same time."""
+        if self._context.keep_best:
+            # During a storage outage, the best checkpoint waits in memory behind the one that is
+            # being written.
+            return MAX_COPIES_PER_PART + 1
+        return MAX_COPIES_PER_PART
+
+    def _handle_shortage(self, node: NodeDemand, needed_bytes: int) -> None:
+        """Warn that a node lacks memory, and release all files but those of the latest snapshot."""
+        shortage = describe_shortage(node.name, needed_bytes, node.budget)
+        self._group.report(
+            f"warning: {shortage}, so a failure costs all steps since the latest checkpoint"
+        )
+        self.inherited.release(keep=self.latest)
+        self._release_older_file()
+        self._replicator.clear_error()
 
     def _memory_budget(self) -> int:
         """Return the bytes that this node's snapshots may take.
 
-        It is measured before the first one is allocated.
+        It is measured only once, because this attempt's own snapshots reduce the free memory.
         """
         if self._budget is None:
             self._budget = memory_budget(self._context.snapshot_memory, self.inherited.descriptors)
@@ -198,13 +229,14 @@ class ReplicatedSnapshots:
         """Free the memory of obsolete inherited files for a new file.
 
         The first write keeps the resumed snapshot. The second one releases it too, and removes the
-        spares from the agent's :attr:`addresses`, because no saver needs their copies anymore.
+        spares from the agent's :attr:`addresses`, because their copies are then obsolete.
         """
         self.inherited.release(keep=keep)
         if self._has_spares:
             agent_channel.send(self._agent, agent_channel.Peers(self._generation, self.addresses))
 
     def _create_file(self, number: int) -> None:
+        """Create an empty file, which replaces any file of that number here and in the agent."""
         name = self._file_name(number)
         file = SnapshotFile(memfd.create(f"reknit-snapshot-{name}"))
         agent_channel.send(self._agent, agent_channel.HoldFile(name), [file.descriptor])

@@ -17,10 +17,23 @@ from .inherited import Inventory
 
 
 class Replicator:
-    """Sends one file at a time on one thread. Call :meth:`wait` before any other method.
+    """Sends one snapshot file at a time to another node, on a background thread.
+
+    A failed transfer is not retried, because the next snapshot supersedes it. The first of
+    consecutive failures causes a warning and a message to this node's agent (the process that
+    supervises the ranks). The next success withdraws that message.
+
+    There is no lock. The background thread owns the failure state from :meth:`start` until
+    :meth:`wait` returns, so call :meth:`wait` before :meth:`clear_error` or the next :meth:`start`.
+
+    Args:
+        rank: This rank, for the warning.
+        agent: The connection to this node's agent, which the caller owns.
+        context: The credentials for the connections to other nodes.
 
     Attributes:
-        seconds: An estimate of the CPU time to send and receive the latest replica.
+        seconds: An estimate of the CPU time to send and receive the latest replica. It may be read
+            at any time, and changes when a transfer ends.
     """
 
     def __init__(self, rank: int, agent: socket.socket, context: RunContext) -> None:
@@ -29,11 +42,18 @@ class Replicator:
         self._context = context
         self._executor = ThreadPoolExecutor(1, "reknit-replicate")
         self._replication: Future[None] | None = None
-        self._error: str | None = None
+        self._is_failing = False
         self.seconds = 0.0
 
     def start(self, peer: Inventory, name: str, contents: tuple[bytes, memoryview]) -> None:
-        """Start to send a file's metadata and data, which must not change until it is sent."""
+        """Start to send a file.
+
+        Args:
+            peer: Identifies the receiving node and its address.
+            name: The name under which that node stores the file.
+            contents: The file's metadata and data, which must not change until :meth:`wait`
+                returns.
+        """
         self._replication = self._executor.submit(self._replicate, peer, name, contents)
 
     def wait(self) -> None:
@@ -46,19 +66,18 @@ class Replicator:
         self._report_replication(None)
 
     def reset_seconds(self) -> None:
-        """Stop counting the cost of the latest replica."""
+        """Set :attr:`seconds` to zero. A running transfer still sets it when it ends."""
         self.seconds = 0.0
 
     def _report_replication(self, error: str | None) -> None:
-        """Notify the agent when replication starts or stops failing, and warn when it starts."""
-        was_failing = self._error is not None
+        """Report that replication has started to fail, or has recovered if ``error`` is None."""
         is_failing = error is not None
-        if is_failing == was_failing:
+        if is_failing == self._is_failing:
             return
-        self._error = error
-        if error is not None:
+        self._is_failing = is_failing
+        if is_failing:
             report(f"warning: {error}")
-        with suppress(OSError):
+        with suppress(OSError):  # An agent that has exited needs no status.
             agent_channel.send(self._agent, agent_channel.ReplicationChanged(error))
 
     def _replicate(self, peer: Inventory, name: str, contents: tuple[bytes, memoryview]) -> None:

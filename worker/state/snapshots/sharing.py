@@ -1,6 +1,6 @@
 """Divides the tensors that are identical on several ranks among those ranks.
 
-All functions are pure.
+All functions are pure. ``contents.py`` runs the collectives between them.
 
 To keep the exchange small with thousands of tensors and hundreds of ranks, the ranks compare
 *buckets* of tensors. A bucket's key covers the checksums of all its tensors, so a tensor that
@@ -13,9 +13,13 @@ stores one *slice* of the segment in its *part* of the snapshot.
 For example, with DDP on four ranks, all ranks hold the weights, and each stores a quarter of them.
 A bucket with batch norm statistics that differ on each rank has one holder, which stores all of it.
 
-The ranks that hold a bucket rarely change. The ranks therefore check the holders of the previous
-snapshot with one all-reduce of a fixed size, and exchange only the keys of the buckets that fail
-this check.
+The holders rarely change, so each snapshot starts from those of the previous one. Every rank:
+
+1. Groups its tensors with :func:`make_buckets`.
+2. Passes :func:`check_terms` to an XOR all-reduce of a fixed size. A nonzero result at the index
+   ``bucket.check`` means that the holders of that bucket may have changed.
+3. All-gathers the keys of only those buckets, and passes them to :func:`find_holders`.
+4. Computes the layout of its part with :func:`place`.
 """
 
 from __future__ import annotations
@@ -35,6 +39,8 @@ from reknit.checkpoint.description import StoredTensor
 from reknit.checkpoint.part_layout import Slice
 from reknit.checkpoint.tensor_layout import aligned
 
+# The maximum for each kind of tensors (see `make_buckets`). With more buckets, the ranks exchange
+# more keys, but store fewer duplicates when a single tensor differs.
 _BUCKETS_PER_KIND = 32
 # The number of values in the all-reduce that checks the holders. If several buckets share a value
 # and one of them fails, the keys of all of them are exchanged.
@@ -45,7 +51,7 @@ _SMALL_BYTES = 16 * 1024
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Bucket:
-    """Some tensors of one item."""
+    """Tensors of one state item, such as a model, that the ranks compare as a unit."""
 
     id: int  # Identifies the bucket across snapshots, regardless of the values of its tensors.
     key: int  # A digest of its identity and its values, which the ranks compare.
@@ -80,7 +86,11 @@ class Holders(NamedTuple):
 def make_buckets(tensors: Sequence[StoredTensor]) -> list[Bucket]:
     """Group tensors with checksums into buckets.
 
-    Buckets that several ranks have are in the same order on each.
+    A bucket has only tensors of one *kind*: they belong to the same item, and are all sharded or
+    unsharded, and all small or large. This separates tensors that probably differ between ranks
+    from those that are probably identical.
+
+    Buckets that several ranks have are in the same order on each, which :func:`place` relies on.
     """
     kinds = collections.defaultdict(list)
     for index, tensor in enumerate(tensors):
@@ -102,7 +112,10 @@ def make_buckets(tensors: Sequence[StoredTensor]) -> list[Bucket]:
 def find_holders(
     buckets: Sequence[Bucket], keys: Sequence[Sequence[int]], rank: int
 ) -> dict[int, Holders]:
-    """Return the holders of a rank's buckets by bucket ID, given the keys of every rank."""
+    """Return the holders of a rank's buckets, by bucket ID.
+
+    ``keys[r]`` has the bucket keys of rank ``r``. ``keys[rank]`` must include those of ``buckets``.
+    """
     ranks: dict[int, list[int]] = {bucket.key: [] for bucket in buckets}
     for holder, holder_keys in enumerate(keys):
         for key in ranks.keys() & holder_keys:
@@ -128,18 +141,21 @@ def check_terms(
     Args:
         buckets: The rank's buckets.
         assumed: Their assumed holders, by bucket ID.
-        sample: The assumed segment of each key on one rank, which changes with each snapshot. The
-            same key in another segment reveals that two sets of holders have become identical.
-        rank: The rank.
+        sample: The assumed segment of each bucket key on one rank, which the ranks take turns to
+            broadcast. The cancellation above detects only that holders have diverged. The same
+            key in a different segment reveals that two sets of holders can be merged.
+        rank: The calling rank.
     """
     terms = [0] * _CHECKS
     for bucket in buckets:
         holders = assumed[bucket.id]
-        term = _digest(bucket.key, holders.segment, rank)
-        term ^= _digest(bucket.key, holders.segment, holders.next_rank)
-        if sample.get(bucket.key, holders.segment) != holders.segment:
-            term = _digest(bucket.key, rank)  # No other term cancels this one.
-        terms[bucket.check] ^= term >> 1  # The all-reduce has signed integers.
+        sampled_segment = sample.get(bucket.key, holders.segment)
+        if sampled_segment == holders.segment:
+            term = _digest(bucket.key, holders.segment, rank)
+            term ^= _digest(bucket.key, holders.segment, holders.next_rank)
+        else:
+            term = _digest(bucket.key, rank)  # No other term cancels this one, so the check fails.
+        terms[bucket.check] ^= term >> 1  # 63 bits fit into the all-reduce's signed integers.
     return terms
 
 
@@ -152,12 +168,13 @@ def place(
     """Return a rank's tensors with their locations in segments, and the slices that it stores.
 
     The last slice is the whole segment of the tensors that only this rank has, which may be empty.
+    The caller extends that slice to append the rank's metadata.
 
     Args:
         tensors: The rank's tensors.
         buckets: The result of :func:`make_buckets` for them.
         holders: The holders of each bucket, by its ID.
-        rank: The rank.
+        rank: The calling rank.
     """
     segments: dict[Holders, list[Bucket]] = collections.defaultdict(list)
     for bucket in buckets:
@@ -200,4 +217,5 @@ def _identity(tensor: StoredTensor) -> tuple[object, ...]:
 
 
 def _digest(*values: object) -> int:
+    """Return a 64-bit hash of values, whose ``repr`` must be the same in every process."""
     return xxhash.xxh3_64_intdigest(ascii(values).encode())

@@ -2,6 +2,15 @@
 
 The stagers of ``torch.distributed.checkpoint`` copy whole storages into private buffers. A
 snapshot needs parts of tensors, in memory that outlives the process.
+
+The tensors are laid out consecutively in byte sequences, called *segments*. A rank's buffer holds
+one range of each segment, called a *slice*. A *piece* is the overlap of a tensor and a slice::
+
+    segment   |--- tensor 0 ---|------ tensor 1 ------|
+    slice              |-----------------|
+    pieces             |-- 0 --|--- 1 ---|
+
+All offsets and sizes are in bytes, and refer to a tensor's elements in row-major order.
 """
 
 from __future__ import annotations
@@ -28,14 +37,14 @@ _TEMPORARY_BYTES = 4 * 1024 * 1024
 class Piece(NamedTuple):
     """A byte range of a tensor, and its place in a buffer."""
 
-    tensor: int  # The index of the tensor.
+    tensor: int  # The index of the tensor in the sequence that `copy` receives.
     start: int  # Within the tensor.
     size: int
     offset: int  # Within the buffer.
 
 
 def pieces_of(tensors: Sequence[StoredTensor], slices: Iterable[Slice]) -> Iterator[Piece]:
-    """Yield the byte ranges of the tensors that are within some slices of distinct segments."""
+    """Yield the pieces that fill the slices. Each segment may have at most one slice."""
     by_segment = {stored_slice.segment: stored_slice for stored_slice in slices}
     for index, tensor in enumerate(tensors):
         stored_slice = by_segment.get(tensor.segment)
@@ -48,7 +57,14 @@ def pieces_of(tensors: Sequence[StoredTensor], slices: Iterable[Slice]) -> Itera
 
 
 def piece_within(tensor: int, offset: int, size: int, span: range) -> Piece | None:
-    """Return the piece of a tensor at ``offset`` that belongs in a buffer for ``span``, if any."""
+    """Return the overlap of a tensor with a range of its segment, or None if there is none.
+
+    Args:
+        tensor: The index of the tensor.
+        offset: The position of the tensor in the segment.
+        size: The size of the tensor.
+        span: The range of the segment. The piece's ``offset`` is relative to its start.
+    """
     start = max(offset, span.start)
     end = min(offset + size, span.stop)
     if start >= end:
@@ -60,38 +76,55 @@ def piece_within(tensor: int, offset: int, size: int, span: range) -> Piece | No
 def copy(tensors: Sequence[torch.Tensor], pieces: Iterable[Piece], buffer: Buffer) -> None:
     """Copy pieces of tensors into a buffer, and wait for the copies.
 
-    Each accelerator is synchronized once.
+    Each accelerator is synchronized once. The tensors must not change during the call. The offset
+    of a piece that covers a whole tensor must be a multiple of its element size.
     """
     flat = torch.from_numpy(buffer)
     downloads = Downloads()
-    targets = []
-    sources = []
-    size = 0
+    host_copies = _HostCopies()
     for piece in pieces:
         source = tensors[piece.tensor].detach()
         target = flat[piece.offset : piece.offset + piece.size]
-        if not source.is_cpu:
+        if source.is_cpu:
+            host_copies.add(source, piece, target)
+        else:
             try:
                 _download(source, piece.start, target, downloads)
             except torch.OutOfMemoryError:
+                # Downloads that have already started write the same bytes, so they are harmless.
                 _copy_through_host(source, piece.start, target)
-            continue
+    host_copies.flush()
+    downloads.wait()
 
+
+class _HostCopies:
+    """Collects copies from CPU tensors, and runs them in batches of about ``_BYTES_PER_CALL``."""
+
+    def __init__(self) -> None:
+        self._targets: list[torch.Tensor] = []
+        self._sources: list[torch.Tensor] = []
+        self._pending_bytes = 0
+
+    def add(self, source: torch.Tensor, piece: Piece, target: torch.Tensor) -> None:
+        """Queue the copy of a piece of ``source`` into the byte vector ``target``."""
         if piece.size == source.nbytes:
+            # With a target of the same shape, a strided source needs no temporary copy.
             target = target.view(source.dtype).view(source.shape)
         else:
             source = tensor_bytes.on_device(source, piece.start, piece.start + piece.size)
-        targets.append(target)
-        sources.append(source)
-        size += piece.size
-        if size >= _BYTES_PER_CALL:
-            torch_internals.copy_all(targets, sources)
-            targets = []
-            sources = []
-            size = 0
-    if targets:
-        torch_internals.copy_all(targets, sources)
-    downloads.wait()
+        self._targets.append(target)
+        self._sources.append(source)
+        self._pending_bytes += piece.size
+        if self._pending_bytes >= _BYTES_PER_CALL:
+            self.flush()
+
+    def flush(self) -> None:
+        """Run the queued copies."""
+        if self._targets:
+            torch_internals.copy_all(self._targets, self._sources)
+        self._targets = []
+        self._sources = []
+        self._pending_bytes = 0
 
 
 def _download(source: torch.Tensor, start: int, target: torch.Tensor, downloads: Downloads) -> None:
@@ -109,7 +142,10 @@ def _copy_through_host(source: torch.Tensor, start: int, target: torch.Tensor) -
 
 
 def is_finite(buffer: Buffer, piece: Piece, dtype_name: str, *, allow_inf: bool = False) -> bool:
-    """Return False if a piece in a buffer contains NaN, or an infinity unless that is allowed."""
+    """Return False if a piece in a buffer contains NaN, or an infinity unless that is allowed.
+
+    The piece must consist of whole elements. Integers and 8-bit floats always pass.
+    """
     dtype = parse_dtype(dtype_name)
     is_inexact = dtype.is_floating_point or dtype.is_complex
     if not is_inexact or dtype.itemsize == 1:  # torch has no reductions for 8-bit floats.

@@ -1,4 +1,8 @@
-"""The two snapshot files between which a writer of either mode alternates, and their budget."""
+"""The two memory files between which a writer of snapshots alternates, and their memory budget.
+
+A snapshot is a copy of the training state. The node's *agent*, which supervises the training
+processes, keeps the files open so that they outlive their writer.
+"""
 
 from __future__ import annotations
 
@@ -26,16 +30,23 @@ class FilePair:
     rank creates its own pair. In ring mode, the workers of a node share one, and the holder of its
     lock writes.
 
+    The lock is an advisory ``flock`` on file 0 that covers both files, so a shared pair must not
+    replace or remove that file. No method takes the lock implicitly, and the lock does not exclude
+    threads that use the same instance.
+
     Args:
         paths: The existing files to open. Without them, the caller adds files with :meth:`put`.
+            If any path cannot be opened, as after the agent has exited, the pair is empty. It then
+            has no snapshots and cannot be locked, so training continues without snapshots.
 
     Attributes:
-        files: The files that exist so far, by number.
+        files: The files that exist so far, by number (0 or 1). A file closes its descriptor when
+            its last reference is dropped.
     """
 
     def __init__(self, paths: Sequence[str] = ()) -> None:
         self.files: dict[int, SnapshotFile] = {}
-        with contextlib.suppress(OSError):  # The agent that held the files has exited.
+        with contextlib.suppress(OSError):  # The pair remains empty; see `paths` above.
             files = [SnapshotFile(os.open(path, os.O_RDWR | os.O_CLOEXEC)) for path in paths]
             self.files = dict(enumerate(files))
 
@@ -53,7 +64,10 @@ class FilePair:
         return {number: part for number, part in parts.items() if part is not None}
 
     def next_number(self) -> int:
-        """Return the number of the file for the next snapshot, which never holds the latest one."""
+        """Return the number of the file for the next snapshot.
+
+        This is a missing or invalid file if there is one, and otherwise the older snapshot's file.
+        """
         headers = self.headers()
         for number in header.FILE_NUMBERS:
             if number not in headers:
@@ -73,25 +87,31 @@ class FilePair:
             file.invalidate()
 
     def release(self) -> None:
-        """Free the pages of both files, and stop using them."""
+        """Destroy both snapshots for all processes, free their pages, and empty the pair."""
         files = self.files
         self.files = {}
         for file in files.values():
+            # After a failure, the pages are freed when the last process closes the file.
             with contextlib.suppress(OSError):
                 file.release()
 
     def lock_for_writing(self) -> bool:
-        """Become the only writer until this process exits.
+        """Try to become the only writer until the files are closed, without blocking.
 
-        Return False if another process reads or writes.
+        Returns:
+            False if another process holds the lock, or if the pair is empty.
         """
         return self._lock(fcntl.LOCK_EX)
 
     @contextlib.contextmanager
     def locked_for_reading(self) -> Iterator[bool]:
-        """Exclude writers inside the block, or yield False if there is one.
+        """Try to exclude writers inside the block, without blocking.
 
-        The writer itself must not call this.
+        Do not nest this, or call it after :meth:`lock_for_writing` has succeeded. A descriptor has
+        only one lock, so the end of the block would release the earlier lock too.
+
+        Yields:
+            False if another process is the writer, or if the pair is empty.
         """
         try:
             yield self._lock(fcntl.LOCK_SH)
@@ -99,6 +119,7 @@ class FilePair:
             self._lock(fcntl.LOCK_UN)
 
     def _lock(self, operation: int) -> bool:
+        """Apply a nonblocking ``flock`` operation to file 0, and return whether it succeeded."""
         if (file := self.files.get(0)) is None:
             return False
         try:
@@ -112,7 +133,7 @@ def memory_budget(setting_mib: int, descriptors: Iterable[int] = ()) -> int:
     """Return the bytes that this node's snapshots may take.
 
     Args:
-        setting_mib: The value of ``--snapshot-memory``.
+        setting_mib: The value of ``--snapshot-memory``. 0 selects a fraction of the free memory.
         descriptors: The node's existing snapshot files, whose memory counts as free.
     """
     if setting_mib:

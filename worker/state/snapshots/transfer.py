@@ -1,11 +1,17 @@
 """Copies snapshot files between a rank and the agent of another node, over authenticated links.
 
-A request is a dictionary, in which one key selects the operation:
+The *agent* is the process that supervises a node's ranks and holds their snapshots in memory. It
+runs :func:`serve`, and the other public functions are the client. A connection carries one request
+at a time. Braces denote a framed message, and angle brackets denote raw bytes::
 
-* "put" names a file, whose "size" bytes follow. An empty reply acknowledges them.
-* "get" names a file. The reply is "size" raw bytes from its "offset".
-* "list" requests the headers. The reply has their "size", and the encoded headers follow.
-* "call" carries bytes for the agent, whose response is in "reply".
+    request                                  reply
+    {"put": name, "size": n} <n bytes>       {}
+    {"get": name, "offset": o, "size": n}    <n bytes>
+    {"list": True}                           {"size": n} <n bytes of encoded headers>
+    {"call": bytes}                          {"reply": bytes}
+
+There are no error replies. If a request fails, for example because a file does not exist, the agent
+closes the connection. The client then raises ``OSError`` or ``ReknitError``, and must reconnect.
 """
 
 from __future__ import annotations
@@ -25,15 +31,18 @@ from reknit.network.links.peer_authentication import Hello
 from .parts import Part
 
 PURPOSE = "snapshot"
+"""The label in the handshake by which the agent's listener passes a connection to `serve`."""
 
 
 def connect(context: RunContext, node: str, address: str) -> socket.socket:
-    """Connect to the agent of ``node``.
+    """Return an authenticated connection to the agent of ``node``, which the caller must close.
 
     Raises:
-        OSError: If the connection fails.
-        ReknitError: If the connection is refused, or authentication fails.
+        OSError: If the connection fails or times out.
+        ReknitError: If either end rejects the handshake.
     """
+    # The handshake normally identifies a worker process in one membership generation. Snapshots
+    # outlive both, so node names replace the worker names, and the numbers are placeholders.
     peer = Member(worker=node, incarnation=0, node=node, pid=0, address=address)
     hello = Hello(
         job=context.job, purpose=PURPOSE, generation=0, worker=context.node, incarnation=0, to=node
@@ -44,7 +53,10 @@ def connect(context: RunContext, node: str, address: str) -> socket.socket:
 
 
 def is_unresponsive(error: OSError | ReknitError) -> bool:
-    """Return whether a request has failed without any response from the node."""
+    """Return whether an error may be a temporary outage, such as a timeout, that merits a retry.
+
+    A closed port or a rejected handshake shows that the node is reachable but will not serve.
+    """
     return not isinstance(error, ReknitError | ConnectionRefusedError)
 
 
@@ -57,7 +69,10 @@ def put(connection: socket.socket, name: str, contents: Sequence[bytes | memoryv
 
 
 def get(connection: socket.socket, name: str, offset: int, target: memoryview) -> None:
-    """Read a byte range of a snapshot file on another node into ``target``."""
+    """Fill ``target`` with the bytes of a snapshot file on another node, from ``offset``.
+
+    Bytes beyond the end of the file arrive as zeros, so the caller must verify a checksum.
+    """
     peer_connection.send(connection, {"get": name, "offset": offset, "size": len(target)})
     peer_connection.receive_into(connection, target)
 
@@ -72,7 +87,7 @@ def list_parts(connection: socket.socket) -> dict[str, Part]:
 
 
 def call(context: RunContext, node: str, address: str, request: bytes) -> bytes:
-    """Send a request to the agent of ``node``, and return its reply.
+    """Send an opaque request to the agent of ``node`` on a new connection, and return its reply.
 
     Raises the errors of :func:`connect`.
     """
@@ -90,14 +105,20 @@ def serve(
 ) -> None:
     """Serve requests to store and read snapshot files.
 
-    Raises an exception when the connection closes.
+    This function ends only with an exception. The caller must then close the connection.
 
     Args:
         connection: An authenticated connection.
-        hold: Takes ownership of the descriptor of a file that has arrived completely.
-        borrow: Returns a new descriptor for a file.
+        hold: Receives the name and the descriptor of a file, and takes ownership of the descriptor.
+            It is called only for a complete file, so an interrupted transfer replaces nothing.
+        borrow: Returns a new descriptor for the named file, which this function closes.
         reply: Returns the reply to a :func:`call`.
         parts: Returns the result of :func:`list_parts`.
+
+    Raises:
+        ReknitError: If the client closes the connection, or sends an invalid message.
+        OSError: If the connection fails, or if a file does not fit into memory.
+        KeyError: If a request has no known operation, or lacks a field.
     """
     buffer = memoryview(bytearray(peer_connection.SLICE_BYTES))
     while True:

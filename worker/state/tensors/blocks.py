@@ -10,7 +10,11 @@ from reknit.checkpoint.description import ShardGrid, StoredTensor
 
 
 class Block(NamedTuple):
-    """A rectangular part of a tensor, such as a shard."""
+    """A rectangular part of a tensor, such as a shard.
+
+    ``Block(offset=(2, 0), shape=(3, 4))`` is ``tensor[2:5, 0:4]``. Offsets count elements from the
+    origin of the whole tensor. Blocks that are combined must belong to the same tensor.
+    """
 
     offset: tuple[int, ...]
     shape: tuple[int, ...]
@@ -23,7 +27,7 @@ class Block(NamedTuple):
     @classmethod
     def of(cls, stored: StoredTensor) -> Block:
         """Return the block that a stored tensor or shard holds."""
-        if stored.sharded_like:
+        if stored.sharded_like:  # Only the shard of a DTensor has this field.
             return cls(stored.global_offset, stored.shape)
         return cls.whole(stored.shape)
 
@@ -40,14 +44,18 @@ class Block(NamedTuple):
         return Block(starts, shape)
 
     def within(self, outer: Block) -> tuple[slice, ...]:
-        """Return the index that selects this block from a tensor that holds ``outer``."""
+        """Return the index that selects this block from a tensor that holds ``outer``.
+
+        ``outer`` must contain this block.
+        """
         corners = zip(self.offset, self._ends(), outer.offset, strict=True)
         return tuple(slice(start - origin, end - origin) for start, end, origin in corners)
 
     def split(self, max_numel: int) -> Iterator[Block]:
         """Divide the block into nonempty blocks of at most ``max_numel`` elements.
 
-        The blocks are consecutive in memory.
+        The blocks cover consecutive ranges of this block's elements in row-major order.
+        ``max_numel`` must be positive.
         """
         if not self.numel:
             return
@@ -86,6 +94,12 @@ def expected_holders(grid: ShardGrid, shape: tuple[int, ...], wanted: Block) -> 
 
     The split of the rows keeps the lower half, which has the number 1. The split of the columns
     keeps both of its chunks, with the numbers ``1 * 2 + 0`` and ``1 * 2 + 1``.
+
+    Args:
+        grid: The splits in order, each as a dimension and a number of chunks, and the rank that
+            holds each resulting cell.
+        shape: The shape of the whole tensor.
+        wanted: A nonempty block within the tensor.
     """
     # A cell is a block that overlaps `wanted`, with its row-major number in the grid so far.
     cells = [(0, Block.whole(shape))]

@@ -4,11 +4,16 @@ Snapshots omit a tensor if its checksum shows that it is a duplicate or unchange
 must also detect regular changes, such as a negation or a permutation. CPU tensors are hashed with
 XXH3. On an accelerator, each row of 32-bit words is multiplied by fixed random 64-bit keys and
 summed, which is the multilinear hash of Lemire and Kaser, "Strongly universal string hashing is
-fast" (2014). Only these row sums, which have 0.05% of the size of the data, reach the host. Ring
-mode hashes them into its digests, and restart mode combines them into one value for each tensor.
+fast" (2014). Only these row sums, which have 0.05% of the size of the data, reach the host.
 
-Only integer arithmetic is used, so every device computes the same sums. The CPU therefore verifies
-saved tensors, and takes over if an accelerator has no free memory.
+The two algorithms give different checksums for the same bytes, so a stored checksum must be
+accompanied by the result of :func:`uses_device_checksum`. Neither covers the shape or the dtype.
+
+A *row* is 16 KiB of a tensor's bytes, regardless of its shape, and the last row is padded with
+zeros. A *block* is the group of rows that one kernel processes, and does not affect the result.
+
+All arithmetic intentionally wraps modulo 2**64, so every device computes the same sums. The CPU can
+therefore verify saved tensors, and take over if an accelerator has no free memory.
 """
 
 from __future__ import annotations
@@ -76,6 +81,7 @@ class RunningChecksum:
 
     def __init__(self, *, device_checksum: bool) -> None:
         self._hasher = None if device_checksum else xxhash.xxh3_64()
+        # These two fields are used only for the row sums, when `_hasher` is None.
         self._sums: list[npt.NDArray[np.int64]] = []
         self._incomplete_row = np.empty(0, np.uint8)
 
@@ -125,13 +131,15 @@ def download_row_sums(tensors: Sequence[torch.Tensor], downloads: Downloads) -> 
 
 
 def row_sums(*tensors: torch.Tensor, total_bytes: int | None = None) -> torch.Tensor:
-    """Return an ``int64`` hash of each 16 KiB of some tensors that are on one device.
+    """Return a vector with the ``int64`` hash of each row of the tensors, in order.
 
-    Each tensor starts a new row.
+    The result is on the tensors' device, and this function does not wait for it. If that device is
+    out of memory, the host computes the same values synchronously, and the result is on the CPU.
 
-    The result is on that device and needs no synchronization, unless the device is out of memory. A
-    caller that hashes a state in several calls passes its size as ``total_bytes``, which affects
-    only the size of the blocks.
+    Args:
+        tensors: At least one tensor. All must be on the same device, and each starts a new row.
+        total_bytes: The size of the whole state, if the caller hashes it in several calls. It
+            affects only the size of the blocks.
     """
     if not tensors[0].is_cpu:
         if total_bytes is None:
@@ -164,10 +172,13 @@ def _sum_on_host(data: npt.NDArray[np.uint8]) -> npt.NDArray[np.int64]:
 
 
 def _sum_on_device(tensors: Sequence[torch.Tensor], total_bytes: int) -> torch.Tensor:
+    """Compute the row sums with torch. The result must equal that of :func:`_sum_on_host`."""
     device = tensors[0].device
     preferred_rows = total_bytes // _ROW_BYTES // _PREFERRED_BLOCKS
     block_rows = min(max(preferred_rows, _MIN_BLOCK_ROWS), _MAX_BLOCK_ROWS)
     keys = _keys(device)
+    # The int64 keys promote the products to 64 bits. Keeping this in one expression frees each
+    # block's temporary tensors before the next block is allocated.
     sums = [
         torch.cat(pieces).view(torch.int32).view(-1, _ROW_WORDS).mul(keys).sum(1)
         for pieces in _blocks(tensors, block_rows * _ROW_BYTES, device)
@@ -178,7 +189,11 @@ def _sum_on_device(tensors: Sequence[torch.Tensor], total_bytes: int) -> torch.T
 def _blocks(
     tensors: Iterable[torch.Tensor], size: int, device: torch.device
 ) -> Iterator[list[torch.Tensor]]:
-    """Concatenate the tensors, padded to whole rows, and yield the pieces of each block."""
+    """Yield lists of byte vectors, each of which adds up to a block of at most ``size`` bytes.
+
+    ``size`` must be a multiple of the row size. The free space of a block then is one too, so only
+    the end of a tensor needs padding, and the padding always fits.
+    """
     padding = torch.zeros(_ROW_BYTES, dtype=torch.uint8, device=device)
     pieces = []
     free = size

@@ -2,7 +2,10 @@
 
 Tensors, arrays and images are hashed by type, shape and bytes; numbers, strings and containers by
 value; and other objects by their attributes. The result does not depend on addresses, on `hash()`
-or on the iteration order of a set.
+or on the iteration order of a set. The order of a mapping does matter.
+
+Checkpoints store these digests to recognize a dataset. A change of the hashed bytes, including the
+headers, would therefore make unchanged data appear different after a resume.
 """
 
 from __future__ import annotations
@@ -19,6 +22,7 @@ import xxhash
 UNREADABLE = 0
 """The digest of a value whose content cannot be read. No other value has this digest."""
 
+# The types that are hashed by their `repr()`.
 _PLAIN = (
     type(None),
     bool,
@@ -32,6 +36,7 @@ _PLAIN = (
     torch.dtype,
     torch.device,
 )
+# The common dtypes, which `_hash_tensor` reads through NumPy for speed.
 _NUMPY_DTYPES = frozenset({torch.float32, torch.float64, torch.int32, torch.int64, torch.uint8})
 _MAX_DEPTH = 12
 """Maximum nesting depth. A more deeply nested value is assumed to contain a reference cycle."""
@@ -42,16 +47,26 @@ class OpaqueValueError(TypeError):
 
 
 def digest(value: Any) -> int:
-    """Return a digest of ``value``, or ``UNREADABLE`` if a part of its content cannot be read."""
+    """Return a digest of ``value``, or ``UNREADABLE`` if a part of its content cannot be read.
+
+    Two ``UNREADABLE`` results do not imply equal content.
+    """
     hasher = xxhash.xxh3_64()
     try:
         _update(hasher, value, depth=0)
     except (OpaqueValueError, RuntimeError, ValueError, AttributeError):
+        # An unusual sample must not stop training. For example, a meta tensor raises RuntimeError,
+        # a closed image raises ValueError, and an unset dataclass field raises AttributeError.
         return UNREADABLE
     return max(hasher.intdigest(), UNREADABLE + 1)
 
 
 def _update(hasher: xxhash.xxh3_64, value: Any, depth: int) -> None:
+    """Add a value to the hash.
+
+    The order of the cases matters: ``np.float64`` is also a float, and strings and bytes are also
+    sequences.
+    """
     if depth > _MAX_DEPTH:
         raise OpaqueValueError("the value is nested too deeply")
     match value:
@@ -69,25 +84,23 @@ def _update(hasher: xxhash.xxh3_64, value: Any, depth: int) -> None:
         case bytes() | bytearray():
             _hash_header(hasher, "bytes", len(value))
             hasher.update(value)
-        case np.ndarray() | Mapping() | Set():
-            _hash_container(hasher, value, depth + 1)
+        case np.ndarray():
+            _hash_header(hasher, "objects", value.shape)
+            _hash_items(hasher, value.ravel().tolist(), depth + 1)
+        case Mapping():
+            _hash_header(hasher, "mapping", len(value))
+            keys_and_values = [part for pair in value.items() for part in pair]
+            _hash_items(hasher, keys_and_values, depth + 1)
+        case Set():
+            digests = sorted(_separate_digest(item, depth + 1) for item in value)
+            _hash_header(hasher, "set", *digests)
         case Sequence():
             _hash_sequence(hasher, value, depth + 1)
         case _:
             _hash_object(hasher, value, depth + 1)
 
 
-def _hash_container(hasher: xxhash.xxh3_64, value: Any, depth: int) -> None:
-    match value:
-        case np.ndarray():
-            _hash_header(hasher, "objects", value.shape)
-            items = value.ravel().tolist()
-        case Mapping():
-            _hash_header(hasher, "mapping", len(value))
-            items = [part for pair in value.items() for part in pair]
-        case _:
-            _hash_header(hasher, "set", *sorted(_separate_digest(item, depth) for item in value))
-            items = []
+def _hash_items(hasher: xxhash.xxh3_64, items: list[Any], depth: int) -> None:
     for item in items:
         _update(hasher, item, depth)
 
@@ -99,6 +112,7 @@ def _hash_sequence(hasher: xxhash.xxh3_64, value: Sequence[Any], depth: int) -> 
 
 
 def _hash_header(hasher: xxhash.xxh3_64, *fields: object) -> None:
+    """Hash a value's type and size, which distinguish ``[[1], 2]`` from ``[[1, 2]]``."""
     hasher.update("\0".join(map(str, fields)).encode(errors="surrogatepass") + b"\n")
 
 
@@ -131,6 +145,7 @@ def _hash_object(hasher: xxhash.xxh3_64, value: Any, depth: int) -> None:
     """Hash an image, or an object that stores its content in attributes."""
     _hash_header(hasher, "object", type(value).__qualname__)
     if callable(getattr(value, "tobytes", None)) and hasattr(value, "size"):
+        # This recognizes a PIL image without importing that optional package.
         _update(hasher, (getattr(value, "mode", ""), value.size, value.tobytes()), depth)
     elif dataclasses.is_dataclass(value):
         fields = {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}

@@ -19,13 +19,23 @@ class DeviceQueue:
     accelerator, it is complete when it is added. The methods that complete steps raise
     ``DistBackendError`` after a failed collective.
 
+    The host runs ahead of the device, so a step that the script has finished may still fail. Call
+    :meth:`use` to select the device, and :meth:`add` after each step. There is no background
+    thread: steps complete only within :meth:`add`, :meth:`poll` and the two waiting methods. This
+    class is not thread-safe.
+
     Args:
         on_completed: Called with the number of each step that is found to be complete, in order.
+            It must not call back into this queue.
+
+    Attributes:
+        device: The accelerator, or None until :meth:`use` has accepted one.
     """
 
     def __init__(self, on_completed: Callable[[int], None]) -> None:
         self.device: torch.device | None = None
         self._on_completed = on_completed
+        # Each incomplete step with the event that follows its kernels, oldest first.
         self._events: collections.deque[tuple[int, torch.Event]] = collections.deque()
 
     def __len__(self) -> int:
@@ -33,14 +43,16 @@ class DeviceQueue:
         return len(self._events)
 
     def use(self, device: torch.device | None) -> None:
-        """Follow the rank's accelerator, unless the script has only queried it.
+        """Track the following steps on ``device``. Steps that are already queued remain queued.
 
-        Recording an event would create a CUDA context on a device that is otherwise unused.
+        The current device is kept if ``device`` is None, or a GPU on which the script has reserved
+        no memory. Recording an event there would create a CUDA context on an unused device.
         """
         if device is None or device == self.device:
             return
-        if device.type != "cuda" or torch_internals.reserved_memory(torch.cuda, device.index) != 0:
-            self.device = device
+        if device.type == "cuda" and torch_internals.reserved_memory(torch.cuda, device.index) == 0:
+            return
+        self.device = device
 
     def add(self, step: int) -> None:
         """Mark the end of a step on the current stream, without waiting for the device."""
@@ -48,7 +60,9 @@ class DeviceQueue:
             self._on_completed(step)
             return
         stream = current_stream(self.device)
-        is_idle = stream.query()  # Even an idle stream takes a moment to complete an event.
+        # Query the stream before recording. Even an idle stream takes a moment to complete a new
+        # event, so `poll` would miss a step that has already finished.
+        is_idle = stream.query()
         self._events.append((step, stream.record_event()))
         if is_idle:
             self._complete(len(self._events))
@@ -76,7 +90,7 @@ class DeviceQueue:
         self._complete(count)
 
     def wait_for_current_stream(self) -> None:
-        """Complete all steps, and wait for the work that a copy on the current stream would follow.
+        """Complete all steps, and wait for any later work on the current stream.
 
         Waiting for the whole device could deadlock, because an ``irecv`` may need the next step of
         another rank.
@@ -87,6 +101,9 @@ class DeviceQueue:
             check_process_groups(self.device)
 
     def _complete(self, count: int) -> None:
+        """Report the oldest ``count`` steps, whose kernels must have run."""
+        # An aborted collective also lets its event complete, but leaves invalid results. In that
+        # case, this raises and the steps remain queued.
         check_process_groups(self.device)
         for _ in range(count):
             step, _event = self._events.popleft()

@@ -1,6 +1,8 @@
 """Records the device of a tensor relative to its rank's accelerator.
 
-An absolute index would be wrong after a restart that gives the rank other GPUs.
+An absolute index would be wrong after a restart that gives the rank other GPUs. For example, a rank
+whose accelerator (its main device) is ``cuda:2`` saves a tensor on ``cuda:3`` with the offset 1. If
+the rank restarts on ``cuda:0``, it restores that tensor to ``cuda:1``.
 """
 
 from __future__ import annotations
@@ -11,14 +13,27 @@ from reknit.checkpoint.description import StoredTensor
 
 
 def offset(device: torch.device, accelerator: torch.device | None) -> int:
-    """Return the value of ``StoredTensor.device_offset`` for a tensor on ``device``."""
+    """Return the index of ``device`` relative to ``accelerator``, or 0 for the CPU.
+
+    The result may be negative, and is saved as ``StoredTensor.device_offset``. A missing
+    accelerator or device index counts as index 0.
+    """
     if device.type == "cpu":
         return 0
     return _index(device) - _index(accelerator)
 
 
 def resolve(stored: StoredTensor, accelerator: torch.device | None) -> torch.device:
-    """Return the device to which a rank with the given accelerator restores a saved tensor."""
+    """Return the device to which a rank restores a saved tensor.
+
+    A CPU tensor remains on the CPU. For other tensors, the index wraps around, so that the state
+    also loads on a node with fewer devices.
+
+    Args:
+        stored: The saved device type and :func:`offset` of the tensor.
+        accelerator: The rank's main device, whose type overrides the saved one. With None, the
+            saved type is used, without a check that it is available.
+    """
     if stored.device == "cpu":
         return torch.device("cpu")
     if accelerator is None:

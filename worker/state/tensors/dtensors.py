@@ -1,4 +1,9 @@
-"""Describes the shards of a DTensor, and copies blocks of data into a rank's shard."""
+"""Describes the shards of a DTensor, and copies blocks of data into a rank's shard.
+
+Importing ``torch.distributed.tensor`` is slow, so this module annotates DTensors as ``Any``. It
+accesses that package only when it has received a DTensor, which implies that the script has
+imported it. No function here runs a collective.
+"""
 
 from __future__ import annotations
 
@@ -44,6 +49,7 @@ def shard_grid(tensor: Any) -> ShardGrid:
     """
     mesh = tensor.device_mesh
     placements = tensor.placements
+    # `Shard` and FSDP's private strided placement have a `dim`, unlike `Replicate` and `Partial`.
     sharded = [axis for axis, placement in enumerate(placements) if hasattr(placement, "dim")]
     # List the mesh axes in the order in which they split the tensor. Tensor parallelism splits it
     # first, with a plain `Shard`. FSDP divides those shards further, with a strided placement.
@@ -51,9 +57,10 @@ def shard_grid(tensor: Any) -> ShardGrid:
     replicated = [axis for axis in range(mesh.ndim) if axis not in sharded]
 
     coordinate = mesh.get_coordinate()
-    if coordinate is None:  # This rank is not part of the mesh.
+    if coordinate is None:  # A rank outside the mesh describes the first replica.
         coordinate = [0] * mesh.ndim
     replica = tuple(coordinate[axis] for axis in replicated)
+    # With the replicated axes first, indexing by `replica` leaves the sharded axes in split order.
     ranks = mesh.mesh.permute(*replicated, *sharded)[replica]
     splits = tuple((placements[axis].dim, mesh.size(axis)) for axis in sharded)
     return ShardGrid(splits, tuple(ranks.flatten().tolist()))
@@ -64,6 +71,13 @@ def placeholder(entry: StoredTensor, template: Any) -> torch.Tensor:
 
     The factory functions of DTensor would allocate on the mesh's device, even for a tensor that
     belongs on the CPU.
+
+    Args:
+        entry: The saved shard, which provides the global shape and the dtype.
+        template: The current DTensor at the path ``entry.sharded_like``, or None if there is none.
+
+    Raises:
+        StateError: If ``template`` is None.
     """
     if template is None:
         raise StateError(
@@ -80,7 +94,8 @@ def placeholder(entry: StoredTensor, template: Any) -> torch.Tensor:
             stride=whole.stride(),
         )
 
-    # The shape of the shard depends only on the global shape and on the placements.
+    # The shape of the shard depends only on the global shape and on the placements. A temporary
+    # DTensor with an unchecked local tensor lets torch compute it, even for uneven shards.
     (chunk,) = wrap(whole).__create_chunk_list__()
     tensor: torch.Tensor = wrap(whole.new_empty(chunk.sizes))
     return tensor
@@ -102,7 +117,11 @@ def own_block(tensor: Any) -> Block:
 def copy_overlap(
     target: torch.Tensor, target_block: Block, source: torch.Tensor, source_block: Block
 ) -> None:
-    """Copy the elements that two plain tensors have in common, given the block of each."""
+    """Copy the elements that two blocks of one global tensor have in common, if any.
+
+    ``target`` and ``source`` are plain tensors with the shapes of their blocks. The elements of
+    ``target`` outside the overlap remain unchanged.
+    """
     if target_block == source_block:
         tensor_bytes.upload(target.detach(), source)
         return

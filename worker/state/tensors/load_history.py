@@ -12,43 +12,54 @@ from . import dtensors
 from .blocks import Block
 from .checksums import checksums, device_checksums
 
+# A saved tensor, and the block of it that this rank holds. After a change of the world size, that
+# block can differ from the saved shard.
+_BlockKey = tuple[StoredTensor, Block]
+
 
 class LoadHistory:
-    """What a rank has loaded from one saved state. It holds no tensors.
+    """The checksums of the tensors that a rank has loaded from one saved state.
+
+    A resume can restore an item, such as a model, more than once, because the script's setup code
+    may modify it after the first restore. The caller passes each loaded tensor to :meth:`record`.
+    A later restore then reads only those tensors again that are not :meth:`intact`.
+
+    Both methods take a mapping from the saved metadata to the live tensor or DTensor. This class
+    keeps no reference to the tensors.
 
     Attributes:
-        names: The items that an earlier restore has tried to load.
+        names: The items that an earlier restore has tried to load, even if it failed. Only their
+            current tensors are candidates for :meth:`intact`.
     """
 
     def __init__(self) -> None:
         self.names: set[str] = set()
-        self._checksums: dict[tuple[StoredTensor, Block], int] = {}
+        self._checksums: dict[_BlockKey, int] = {}
 
     def record_names(self, names: Iterable[str]) -> None:
         """Record that a restore has tried to load these items."""
         self.names.update(names)
 
     def record(self, tensors: Mapping[StoredTensor, torch.Tensor]) -> None:
-        """Record the checksums of tensors that were just read.
+        """Record the checksums of tensors, which must currently have their saved values.
 
-        Only those without a saved checksum are hashed.
+        The saved values never change, so each block is hashed at most once, and not at all if its
+        saved checksum applies.
         """
         unknown = {}
         for stored, tensor in tensors.items():
             block = dtensors.own_block(tensor)
-            # The states of ring mode have no checksums of single tensors.
-            has_checksum = stored.checksum != 0
-            has_same_algorithm = stored.device_checksum or tensor.is_cpu
-            if has_checksum and has_same_algorithm and block == Block.of(stored):
+            if _saved_checksum_applies(stored, tensor, block):
                 self._checksums[stored, block] = stored.checksum
             elif (stored, block) not in self._checksums:
                 unknown[stored] = tensor
         self._checksums |= _compute_checksums(unknown)
 
     def intact(self, tensors: Mapping[StoredTensor, torch.Tensor]) -> set[StoredTensor]:
-        """Return the keys of the tensors that still have their recorded values.
+        """Hash the tensors, and return the keys of those that still have their recorded values.
 
-        The tensors must have the saved dtypes.
+        A tensor that was never recorded is not intact. The tensors must have the saved dtypes,
+        because a checksum covers only bytes.
         """
         recorded = {
             stored: tensor
@@ -62,14 +73,21 @@ class LoadHistory:
         }
 
 
-def _compute_checksums(
-    tensors: Mapping[StoredTensor, torch.Tensor],
-) -> dict[tuple[StoredTensor, Block], int]:
-    """Hash each tensor.
+def _saved_checksum_applies(stored: StoredTensor, tensor: torch.Tensor, block: Block) -> bool:
+    """Return whether :func:`_compute_checksums` gives ``stored.checksum`` for an intact tensor."""
+    has_checksum = stored.checksum != 0  # 0 means that the tensor was saved without a checksum.
+    has_same_algorithm = stored.device_checksum or tensor.is_cpu
+    return has_checksum and has_same_algorithm and block == Block.of(stored)
 
-    A tensor that was saved from an accelerator has the same checksum there and on the host.
+
+def _compute_checksums(tensors: Mapping[StoredTensor, torch.Tensor]) -> dict[_BlockKey, int]:
+    """Hash this rank's block of each tensor, on the device that holds it.
+
+    Accelerators and the CPU use different algorithms. A tensor that was saved from an accelerator
+    keeps its algorithm, which runs on any device. Any other tensor gets that of its current device.
+    If such a tensor moves after it was recorded, it appears changed, and is merely read again.
     """
-    results: dict[tuple[StoredTensor, Block], int] = {}
+    results: dict[_BlockKey, int] = {}
     for on_device, algorithm in ((True, device_checksums), (False, checksums)):
         group = [stored for stored in tensors if stored.device_checksum == on_device]
         if not group:

@@ -32,6 +32,8 @@ def read(module: nn.Module, *, gradients: bool) -> dict[str, Any]:
     * "skips_buffer_broadcast": The DDP modules whose next forward pass broadcasts no buffers.
     * "grad" and "sparse_grad": The gradients by name, if they are requested. "in_buckets" names
       those that are views of DDP's buckets.
+
+    The tensors share memory with the module, so the caller must copy them before the next step.
     """
     extras = _read_gradients(module) if gradients else {}
     return extras | _read_buffers(module) | _read_flags(module)
@@ -48,7 +50,7 @@ def _read_buffers(module: nn.Module) -> dict[str, Any]:
     for prefix, submodule in module.named_modules():
         for name, buffer in torch_internals.own_buffers(submodule).items():
             if buffer is not None and not has_plain_data(buffer):
-                continue
+                continue  # Only the state dict can represent a DTensor or another special tensor.
             path = f"{prefix}.{name}".removeprefix(".")
             buffers[path] = None if buffer is None else buffer.detach()
             if not torch_internals.is_persistent(submodule, name):
@@ -108,20 +110,7 @@ def load_buffers(
     """
     submodules = dict(module.named_modules())
     non_persistent = set(extras["transient"])
-    # By the ID of the saved tensor, so that tied buffers remain tied.
-    targets: dict[int, torch.Tensor] = {}
-    # The live buffers that have been overwritten. Two buffers that are tied in the new module may
-    # have been separate when they were saved, and the second one then needs a new tensor.
-    written: set[int] = set()
-
-    def restore(saved: torch.Tensor, live: torch.Tensor | None) -> torch.Tensor:
-        if live is None or live.is_meta:
-            return to_saved_device(saved)
-        if id(live) in written or not _can_hold(live, saved):
-            return saved.to(live.device)
-        written.add(id(live))
-        live.detach().copy_(saved)
-        return live
+    restorer = _BufferRestorer(to_saved_device)
 
     for name, saved in extras["buffers"].items():
         path, _, attribute = name.rpartition(".")
@@ -132,17 +121,45 @@ def load_buffers(
             continue
 
         buffers = torch_internals.own_buffers(owner)
-        if saved is not None and id(saved) not in targets:
-            targets[id(saved)] = restore(saved, buffers.get(attribute))
-
-        target = None if saved is None else targets[id(saved)]
+        target = None if saved is None else restorer.restore(saved, buffers.get(attribute))
         if attribute in buffers:
             buffers[attribute] = target
         else:
             owner.register_buffer(attribute, target, persistent=name not in non_persistent)
 
 
+class _BufferRestorer:
+    """Restores the buffers of one module, so that they are tied exactly as when they were saved.
+
+    Buffers are *tied* if they are the same tensor object. The saved tensors are recognized by
+    ``id()``, so they must outlive this object.
+    """
+
+    def __init__(self, to_saved_device: Callable[[torch.Tensor], torch.Tensor]) -> None:
+        self._to_saved_device = to_saved_device
+        self._restored_by_saved_id: dict[int, torch.Tensor] = {}
+        self._overwritten_ids: set[int] = set()
+
+    def restore(self, saved: torch.Tensor, live: torch.Tensor | None) -> torch.Tensor:
+        """Return a tensor with the saved values, which is the overwritten ``live`` if possible."""
+        if id(saved) not in self._restored_by_saved_id:
+            self._restored_by_saved_id[id(saved)] = self._overwrite_or_replace(saved, live)
+        return self._restored_by_saved_id[id(saved)]
+
+    def _overwrite_or_replace(self, saved: torch.Tensor, live: torch.Tensor | None) -> torch.Tensor:
+        if live is None or live.is_meta:
+            return self._to_saved_device(saved)
+        # Two buffers that are tied in the new module may have been separate when they were saved.
+        # The second one then needs a new tensor.
+        if id(live) in self._overwritten_ids or not _can_hold(live, saved):
+            return saved.to(live.device)
+        self._overwritten_ids.add(id(live))
+        live.detach().copy_(saved)
+        return live
+
+
 def _can_hold(live: torch.Tensor, saved: torch.Tensor) -> bool:
+    """Return whether ``live.copy_(saved)`` is allowed, and needs no cast or broadcast."""
     if not has_plain_data(live) or live.is_inference():
         return False
     if live.dtype != saved.dtype or live.shape != saved.shape:
@@ -178,7 +195,9 @@ def _bucket_views(module: nn.Module) -> dict[torch.Tensor, torch.Tensor]:
 def clear_gradients(module: nn.Module) -> dict[torch.Tensor, torch.Tensor]:
     """Remove a module's gradients.
 
-    Return those whose memory remains allocated in DDP's buckets, by parameter.
+    Returns:
+        The gradients that were views of DDP's all-reduce buckets, by parameter. Their memory
+        remains allocated, and :func:`load_gradients` reuses it.
     """
     views = _bucket_views(module)
     for parameter in module.parameters():
@@ -196,8 +215,8 @@ def load_gradients(
 
     Args:
         module: The module.
-        extras: The result of :func:`read`. Its dense gradients may be placeholders on the meta
-            device.
+        extras: The result of :func:`read` with ``gradients=True``. Its dense gradients may be
+            placeholders on the meta device.
         views: The result of :func:`clear_gradients`.
         fill: Copies the saved gradient of the named parameter into a tensor.
     """
@@ -211,15 +230,23 @@ def load_gradients(
             )
             parameter.grad = sparse.to(parameter.device)
 
-        grad = extras["grad"].get(name)
-        if grad is None:
-            continue
-        if name in in_buckets and parameter in views and _can_hold(views[parameter], grad):
-            grad = views[parameter]
-        elif not is_dtensor(grad) and not parameter.is_contiguous():
-            # Autograd expects the same strides.
-            grad = torch.empty_like(parameter, dtype=grad.dtype)
-        elif grad.device != parameter.device:
-            grad = torch.empty_like(grad, device=parameter.device)
-        fill(name, grad)
-        parameter.grad = grad
+        saved = extras["grad"].get(name)
+        if saved is not None:
+            bucket_view = views.get(parameter) if name in in_buckets else None
+            gradient = _gradient_target(parameter, saved, bucket_view)
+            fill(name, gradient)
+            parameter.grad = gradient
+
+
+def _gradient_target(
+    parameter: torch.Tensor, saved: torch.Tensor, bucket_view: torch.Tensor | None
+) -> torch.Tensor:
+    """Return the tensor that will become a parameter's dense gradient, without filling it."""
+    if bucket_view is not None and _can_hold(bucket_view, saved):
+        return bucket_view
+    if not is_dtensor(saved) and not parameter.is_contiguous():
+        # Autograd expects a gradient to have the strides of its parameter.
+        return torch.empty_like(parameter, dtype=saved.dtype)
+    if saved.device != parameter.device:
+        return torch.empty_like(saved, device=parameter.device)
+    return saved

@@ -1,4 +1,8 @@
-"""Views and copies of the bytes of a tensor that need little or no device memory."""
+"""Views and copies of the bytes of a tensor that need little or no device memory.
+
+Training may leave no device memory for a contiguous copy of a large tensor. All functions take
+dense tensors with any strides. For a DTensor, pass its local shard.
+"""
 
 from __future__ import annotations
 
@@ -9,6 +13,7 @@ import numpy as np
 import numpy.typing as npt
 import torch
 
+# The largest temporary copy that `upload` causes on a device.
 _UPLOAD_BYTES = 1024 * 1024
 
 
@@ -18,22 +23,27 @@ def on_device(tensor: torch.Tensor, start: int, stop: int) -> torch.Tensor:
     The offsets refer to the elements in row-major order, regardless of the strides. The result is a
     view if possible. Otherwise, as for a transposed matrix, only the rows that overlap the range
     are copied, so the memory is proportional to the size of the range.
+
+    The caller must ensure that ``0 <= start < stop <= tensor.nbytes``.
     """
     if stop - start == tensor.nbytes:
         return _flatten(tensor)
 
+    # A row is one index of the first dimension, or a single element of a contiguous tensor.
     rows = tensor.detach()
     if rows.is_contiguous():
         rows = rows.view(-1)
     row_bytes = rows.nbytes // len(rows)
     first = start // row_bytes
     rows = rows[first : math.ceil(stop / row_bytes)]
+    # From here on, the offsets are relative to the first remaining row.
     start -= first * row_bytes
     stop -= first * row_bytes
     if rows.dim() == 1 or row_bytes <= stop - start:
         return _flatten(rows)[start:stop]
 
-    # The range is shorter than a row, so it overlaps at most two rows.
+    # The range is shorter than a row, so it overlaps at most two rows. Recursing into them avoids
+    # a copy of a whole row.
     if len(rows) == 1:
         return on_device(rows[0], start, stop)
     head = on_device(rows[0], start, row_bytes)
@@ -42,7 +52,7 @@ def on_device(tensor: torch.Tensor, start: int, stop: int) -> torch.Tensor:
 
 
 def to_host(tensor: torch.Tensor) -> torch.Tensor:
-    """Return a tensor on the CPU.
+    """Return a detached tensor on the CPU, which shares its memory if ``tensor`` is already there.
 
     Unlike ``Tensor.cpu()``, this never makes a contiguous copy on the device first.
     """
@@ -50,6 +60,8 @@ def to_host(tensor: torch.Tensor) -> torch.Tensor:
     if plain.is_cpu or plain.is_contiguous():
         return plain.cpu()
 
+    # Download the storage from the first to the last element, including any gaps, and apply the
+    # strides on the host.
     dimensions = zip(plain.shape, plain.stride(), strict=True)
     last_offset = sum((size - 1) * stride for size, stride in dimensions)
     memory = plain.as_strided((last_offset + 1,), (1,)).cpu()
@@ -57,9 +69,10 @@ def to_host(tensor: torch.Tensor) -> torch.Tensor:
 
 
 def upload(target: torch.Tensor, source: torch.Tensor) -> None:
-    """Copy a CPU tensor.
+    """Copy the CPU tensor ``source`` into ``target``, which has the same shape, on any device.
 
-    Unlike ``copy_()``, this needs no whole temporary copy if the target is not contiguous.
+    For a target that is not contiguous, ``copy_()`` allocates a temporary tensor of the same size
+    on the device. This function halves such a target recursively to limit that memory.
     """
     if target.is_cpu or target.is_contiguous() or target.nbytes <= _UPLOAD_BYTES:
         target.copy_(source)
@@ -71,24 +84,30 @@ def upload(target: torch.Tensor, source: torch.Tensor) -> None:
 
 
 def _flatten(tensor: torch.Tensor) -> torch.Tensor:
-    # A tensor with one element can have any stride, which a view with another dtype would reject.
+    """Return all bytes of a tensor as a vector, with any lazy conjugation or negation applied."""
     flat = tensor.detach().resolve_conj().resolve_neg().contiguous().view(-1)
+    # A tensor with one element can have any stride, which a view with another dtype would reject.
     if flat.stride(0) != 1:
         flat = flat.clone(memory_format=torch.contiguous_format)
     return flat.view(torch.uint8)
 
 
 def raw(tensor: torch.Tensor) -> npt.NDArray[np.uint8]:
-    """Return the bytes of a tensor, in host memory."""
+    """Return the bytes of a tensor in row-major order, in host memory.
+
+    For a contiguous CPU tensor, the array points into the tensor's memory. It keeps the tensor
+    alive, but must not be used after the storage has been resized, which frees that memory.
+    """
     plain = to_host(tensor).resolve_conj().resolve_neg().contiguous()
     if plain.numel() == 0:
         return np.empty(0, np.uint8)
-    # `Tensor.numpy()` would mark the storage as not resizable for good, and FSDP frees memory by
-    # resizing it.
+    # `Tensor.numpy()` would permanently mark the storage as not resizable, but FSDP frees memory by
+    # resizing it. NumPy's array interface has no such effect.
     interface = {
         "version": 3,
-        "data": (plain.data_ptr(), False),
+        "data": (plain.data_ptr(), False),  # The address, and whether it is read-only.
         "shape": (plain.nbytes,),
-        "typestr": "|u1",
+        "typestr": "|u1",  # uint8
     }
+    # The array references the namespace as its base, so `owner` keeps the memory allocated.
     return np.asarray(types.SimpleNamespace(__array_interface__=interface, owner=plain))

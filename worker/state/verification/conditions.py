@@ -1,4 +1,9 @@
-"""Identifies the command and the platform, which also determine the results of a step."""
+"""Identifies the command and the platform, which also determine the results of a step.
+
+These *conditions* are saved with the training state, keyed by the values of ``Condition``. If a
+step has different results after a resume, a changed condition can explain that. The saved strings
+are compared for equality, so a new format would appear as a change for every existing checkpoint.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +22,11 @@ from .verdict import Condition
 
 
 def of_command(job: str) -> dict[str, str]:
-    """Return a digest of the script's name and arguments, which may contain secrets."""
+    """Return the condition for the script's arguments and its name, without the directory.
+
+    The arguments may contain secrets, so the value is a deliberately slow hash, salted with the
+    name of the ``job``.
+    """
     command = list(sys.argv)
     if command:
         command[0] = Path(command[0]).name
@@ -38,8 +47,10 @@ def of_platform(device: torch.device | None) -> dict[str, str]:
 
 @functools.cache
 def _hardware(device: torch.device | None) -> str:
+    """Return the CPU's instruction set, and the model of the accelerator or CPU if it is known."""
     instructions = f"{platform.machine()} {torch.backends.cpu.get_cpu_capability()}"
     if device is not None:
+        # Some backends, such as MPS, lack this function.
         get_name = getattr(torch.get_device_module(device), "get_device_name", None)
         name = device.type if get_name is None else get_name(device)
         return f"{instructions} {name}"

@@ -1,4 +1,12 @@
-"""Compares the steps that are repeated after a restart or in ``--test-resume``."""
+"""Compares the steps that are repeated after a restart or in ``--test-resume``.
+
+If the ranks fail in step 105 and resume from a snapshot of step 100, they repeat steps 101 to 104.
+Each step should reproduce its *digests*: the hashes of its batch, weights and random generators. A
+*trace* maps steps to their digests, and the *verdict* is the result of the comparison on all ranks.
+
+An *attempt* lasts from one start of the rank processes to the next restart. The *agent*, which
+supervises the ranks of a node, outlives the attempts.
+"""
 
 from __future__ import annotations
 
@@ -37,8 +45,10 @@ class Conclusion(enum.Enum):
 class _Phase(enum.Enum):
     """What the check does with the current steps.
 
-    The transitions are::
+    All ranks are in the same phase. A restart creates a new process, which starts as ``IDLE``, and
+    whose ``start`` derives the replay phase from the traces that the agent has kept::
 
+        from            calls                                    to
         IDLE            start, with a saved state                COMPARING
         IDLE            start_test                               RECORDING_TEST
         RECORDING_TEST  conclude, restart, start                 FIRST_REPLAY
@@ -60,6 +70,7 @@ class _ResumedState:
 
     step: int = 0
     is_resized: bool = False
+    # The command line, hardware and other factors at the time of the save, by `Condition` value.
     conditions: dict[str, str] = dataclasses.field(default_factory=dict)
     # Whether any rank has recorded a step after this state.
     has_record: bool = False
@@ -72,7 +83,7 @@ class _Notes:
     is_data_order_checked: bool = False
     accepted_changes: set[Condition] = dataclasses.field(default_factory=set)
     caveat: str | None = None
-    # A difference that awaits the next verdict.
+    # A difference that awaits the next verdict. This is the only field that a verdict resets.
     reported_difference: str | None = None
 
 
@@ -85,7 +96,7 @@ class _ComparedSteps:
     last_step: int | None = None
     # This is None only in the phases `IDLE` and `COMPARING`.
     test: agent_channel.ResumeTest | None = None
-    # The digests from the first execution of the steps.
+    # The digests from an earlier attempt's execution of the steps. It is empty in `RECORDING_TEST`.
     original: Trace = dataclasses.field(default_factory=dict)
     # This exists only during a test's second replay.
     first_replay: Trace | None = None
@@ -93,6 +104,7 @@ class _ComparedSteps:
     current: dict[int, StepDigests] = dataclasses.field(default_factory=dict)
 
     def compare(self) -> Comparison:
+        """Compare the original steps with their first replay, and that with the second, if any."""
         if self.first_replay is None:
             return verification.compare(self.original, self.current)
         return verification.compare(self.original, self.first_replay, self.current)
@@ -115,6 +127,16 @@ class ResumeCheck:
             conclude(), at last_step or if any rank has_mismatch()
             restart(), if the conclusion is NEEDS_REPLAY
             start_test(), after a snapshot, if is_test_due()
+
+    The ``note_*`` methods and :meth:`report_difference` are local to a rank, and may be called in
+    any phase. They take effect in the next verdict.
+
+    Args:
+        items: The script's declared state, which determines the rank's device.
+        group: All ranks of the job.
+        agent: The connection to this node's agent, which the caller owns.
+        attached: The agent's settings for this attempt, and the progress of the tests.
+        context: Identifies the job and the run.
     """
 
     def __init__(
@@ -133,11 +155,12 @@ class ResumeCheck:
         self._command_conditions = conditions.of_command(context.job) if group.rank == 0 else {}
 
         self._resumed = _ResumedState()
-        # The test that has caused this attempt.
+        # The test that has caused this attempt. Unlike `_steps.test`, it remains set after its
+        # verdict, so that a difference that is reported later also counts as a failure of the test.
         self._restarted_for: agent_channel.ResumeTest | None = None
         self._notes = _Notes()
         self._steps = _ComparedSteps(_Phase.IDLE)
-        # Whether the latest verdict was "differs".
+        # Whether the latest verdict was "differs". Further reports would only repeat the warning.
         self._has_differed = False
 
     @property
@@ -157,8 +180,8 @@ class ResumeCheck:
 
     def ends_with_loop(self, step: int) -> bool:
         """Return whether :meth:`conclude` is due because a loop has ended after ``step``."""
-        # The ranks may have resumed at the very end of a training. The recorded steps then belong
-        # to the next training, so the comparison must remain open.
+        # A script can run several training loops in sequence. If the ranks have resumed at the very
+        # end of one, the recorded steps belong to the next, so the comparison must remain open.
         belongs_to_next_loop = self._resumed.has_record and step == self._resumed.step
         return self._steps.phase is not _Phase.IDLE and not belongs_to_next_loop
 
@@ -175,7 +198,7 @@ class ResumeCheck:
         self._notes.is_data_order_checked = True
 
     def conditions(self) -> dict[str, str]:
-        """Return the value of ``Description.conditions`` for this rank."""
+        """Return this rank's command line and platform conditions, to be saved with the state."""
         return self._command_conditions | conditions.of_platform(self._items.device())
 
     def set_items(self, items: Items) -> None:
@@ -202,8 +225,8 @@ class ResumeCheck:
             conditions=saved.description.conditions,
             has_record=last_recorded > saved.step,
         )
-        # Without a record, the verdict follows the first step, when the loops have run their
-        # checks.
+        # Without a record, the verdict follows the first step. By then, the data loops have skipped
+        # to their saved positions, and have reported any difference in the data order.
         last_step = max(int(last_recorded), saved.step + 1)
         self._steps = _ComparedSteps(_Phase.COMPARING, last_step, original=original)
 
@@ -290,19 +313,42 @@ class ResumeCheck:
             comparisons, deterministic_kernels=is_deterministic, resized=self._resumed.is_resized
         )
 
+        # A reported difference is already proof, so it is published without any further replay.
         has_report = any(comparison.reported_difference is not None for comparison in comparisons)
         if test is not None and not has_report:
-            # The loop has ended directly after the test's snapshot, so no step was recorded. The
-            # test remains in the plan, and the next loop starts it again.
             if not self._steps.current:
+                # The loop has ended directly after the test's snapshot, so no step was recorded.
+                # The test remains in the plan, and the next loop starts it again.
                 self._steps = _ComparedSteps(_Phase.IDLE)
                 return Conclusion.CONTINUE
-            if self._steps.phase is _Phase.RECORDING_TEST:
-                return Conclusion.NEEDS_REPLAY
-            if self._steps.phase is _Phase.FIRST_REPLAY and verdict.outcome != "verified":
+            if self._needs_replay(verdict):
                 return Conclusion.NEEDS_REPLAY
             self._schedule.test_completed(test)
 
+        self._finish(verdict, comparisons)
+        return Conclusion.CONTINUE
+
+    def restart(self) -> NoReturn:
+        """Pass the traces of a test to the agent, which kills this rank as a failure would.
+
+        Call this only after :meth:`conclude` has returned ``NEEDS_REPLAY``.
+        """
+        assert self._steps.test is not None
+        # The schedule omits an empty trace. The next attempt therefore receives one trace after
+        # `RECORDING_TEST` and two after `FIRST_REPLAY`, from which `_continue_tests` gets its
+        # phase.
+        self._schedule.restart(self._steps.test, [self._steps.original, self._steps.current])
+
+    def _needs_replay(self, verdict: verification.ExplainedVerdict) -> bool:
+        """Return whether the running test must restart the ranks before its verdict is final."""
+        if self._steps.phase is _Phase.FIRST_REPLAY:
+            return verdict.outcome != "verified"
+        return self._steps.phase is _Phase.RECORDING_TEST
+
+    def _finish(
+        self, verdict: verification.ExplainedVerdict, comparisons: list[Comparison]
+    ) -> None:
+        """Return to ``IDLE``, and then publish the verdict, which may raise ``StateError``."""
         self._steps = _ComparedSteps(_Phase.IDLE)
         self._notes.reported_difference = None
         self._has_differed = verdict.outcome == "differs"
@@ -313,14 +359,9 @@ class ResumeCheck:
             compared_steps=compared_steps,
             test=self._restarted_for,
         )
-        return Conclusion.CONTINUE
-
-    def restart(self) -> NoReturn:
-        """Pass the records of a test to the agent, which kills this rank as a failure would."""
-        assert self._steps.test is not None
-        self._schedule.restart(self._steps.test, [self._steps.original, self._steps.current])
 
     def _compare(self) -> Comparison:
+        """Return this rank's comparison so far, including the notes of other components."""
         comparison = self._steps.compare()
         changed = verification.changed_conditions(self._resumed.conditions, self.conditions())
         return msgspec.structs.replace(
@@ -331,7 +372,7 @@ class ResumeCheck:
         )
 
     def _has_deterministic_kernels(self) -> bool:
-        if self._items.device() is None:
+        if self._items.device() is None:  # The rank trains on the CPU.
             return True
         if torch.backends.cudnn.benchmark:
             return False  # cuDNN selects kernels by timing them, so a new process may use others.

@@ -28,7 +28,16 @@ class ResumeTestSchedule:
     2. In the second attempt, :meth:`resume` returns the test with the recorded digests. After the
        repeated steps, :meth:`test_completed` follows, or :meth:`restart` for a second replay.
 
-    Each attempt also calls :meth:`step_completed` after every step.
+    Each attempt also calls :meth:`step_completed` after every step. All ranks must make the same
+    calls, so that their plans remain equal.
+
+    By default, there is one early test and one in a later epoch, which reveals state that changes
+    only between epochs. The user can also choose a step.
+
+    Args:
+        group: All ranks of the job.
+        agent: The connection to the process that supervises and restarts this node's ranks.
+        attached: The test options, and the progress that the previous attempt sent to the agent.
 
     Attributes:
         plan: The tests that remain. It is empty until :meth:`resume` is called.
@@ -40,16 +49,18 @@ class ResumeTestSchedule:
         self._group = group
         self._agent = agent
         self._attached = attached
-        self._is_later_epoch = False
+        self._is_later_epoch = False  # Whether the latest completed step followed the first epoch.
         self.plan = ResumeTestPlan()
 
     def resume(self, step: int, *, is_resized: bool) -> agent_channel.ResumeTest | None:
         """Agree on the plan of an attempt that starts after ``step``. This is collective.
 
         Returns:
-            The test that has caused the restart, if its steps can be replayed.
+            The test that has caused the restart. The result is None if there is no such test, or
+            if it cannot be replayed, as after a change of the world size (``is_resized``).
         """
         attached = self._attached
+        # A new node has no plan, and a failure can leave an agent with an outdated one.
         plans = self._group.all_gather(attached.resume_tests.plan, ResumeTestPlan | None)
         plan = most_advanced(plans)
         if plan is None:
@@ -64,6 +75,7 @@ class ResumeTestSchedule:
             # If a real failure has interrupted a test, the plan still contains that test.
             self._store_plan(plan)
         else:
+            # Sending the plan would erase the agent's copy of the running test.
             self.plan = plan
         return test
 
@@ -82,13 +94,23 @@ class ResumeTestSchedule:
         return self.plan.after_test(running.step).is_due(step)
 
     def restart(self, test: agent_channel.ResumeTest, traces: Sequence[Trace]) -> NoReturn:
-        """Pass the nonempty traces to the agent, which kills this rank. This is collective."""
+        """Request a restart that replays a test, and block until the agent kills this rank.
+
+        This is collective.
+
+        Args:
+            test: The running test.
+            traces: The digests of each execution of its steps so far, oldest first. Empty traces
+                are omitted, so the next attempt can count the executions.
+        """
         test = msgspec.structs.replace(test, traces=[dict(trace) for trace in traces if trace])
         self._group.report(
             f"resume test: restarting the ranks to repeat the steps after step {test.step}"
         )
-        self._group.exit_barrier()
+        self._group.exit_barrier()  # All ranks must be here before any agent kills its ranks.
         agent_channel.send(self._agent, agent_channel.ResumeTestProgress(self.plan, test))
+        # Exiting would run the script's cleanup code, unlike a real failure. Messages are therefore
+        # discarded until the kill. If the agent exits instead, `receive` raises.
         while True:
             agent_channel.receive(self._agent)
 
@@ -100,6 +122,7 @@ class ResumeTestSchedule:
         """Return the test that all ranks can continue from the resumed state, if there is one."""
         test = self._attached.resume_tests.running
         progress = None if test is None else (test.step, len(test.traces))
+        # A rank without a test must also take part, so this collective precedes the early returns.
         gathered = self._group.all_gather(progress, tuple[int, int] | None)
         if test is None or len(set(gathered)) > 1:
             return None
@@ -108,6 +131,7 @@ class ResumeTestSchedule:
         return test
 
     def _store_plan(self, plan: ResumeTestPlan) -> None:
+        """Adopt a plan, and replace the agent's progress with this plan and no running test."""
         self.plan = plan
-        with suppress(OSError):
+        with suppress(OSError):  # An agent that has exited starts no further attempt.
             agent_channel.send(self._agent, agent_channel.ResumeTestProgress(plan))

@@ -2,6 +2,11 @@
 
 A correct resume must never appear to differ. The digests therefore omit arbitrary objects, whose
 representation can depend on the process. If such an object affects training, the weights differ.
+By contrast, ``tensors/content_digest.py`` reads such objects, to identify the samples of a dataset.
+
+:func:`of_value` hashes only the leaves of a value. :func:`of_batch` also covers the structure, by
+first turning keys and container boundaries into leaves. Checkpoints store both kinds of digests,
+so a change of either traversal would make a resume from an existing checkpoint appear to differ.
 """
 
 from __future__ import annotations
@@ -28,7 +33,11 @@ _MAX_NESTING = 8  # Deeper containers are ignored, which also ends reference cyc
 def of_step(items: Items, batch_digest: int) -> StepDigests:
     """Return the digests of the step that has just ended.
 
-    ``batch_digest`` is the result of :func:`of_batch` for its batch.
+    This reads all parameters and gradients, and waits for their devices. It is not collective.
+
+    Args:
+        items: The models, optimizers and other objects that the script has declared as state.
+        batch_digest: The result of :func:`of_batch` for the step's batch.
     """
     parameters = items.parameters()
     # A step that only accumulates gradients leaves the parameters unchanged, whatever it computes.
@@ -60,8 +69,9 @@ def of_batch(batch: object) -> int:
 def of_value(value: object) -> int:
     """Return a digest of the dense tensors, arrays, numbers and strings in a value.
 
-    Other objects, keys and container boundaries are ignored. Checkpoints store these digests to
-    recognize a loader's state, so the encoding must remain stable.
+    Other objects, keys, container boundaries, shapes and dtypes are ignored. A DTensor contributes
+    this rank's shard. The values of a mapping are ordered by ``str(key)``, so that order must be
+    the same in every process.
     """
     hasher = xxhash.xxh3_64()
     tensors: list[torch.Tensor] = []
@@ -99,13 +109,16 @@ def _flatten(value: object, depth: int) -> Iterator[object]:
 
 
 def _update(hasher: xxhash.xxh3_64, tensors: list[torch.Tensor], value: object, depth: int) -> None:
-    """Add a value to the hash, but only collect its tensors, to synchronize once for all."""
+    """Add a value to ``hasher``, except for its tensors, which are appended to ``tensors``.
+
+    The caller hashes those in one batch, so that each device is synchronized only once.
+    """
     if isinstance(value, torch.Tensor):
         shard = local(value)
         if has_plain_data(shard):
             tensors.append(shard)
     elif isinstance(value, np.ndarray | np.generic):
-        if not value.dtype.hasobject:
+        if not value.dtype.hasobject:  # The bytes of an object array are addresses.
             hasher.update(value.tobytes())
     elif isinstance(value, bytes):
         hasher.update(value)

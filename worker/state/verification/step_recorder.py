@@ -1,7 +1,12 @@
-"""Selects the steps whose digests are computed, and stores the digests for a later resume."""
+"""Selects the steps whose digests are computed, and stores the digests for a later resume.
+
+The *digests* of a step are hashes of its batch, weights and random generators. A *snapshot* is a
+copy of the training state in memory, and a *checkpoint* is one in storage.
+"""
 
 from __future__ import annotations
 
+import dataclasses
 import time
 
 from reknit._utils import log
@@ -20,6 +25,20 @@ _NO_BATCH = 0
 """The batch digest of a step that has fetched no batch."""
 
 
+@dataclasses.dataclass(slots=True)
+class _RecordingCost:
+    """The timings of the latest recorded step, from which the caller chooses the interval."""
+
+    # The time to hash the current batch, until it is added to `digest_seconds` after the step.
+    batch_seconds: float = 0.0
+    # The time to compute all digests of the step.
+    digest_seconds: float = 0.0
+    # The monotonic time since which recording has left the accelerator idle, if it is still idle.
+    idle_since: float | None = None
+    # The length of the latest such period. It overlaps `digest_seconds`, so they are not added.
+    idle_seconds: float = 0.0
+
+
 class StepRecorder:
     """Records the digests of a sample of the steps with the latest snapshot and checkpoint.
 
@@ -27,9 +46,19 @@ class StepRecorder:
     expensive, so with a snapshot after step 100 and an interval of 20, only steps 101, 121, 141 and
     so on are recorded, plus any step that ``check`` needs.
 
-    For each step, call :meth:`end_idle_period` and :meth:`record_batch` before it runs, and
-    :meth:`record_step` afterward. If it :meth:`needs_confirmation`, the ranks must complete a
-    collective before they call :meth:`store_confirmed`.
+    Call :meth:`set_items` before the first step. The calls for step ``n`` are::
+
+        recorder.end_idle_period(n - 1)
+        recorder.record_batch(n, batch)
+        ...  # The script runs the step.
+        digests = recorder.record_step(n)
+        if recorder.needs_confirmation(n):  # This implies that `digests` is not None.
+            ...  # A collective confirms that all ranks have completed the step.
+            recorder.store_confirmed(n, digests)
+
+    The ranks must agree on :meth:`needs_confirmation`, or the collective would hang. They must
+    therefore all call :meth:`configure`, :meth:`on_snapshot`, :meth:`on_checkpoint`,
+    :meth:`detach_checkpoint` and :meth:`discard_after` at the same steps.
 
     Args:
         check: Receives the digests of the steps that it compares.
@@ -46,28 +75,25 @@ class StepRecorder:
         self._queue = queue
         self._rank = rank
         self._items = Items({})
-        # The digest of the current step's batch, and the time that it took.
+        # This passes the digest of the current batch from `record_batch` to `record_step`.
         self._batch_digest = _NO_BATCH
-        self._batch_seconds = 0.0
-        # The time that the latest recorded step spent on all its digests.
-        self._digest_seconds = 0.0
-        # The accelerator is idle between a recorded step and the next step.
-        self._idle_since: float | None = None
-        self._idle_seconds = 0.0
+        self._cost = _RecordingCost()
+
+        # These fields determine `needs_confirmation`, and must agree on all ranks.
         self._interval = 1
         self._snapshot_step = 0
         self._any_rank_has_accelerator = False
         self._checkpoint_record: CheckpointRecord | None = None
 
     def set_items(self, items: Items) -> None:
-        """Continue with the items of another training."""
+        """Set the models, optimizers and generators that are hashed after a step."""
         self._items = items
 
     def configure(self, interval: int, *, has_accelerator: bool) -> None:
-        """Adopt the values on which the ranks have agreed at a coordination point.
+        """Set the schedule. All ranks must pass the same values.
 
         Args:
-            interval: The steps between two digests.
+            interval: The number of steps from one recorded step to the next, at least 1.
             has_accelerator: Whether any rank has an accelerator.
         """
         self._interval = interval
@@ -93,7 +119,7 @@ class StepRecorder:
     @property
     def seconds(self) -> float:
         """The training time that the latest recorded step has cost."""
-        return max(self._digest_seconds, self._idle_seconds)
+        return max(self._cost.digest_seconds, self._cost.idle_seconds)
 
     def end_idle_period(self, step: int) -> None:
         """Measure for how long the digests of ``step``, if any, have left the accelerator idle.
@@ -102,9 +128,9 @@ class StepRecorder:
         step starts. That time can exceed the time for hashing, and counts toward :attr:`seconds`.
         """
         # The time for a snapshot counts toward a separate budget.
-        if self._idle_since is not None and step != self._snapshot_step:
-            self._idle_seconds = time.monotonic() - self._idle_since
-        self._idle_since = None
+        if self._cost.idle_since is not None and step != self._snapshot_step:
+            self._cost.idle_seconds = time.monotonic() - self._cost.idle_since
+        self._cost.idle_since = None
 
     def record_batch(self, step: int, batch: object) -> None:
         """Compute the digest of a batch, if its step will be recorded."""
@@ -113,7 +139,7 @@ class StepRecorder:
             self._queue.wait()
             start_time = time.monotonic()
             self._batch_digest = step_digests.of_batch(batch)
-            self._batch_seconds = time.monotonic() - start_time
+            self._cost.batch_seconds = time.monotonic() - start_time
 
     def record_step(self, step: int) -> StepDigests | None:
         """Return the digests of the step that has just ended, or None if they are not needed.
@@ -126,7 +152,7 @@ class StepRecorder:
 
         self._queue.wait()
         if self._queue.device is not None:
-            self._idle_since = time.monotonic()
+            self._cost.idle_since = time.monotonic()
             _log.debug("step recorded", step=step, rank=self._rank)
         digests = self._compute_digests()
         self._check.add_digests(step, digests)
@@ -157,10 +183,10 @@ class StepRecorder:
     def _compute_digests(self) -> StepDigests:
         start_time = time.monotonic()
         digests = step_digests.of_step(self._items, self._batch_digest)
-        self._digest_seconds = time.monotonic() - start_time + self._batch_seconds
+        self._cost.digest_seconds = time.monotonic() - start_time + self._cost.batch_seconds
         # A step that fetches no batch must not depend on which earlier steps were recorded.
         self._batch_digest = _NO_BATCH
-        self._batch_seconds = 0.0
+        self._cost.batch_seconds = 0.0
         return digests
 
     def _incomplete_record(self) -> CheckpointRecord | None:

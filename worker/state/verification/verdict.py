@@ -1,4 +1,9 @@
-"""Decides whether the steps that were repeated after a restart gave the same results as before."""
+"""Decides whether the steps that were repeated after a restart gave the same results as before.
+
+Each rank records hashes of a step's batch, weights and other values, as the *fields* of
+``StepDigests``. After a restart, it calls :func:`compare` for the original steps and their
+*replay*. :func:`verdict` then combines the comparisons of all ranks. All functions are pure.
+"""
 
 from __future__ import annotations
 
@@ -15,6 +20,8 @@ from reknit.worker.state.snapshots.parts import DIGEST_FIELDS, StepDigests
 # The digests that one rank recorded in one attempt, by step.
 Trace = Mapping[int, StepDigests]
 
+# The wording for each of `DIGEST_FIELDS`. A new field needs an entry here, and may need one in
+# `_CAUSES` and `_PLATFORM_DEPENDENT`.
 _DESCRIPTIONS = {
     "batch": "the batch",
     "learning_rates": "a learning rate",
@@ -70,18 +77,25 @@ class Condition(enum.Enum):
 class Comparison(msgspec.Struct, frozen=True, array_like=True):
     """The result of comparing one rank's repeated steps with the original ones.
 
+    :func:`compare` sets the attributes that follow from the digests. Its caller adds
+    ``reported_difference``, ``is_data_order_checked`` and ``changed``.
+
     Attributes:
-        compared: The number of steps that both attempts have recorded.
+        compared: The number of steps that were recorded both before and after the restart.
+        last_step: The last of those steps, or 0 if there is none.
         differing: The first step with a difference, by the field of `StepDigests`.
         unstable: The fields in which two replays differ from each other.
-        reported_difference: A difference that the rank's loops have found.
+        reported_difference: Describes a difference that was found without digests, such as a
+            changed data order.
+        is_data_order_checked: Whether the samples that the resume has skipped are known to be
+            those that the rank had consumed.
         changed: The conditions that have changed since the state was saved.
         faulty_step: The first step that produced NaN originally, but not when it was repeated.
     """
 
     compared: int = 0
     last_step: int = 0
-    differing: dict[str, int] = {}
+    differing: dict[str, int] = {}  # msgspec copies this default for each instance.
     unstable: frozenset[str] = frozenset()
     reported_difference: str | None = None
     is_data_order_checked: bool = False
@@ -147,10 +161,8 @@ def changed_conditions(
 
 def is_conclusive(comparison: Comparison, *, deterministic_kernels: bool) -> bool:
     """Return whether neither the kernels nor a changed condition explain a rank's differences."""
-    unexplained = comparison.differing.keys() - _affected_by(comparison.changed)
-    if not deterministic_kernels:
-        unexplained.discard("weights")
-    return bool(unexplained)
+    explained = _explained_fields(comparison.changed, deterministic_kernels=deterministic_kernels)
+    return not explained.issuperset(comparison.differing)
 
 
 def verdict(
@@ -158,12 +170,17 @@ def verdict(
 ) -> ExplainedVerdict:
     """Combine the comparisons of all ranks.
 
-    A resume "differs" if a rank has reported a difference, or if a digest differs without an
-    explanation. It is "inconclusive" if a transient NaN or a changed condition explains the
-    difference, and "nondeterministic" if only the kernels or differing replays do.
+    The first rule that applies determines the outcome:
+
+    1. A rank has a ``reported_difference``: "differs".
+    2. No digest differs: "verified", or "not compared" if no rank has compared a step.
+    3. The first differing step produced NaN only before the restart: "inconclusive".
+    4. Neither a changed condition nor nondeterminism explains some field: "differs".
+    5. A condition has changed: "inconclusive".
+    6. Otherwise: "nondeterministic".
 
     Args:
-        comparisons: The comparison of each rank.
+        comparisons: The comparison of each rank, in rank order.
         deterministic_kernels: Whether different weights prove a wrong resume, unless two replays
             also differ.
         resized: Whether the world size has changed since the state was saved.
@@ -182,23 +199,27 @@ def verdict(
 
     unstable = {field for comparison in comparisons for field in comparison.unstable}
     changed = {condition for comparison in comparisons for condition in comparison.changed}
-    explained = unstable | _affected_by(changed)
-    if not deterministic_kernels:
-        explained.add("weights")
+    explained = unstable | _explained_fields(changed, deterministic_kernels=deterministic_kernels)
     unexplained = _first_difference(comparisons, ignored=explained)
     if unexplained is not None:
         cause = _CAUSES.get(unexplained.field, _UNDECLARED)
         return ExplainedVerdict(
             "differs", f"{unexplained}. Likely cause: {cause}. {_UNSEEN_CHANGES}"
         )
+    return _with_explained_difference(first, changed, replays_differ=bool(unstable))
 
+
+def _with_explained_difference(
+    first: _FirstDifference, changed: Collection[Condition], *, replays_differ: bool
+) -> ExplainedVerdict:
+    """Attribute a difference to the changed conditions, or to nondeterminism if there are none."""
     caveat = "This comparison cannot show whether State is complete."
     if changed:
         names = " and the ".join(condition.value for condition in Condition if condition in changed)
         detail = f"{first}, which the change of the {names} can explain. {caveat}"
         return ExplainedVerdict("inconclusive", detail)
 
-    if unstable:
+    if replays_differ:
         evidence = "two replays also differ"
     else:
         evidence = "batches, learning rates and generators are identical"
@@ -209,12 +230,20 @@ def verdict(
 def with_caveat(result: ExplainedVerdict, caveat: str | None) -> ExplainedVerdict:
     """Add a clause about a possible effect of the resume that no comparison covers.
 
-    Such a resume is not verified.
+    A caveat turns "verified" into "inconclusive", and leaves any other outcome unchanged.
     """
     if caveat is None:
         return result
     outcome: ResumeVerdict = "inconclusive" if result.outcome == "verified" else result.outcome
     return ExplainedVerdict(outcome, f"{result.detail.removesuffix('.')}. Note that {caveat}.")
+
+
+def _explained_fields(
+    changed: Collection[Condition], *, deterministic_kernels: bool
+) -> frozenset[str]:
+    """Return the fields of `StepDigests` that may differ even after a correct resume."""
+    affected = _affected_by(changed)
+    return affected if deterministic_kernels else affected | {"weights"}
 
 
 def _affected_by(changed: Collection[Condition]) -> frozenset[str]:
@@ -223,7 +252,7 @@ def _affected_by(changed: Collection[Condition]) -> frozenset[str]:
         return frozenset()
     if {Condition.HARDWARE, Condition.TORCH, Condition.THREADS}.issuperset(changed):
         return _PLATFORM_DEPENDENT
-    return frozenset(_DESCRIPTIONS)
+    return frozenset(DIGEST_FIELDS)
 
 
 def _without_difference(comparisons: Sequence[Comparison], *, resized: bool) -> ExplainedVerdict:

@@ -22,7 +22,17 @@ _VERDICT_PREFIXES = {
 
 
 class VerdictPublisher:
-    """Prints each verdict on rank 0, and sends it to the agent as an event."""
+    """Reports whether the steps that were repeated after a resume had their original results.
+
+    Rank 0 prints each verdict, and sends it to its agent (the process that supervises the node's
+    ranks), which publishes it as a job event.
+
+    Args:
+        group: All ranks of the job.
+        agent: The connection to this node's agent, which the caller owns.
+        attached: Provides the membership generation and the ``--on-resume-mismatch`` setting.
+        run: The ID of the run, for the event.
+    """
 
     def __init__(
         self, group: Group, agent: socket.socket, attached: agent_channel.Attached, run: str
@@ -40,7 +50,7 @@ class VerdictPublisher:
         compared_steps: int,
         test: agent_channel.ResumeTest | None,
     ) -> None:
-        """Announce a verdict. This is collective.
+        """Announce a verdict, and stop the job if it is a fatal mismatch. This is collective.
 
         Args:
             verdict: The verdict, which must be equal on all ranks.
@@ -49,7 +59,8 @@ class VerdictPublisher:
             test: The resume test that has caused the restart, if any.
 
         Raises:
-            StateError: If the resume differs, and the job must stop for that reason.
+            StateError: On all ranks, if the outcome is "differs" in a resume test or with
+                ``--on-resume-mismatch stop``.
         """
         self._group.report(f"{_VERDICT_PREFIXES[verdict.outcome]}: {verdict.detail}")
         if self._group.rank == 0:
@@ -63,6 +74,7 @@ class VerdictPublisher:
                 compared_steps=compared_steps,
                 tests_later_epoch=test is not None and test.is_later_epoch,
             )
+            # The verdict has been printed, and a lost agent must not prevent the stop below.
             with suppress(OSError):
                 agent_channel.send(self._agent, agent_channel.ResumeCompared(event))
 
