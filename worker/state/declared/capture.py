@@ -53,6 +53,10 @@ class CapturedState:
 def capture(items: Items, values: Mapping[str, Any], *, gradients: bool = True) -> CapturedState:
     """Serialize values without copying their tensors.
 
+    The result shares memory with the live tensors, so the caller must copy or write them before
+    training continues. An item's ``state_dict()`` may run collectives, so ranks that share a
+    process group must capture the same names in the same order.
+
     Args:
         items: The items of the ``State``.
         values: Some or all of these items, and further plain values.
@@ -62,9 +66,12 @@ def capture(items: Items, values: Mapping[str, Any], *, gradients: bool = True) 
     Raises:
         StateError: If a value cannot be serialized, or if reading it changes an optimizer. The
             message names it.
+        UsageError: If a part of a DeepSpeed engine is declared without the engine.
     """
-    encoder = _ItemEncoder(items, values, gradients=gradients)
-    with random_state.preserved(encoder.accelerator):  # A `state_dict()` may draw random numbers.
+    accelerator = items.device()
+    collector = _TensorCollector(items, items.contained_tensors(values), accelerator)
+    encoder = _ItemEncoder(items, collector, gradients=gradients)
+    with random_state.preserved(accelerator):  # A `state_dict()` may draw random numbers.
         # Modules come first. After an evaluation, FSDP2 shows unsharded parameters until
         # `state_dict()` is called, and `get_optimizer_state_dict` would not recognize them.
         modules_first = sorted(values, key=lambda name: not isinstance(values[name], nn.Module))
@@ -84,7 +91,8 @@ def _rejecting_optimizer_initialization(name: str) -> Iterator[None]:
     """Raise ``StateError`` if the enclosed code creates an optimizer's state through ``step()``.
 
     ``get_optimizer_state_dict`` does that for an optimizer that has not stepped yet, which advances
-    Adam's step count.
+    Adam's step count. The step is detected afterward, and is not undone. The hooks are global,
+    because the optimizer may be hidden inside any object.
     """
     # The size of each optimizer's state before its first step. A wrapper's steps can be nested.
     initial_sizes: dict[int, int] = {}
@@ -115,49 +123,29 @@ def _rejecting_optimizer_initialization(name: str) -> Iterator[None]:
 
 
 class _ItemEncoder:
-    """Serializes the items of a ``State`` and collects their tensors.
+    """Converts each item of a ``State`` to an ``EncodedItem``, in which indices replace tensors.
 
-    Call :meth:`add` for each item, and then :meth:`finish`. Each item becomes an ``EncodedItem``,
-    in which indices replace the tensors. Its kind determines how it is restored:
-
-    * "module": By ``load_state_dict()``. Its extras are its ``module_extras``.
-    * "object" and "generator": Through its :func:`accessors`.
-    * "unstarted loader": As the state from which the loader will start.
-    * "declared value": In place, because the script may refer to the very object that it has passed
-      to ``State``. The extras of a parameter are its gradient.
-    * "value": By replacing the item.
+    Call :meth:`add` for each item, and then :meth:`finish`. Discard the encoder after an exception.
     """
 
-    def __init__(self, items: Items, values: Mapping[str, Any], *, gradients: bool) -> None:
+    def __init__(self, items: Items, collector: _TensorCollector, *, gradients: bool) -> None:
         self._items = items
+        self._collector = collector
         self._includes_gradients = gradients
-        # This keeps the IDs below valid.
-        self._container_tensors = items.contained_tensors(values)
-        self._declared_indices = {
-            id(tensor): index for index, tensor in self._container_tensors.items()
-        }
-        self.accelerator = items.device()
-        # The path of a module's DTensor for each combination of a mesh and placements.
-        self._templates: dict[Any, str] = {}
-        self._grids: dict[str, ShardGrid] = {}
-        # The index of a tied DTensor, by each of its further paths.
-        self._aliases: dict[str, int] = {}
         self._encoded_items: dict[str, Any] = {}
-        self._tensors: list[torch.Tensor] = []
-        self._stored_tensors: list[StoredTensor] = []
-        # The position of each tensor in `_tensors` and `_stored_tensors`, by its `identity`.
-        self._indices: dict[Any, int] = {}
         self._optimizer_indices: list[int] = []
 
     def add(self, name: str, item: Any) -> None:
+        """Encode an item, and pass its tensors to the collector."""
         deepspeed_items.reject_part_of_engine(name, item)
-        first = len(self._stored_tensors)
+        first_new_index = len(self._collector.tensors)
 
         if isinstance(item, nn.Module):
             state = self._encode(item.state_dict(), name)
             extras = module_extras.read(item, gradients=self._includes_gradients)
             encoded = EncodedItem("module", state, self._encode(extras, name), has_extras=True)
         elif _torchdata_compat.is_unstarted_loader(item):
+            # Its `state_dict()` would create an iterator, which draws a seed and fixes the order.
             state = self._encode(_torchdata_compat.pending_state(item), name)
             encoded = EncodedItem("unstarted loader", state)
         elif needs_object(item):
@@ -167,30 +155,39 @@ class _ItemEncoder:
             encoded = self._encode_plain_value(name, item)
 
         if isinstance(item, torch.optim.Optimizer):
-            self._optimizer_indices += range(first, len(self._stored_tensors))
+            self._optimizer_indices += range(first_new_index, len(self._collector.tensors))
         self._encoded_items[name] = encoded.to_stored()
 
     def finish(self) -> CapturedState:
+        """Return the added items, with metadata about all modules and optimizers."""
+        collector = self._collector
         shards = filter(has_plain_data, map(local, self._items.parameters()))
         keys = map(identity, shards)
-        parameters = tuple(self._indices[key] for key in keys if key in self._indices)
+        parameters = tuple(collector.indices[key] for key in keys if key in collector.indices)
         stand_ins = {name: self._items.stand_in(item) for name, item in self._items.values.items()}
         modules = self._items.modules()
         parallel = tuple(name for name, module in modules.items() if is_parallel(module))
 
         description = Description(
-            tensors=tuple(self._stored_tensors),
+            tensors=tuple(collector.stored_tensors),
             items=self._encoded_items,
             parameters=parameters,
-            grids=self._grids,
-            aliases=self._aliases,
+            grids=collector.grids,
+            aliases=collector.aliases,
             optimizers=optimizers.describe(stand_ins),
             ddp_modules=parallel,
             configurations={name: config_files(module) for name, module in modules.items()},
         )
-        return CapturedState(description, self._tensors, self._optimizer_indices, self._indices)
+        return CapturedState(
+            description, collector.tensors, self._optimizer_indices, collector.indices
+        )
 
     def _encode_plain_value(self, name: str, value: Any) -> EncodedItem:
+        """Encode a value that has no ``state_dict()``.
+
+        If it is still the object that was passed to ``State``, the script may refer to it. The kind
+        "declared value" then makes a restore update it in place.
+        """
         state = self._encode(value, name, in_plain_container=not isinstance(value, torch.Tensor))
         is_original = name in self._items.originals and self._items.originals[name] is value
         if not is_original:
@@ -201,13 +198,56 @@ class _ItemEncoder:
         return EncodedItem("declared value", state)
 
     def _encode(self, value: Any, path: str, *, in_plain_container: bool = False) -> Any:
-        # Storing the encoder would form a reference cycle, which would keep the gradients allocated
-        # after `zero_grad`.
-        collect = functools.partial(self._collect_tensor, in_plain_container=in_plain_container)
+        collect = functools.partial(self._collector.add, in_plain_container=in_plain_container)
         return Encoder(collect).encode(value, path)
 
-    def _collect_tensor(self, tensor: Any, path: str, *, in_plain_container: bool) -> int:
-        """Collect a tensor and return its index, which tied tensors share."""
+
+class _TensorCollector:
+    """Numbers the distinct tensors of one capture, and builds their metadata.
+
+    It must not be part of a reference cycle, which would keep the gradients allocated after
+    ``zero_grad()``.
+
+    Args:
+        items: The items of the ``State``, whose modules define the known shardings.
+        container_tensors: The tensors that were passed to ``State`` inside containers, by the
+            number with which a restore finds them again.
+        accelerator: The rank's device, relative to which device indices are saved.
+
+    Attributes:
+        tensors: The live tensors. For a DTensor, this is the rank's shard.
+        stored_tensors: The metadata of ``tensors``, in the same order.
+        indices: The position in these lists by :func:`identity`, or by path for an empty shard.
+        aliases: The position of a tied DTensor, by each of its paths except the first.
+        grids: The ranks that hold the shards, by ``StoredTensor.sharded_like``.
+    """
+
+    def __init__(
+        self,
+        items: Items,
+        container_tensors: Mapping[int, torch.Tensor],
+        accelerator: torch.device | None,
+    ) -> None:
+        self._items = items
+        self._accelerator = accelerator
+        self._container_tensors = container_tensors  # This reference keeps the IDs below valid.
+        self._declared_indices = {id(tensor): index for index, tensor in container_tensors.items()}
+        # The path of a module's DTensor for each combination of a mesh and placements. It is filled
+        # on first use, because that calls `state_dict()` on all modules.
+        self._templates: dict[Any, str] = {}
+
+        self.tensors: list[torch.Tensor] = []
+        self.stored_tensors: list[StoredTensor] = []
+        self.indices: dict[Any, int] = {}
+        self.aliases: dict[str, int] = {}
+        self.grids: dict[str, ShardGrid] = {}
+
+    def add(self, tensor: Any, path: str, *, in_plain_container: bool) -> int:
+        """Collect a tensor and return its index, which tied tensors share.
+
+        Raises:
+            StateError: If the tensor, its gradient or its sharding cannot be saved.
+        """
         if in_plain_container and _is_trainable(tensor):
             raise StateError(
                 f"{path} is a parameter in a plain container, where its gradient would not be saved"
@@ -219,16 +259,17 @@ class _ItemEncoder:
         # entry with its global shape.
         is_empty_shard = is_dtensor(tensor) and not shard.numel()
         key = path if is_empty_shard else identity(shard)
-        index = self._indices.setdefault(key, len(self._stored_tensors))
-        if index == len(self._stored_tensors):
-            self._tensors.append(shard)
-            self._stored_tensors.append(self._describe(tensor, shard, path))
-        elif is_dtensor(tensor) and self._stored_tensors[index].sharded_like:
-            self._aliases[path] = index
+        index = self.indices.setdefault(key, len(self.tensors))
+        is_new = index == len(self.tensors)
+        if is_new:
+            self.tensors.append(shard)
+            self.stored_tensors.append(self._describe(tensor, shard, path))
+        elif is_dtensor(tensor) and self.stored_tensors[index].sharded_like:
+            self.aliases[path] = index
         return index
 
     def _describe(self, tensor: Any, shard: torch.Tensor, path: str) -> StoredTensor:
-        optional_fields = self._sharding(tensor, path) if is_dtensor(tensor) else {}
+        optional_fields = self._record_sharding(tensor, path) if is_dtensor(tensor) else {}
         if id(tensor) in self._declared_indices:
             optional_fields["declared_index"] = self._declared_indices[id(tensor)]
         return StoredTensor(
@@ -237,12 +278,12 @@ class _ItemEncoder:
             tuple(shard.shape),
             shard.device.type,
             shard.nbytes,
-            device_offset=devices.offset(shard.device, self.accelerator),
+            device_offset=devices.offset(shard.device, self._accelerator),
             **optional_fields,
         )
 
-    def _sharding(self, tensor: Any, path: str) -> dict[str, Any]:
-        """Return the fields of ``StoredTensor`` that locate a shard.
+    def _record_sharding(self, tensor: Any, path: str) -> dict[str, Any]:
+        """Update ``grids``, and return the fields of ``StoredTensor`` that locate a shard.
 
         A mesh cannot be saved, so they name a module's DTensor that has the same sharding.
         """
@@ -257,8 +298,8 @@ class _ItemEncoder:
                 f"{path} is a DTensor, and no declared module has one with the same mesh and "
                 "placements"
             )
-        if template not in self._grids:
-            self._grids[template] = shard_grid(tensor)
+        if template not in self.grids:
+            self.grids[template] = shard_grid(tensor)
         return {
             "global_shape": tuple(tensor.shape),
             "global_offset": shard_offset(tensor),

@@ -6,18 +6,32 @@ from collections.abc import Sequence
 from typing import Any, Literal, NamedTuple
 
 ItemKind = Literal["module", "object", "unstarted loader", "generator", "value", "declared value"]
-"""How an item is loaded. ``capture._ItemEncoder`` describes the kinds."""
+"""How an item is restored. Checkpoints store these strings, so they must not change.
+
+* "module": By ``load_state_dict()``. It always has extras.
+* "object": Into the script's existing object, usually by ``load_state_dict()``.
+* "generator": Into the script's existing random number generator.
+* "unstarted loader": As the state from which a torchdata loader will start its first iteration.
+* "value": By assigning a new object to the item.
+* "declared value": In place, because the script may refer to the object that it has passed to
+  ``State``. It has extras if it is a parameter and gradients were saved.
+"""
 
 
 class EncodedItem(NamedTuple):
-    """An entry of ``Description.items``, which stores it as a list of two or three elements.
+    """An item in a snapshot or a checkpoint.
+
+    ``Description.items`` stores it as ``[kind, state]`` or ``[kind, state, extras]``.
 
     Its values are *encoded*: each tensor is replaced by its index in ``Description.tensors``.
 
     Attributes:
+        kind: How the item is restored.
         state: The encoded ``state_dict()`` or plain value.
-        extras: The encoded ``module_extras`` of a module, or the encoded gradient of a parameter.
-        has_extras: Whether ``extras`` was saved. A saved gradient may be ``None``.
+        extras: For a module, the encoded gradients, buffers and flags that ``state_dict()`` omits.
+            For a parameter, its encoded gradient. It is ignored unless ``has_extras`` is true.
+        has_extras: Whether ``extras`` was saved. A restore clears a parameter's gradient if None
+            was saved, but leaves it unchanged if nothing was saved.
     """
 
     kind: ItemKind

@@ -35,7 +35,10 @@ def reject_fsdp1(items: Mapping[str, Any]) -> None:
 
 
 def lacks_accelerator(items: Mapping[str, Any]) -> bool:
-    """Return whether a prepared optimizer is declared without its ``Accelerator``."""
+    """Return whether a result of ``Accelerator.prepare(optimizer)`` is declared on its own.
+
+    Without the ``Accelerator``, the ``State`` cannot see the progress of a gradient accumulation.
+    """
     if declares_accelerator(items):
         return False
     return any(map(accelerate_items.is_prepared_optimizer, items.values()))
@@ -47,19 +50,36 @@ def declares_accelerator(items: Mapping[str, Any]) -> bool:
 
 
 class AccumulationDetector:
-    """Detects gradients that a framework has accumulated, but has not reduced yet."""
+    """Detects gradients that a framework has accumulated, but has not reduced across ranks yet.
+
+    A snapshot would omit these gradients, so the caller postpones it. The checks are local to this
+    rank, and do not communicate.
+    """
 
     def __init__(self) -> None:
         self._can_inspect_fsdp = True
 
     def has_unreduced_gradients(self, items: Collection[Any], modules: Iterable[nn.Module]) -> bool:
-        """Return whether Accelerate, DeepSpeed or FSDP2 is in the middle of an accumulation."""
+        """Return whether Accelerate, DeepSpeed or FSDP2 is in the middle of an accumulation.
+
+        Args:
+            items: All items of the ``State``, which may include accelerators and engines.
+            modules: The items that are modules, which may use FSDP2.
+        """
         accelerators = filter(accelerate_items.is_accelerator, items)
         if any(not accelerator.sync_gradients for accelerator in accelerators):
             return True
         engines = filter(deepspeed_items.is_engine, items)
         if any(deepspeed_items.EngineState(engine).is_accumulating() for engine in engines):
             return True
+        return self._is_fsdp2_accumulating(modules)
+
+    def _is_fsdp2_accumulating(self, modules: Iterable[nn.Module]) -> bool:
+        """Inspect private attributes of FSDP2, which has no public API for this.
+
+        If this version of torch lacks them, warn once, and return False from then on. Returning
+        True would postpone all snapshots, even in scripts that do not accumulate.
+        """
         if not self._can_inspect_fsdp:
             return False
 
@@ -76,6 +96,7 @@ class AccumulationDetector:
 
 
 def _uses_fsdp1(item: Any) -> bool:
+    """Return whether an accelerator is configured for FSDP1, or a module or optimizer uses it."""
     if accelerate_items.is_accelerator(item):
         plugin = getattr(item.state, "fsdp_plugin", None)
         return getattr(plugin, "fsdp_version", None) == 1
@@ -85,6 +106,7 @@ def _uses_fsdp1(item: Any) -> bool:
         parts = [*item.modules(), *item.parameters()]
     elif isinstance(item, torch.optim.Optimizer):
         parts = list(optimizers.parameters_of(item))
+    # An optimizer or an inner module does not contain the wrapper, but has its flat parameters.
     kinds = (
         class_if_imported("torch.distributed.fsdp", "FullyShardedDataParallel"),
         class_if_imported("torch.distributed.fsdp", "FlatParameter"),

@@ -36,7 +36,23 @@ _MAX_CONTAINER_DEPTH = 2
 class HeldModules:
     """The item of a ``State`` that saves a Trainer's additional modules and parameters.
 
-    It must be created before the first step, and before any weights are restored.
+    It must be created before the first step, and before any weights are restored, because it
+    records the checksums of the tensors as the script creates them.
+
+    The constructor and all public methods except :meth:`modules` reshard the held FSDP2 modules, so
+    they must not run during a forward or backward pass. Checkpoints store this structure::
+
+        {
+            "modules": {  # By the path of the attribute.
+                "trainer.ref_model": {
+                    "changed": {"norm.running_mean": tensor},
+                    "digests": (layout, values),  # Of the parameters that are not saved.
+                },
+            },
+            "parameters": {  # Those that a declared optimizer updates, but no declared module has.
+                "optimizer.param_groups[1]['params'][0]": (tensor, dense_gradient_or_none),
+            },
+        }
 
     Args:
         owners: The objects whose attributes are searched for modules, by name.
@@ -56,13 +72,17 @@ class HeldModules:
         self._declared = declared
         self._warn = warn
         self._report_difference = report_difference
-        self._unchanged_checksums = {
-            path: self._reshard_and_checksum(tensors)
-            for path, tensors in self._reshard_and_collect().items()
-        }
-        """The checksum of each tensor that has the values that a restart recreates, by module and
-        name.
-        """
+        # The checksums of the tensors that a restart recreates, by module path and tensor name.
+        # All other tensors of these modules are saved. A save or a load removes tensors, and never
+        # adds any. A module without an entry was created during training, and is not saved.
+        self._unchanged_checksums: dict[str, dict[str, int]] = {}
+        for path, tensors in self._reshard_and_collect().items():
+            initial = _checksums(tensors)
+            if any(isinstance(tensor, nn.Parameter) for tensor in tensors.values()):
+                # The parameters are compared with the shards of the declared modules.
+                for model in self._declared_modules():
+                    _reshard(model)
+            self._unchanged_checksums[path] = self._reproducible_checksums(tensors, initial)
 
     def state_dict(self) -> dict[str, Any]:
         """Return the tensors that have changed, and a digest of the remaining parameters.
@@ -72,7 +92,8 @@ class HeldModules:
         modules = {}
         for path, tensors in self._reshard_and_collect().items():
             if path in self._unchanged_checksums:
-                modules[path] = self._mark_and_collect_changes(path, tensors)
+                self._mark_changed(path, tensors)
+                modules[path] = _module_state(tensors, self._unchanged_checksums[path])
             elif tensors:
                 self._warn(
                     f"{path} is created during training, so it is not saved; create it before "
@@ -88,12 +109,21 @@ class HeldModules:
         return {"modules": modules, "parameters": parameters}
 
     def load_state_dict(self, saved: Mapping[str, Any]) -> None:
-        """Copy the saved tensors, which may be on the host, into the current ones."""
+        """Copy the saved tensors, which may be on the host, into the current ones.
+
+        A module that exists only in the script or only in ``saved`` is skipped.
+
+        Raises:
+            KeyError: If the optimizers lack a saved parameter.
+            ValueError: If a parameter has a different shape. Earlier tensors remain loaded.
+        """
         for engine in filter(deepspeed_items.is_engine, self.modules().values()):
             engine.empty_partition_cache()  # Gathered weights would become stale.
         for path, tensors in self._reshard_and_collect().items():
             if path in saved["modules"]:
-                self._load_module(path, tensors, saved["modules"][path])
+                module_state = saved["modules"][path]
+                self._load_changed(path, tensors, module_state["changed"])
+                self._verify_unchanged(path, tensors, module_state["digests"])
 
         parameters = self._undeclared_parameters()
         for path, (values, gradient) in saved["parameters"].items():
@@ -102,7 +132,11 @@ class HeldModules:
             parameter.grad = None if gradient is None else gradient.to(parameter.device)
 
     def restore_targets(self) -> dict[str, Any]:
-        """Return the tensors that a restore overwrites, in the structure of :meth:`state_dict`."""
+        """Return the tensors into which a restore may read directly, to avoid a second copy.
+
+        The result has the structure of :meth:`state_dict`. It omits the parameters that DeepSpeed
+        has partitioned, because their data is in a separate tensor.
+        """
         modules = {}
         for path, tensors in self._reshard_and_collect().items():
             whole = {
@@ -120,7 +154,9 @@ class HeldModules:
                 if is_dtensor(tensor):
                     yield f"{path}.{name}", tensor
 
-    def _reshard_and_checksum(self, tensors: Mapping[str, torch.Tensor]) -> dict[str, int]:
+    def _reproducible_checksums(
+        self, tensors: Mapping[str, torch.Tensor], initial_checksums: dict[str, int]
+    ) -> dict[str, int]:
         """Return the checksums of a module's tensors, except for copies of the trained weights.
 
         For example, an exponential moving average starts as a copy of the model. A restarted script
@@ -128,7 +164,6 @@ class HeldModules:
         average is saved even while it is unchanged. Only its copies of frozen weights are
         reproducible.
         """
-        initial_checksums = _checksums(tensors)
         held_checksums = {
             initial_checksums[name]
             for name, tensor in tensors.items()
@@ -137,14 +172,14 @@ class HeldModules:
         if not held_checksums:
             return initial_checksums
 
-        for model in self._declared_modules():
-            _reshard(model)
         trained_checksums = self._declared_checksums(requires_grad=True)
         frozen_checksums = self._declared_checksums(requires_grad=False)
+        # The module is a copy if each of its parameters equals a declared parameter.
         is_copy = held_checksums <= trained_checksums | frozen_checksums
         if not is_copy:
             return initial_checksums
 
+        # A value that occurs in both sets, such as a bias of zeros, may copy a trained weight.
         constant_checksums = frozen_checksums - trained_checksums
         return {
             name: checksum
@@ -165,10 +200,8 @@ class HeldModules:
     def _declared_modules(self) -> list[nn.Module]:
         return [item for item in self._declared.values() if isinstance(item, nn.Module)]
 
-    def _mark_and_collect_changes(
-        self, path: str, tensors: Mapping[str, torch.Tensor]
-    ) -> dict[str, Any]:
-        """Return a module's changed tensors, and mark them to be saved in all later snapshots."""
+    def _mark_changed(self, path: str, tensors: Mapping[str, torch.Tensor]) -> None:
+        """Drop the checksums of a module's changed tensors, so that they are saved from now on."""
         initial = self._unchanged_checksums[path]
         current = _checksums({name: tensor for name, tensor in tensors.items() if name in initial})
         changed = {
@@ -183,28 +216,33 @@ class HeldModules:
         self._unchanged_checksums[path] = {
             name: checksum for name, checksum in current.items() if name not in changed
         }
-        weights = {name: _deepspeed_compat.local_weights(tensors[name]) for name in sorted(changed)}
-        return {"changed": weights, "digests": _digests(tensors, self._unchanged_checksums[path])}
 
-    def _load_module(
-        self, path: str, tensors: Mapping[str, torch.Tensor], saved: Mapping[str, Any]
+    def _load_changed(
+        self, path: str, tensors: Mapping[str, torch.Tensor], saved: Mapping[str, torch.Tensor]
     ) -> None:
-        """Load a module's changed tensors, and check that the script has recreated the rest."""
+        """Load a module's saved tensors, and mark them as changed, so that they are saved again."""
         unchanged = self._unchanged_checksums.setdefault(path, {})
-        for name, values in saved["changed"].items():
+        for name, values in saved.items():
             unchanged.pop(name, None)
             if name in tensors:
                 _overwrite(tensors[name], values)
             else:
                 self._warn(f"{path} has no tensor {name} yet; pass the module to State")
 
-        # The hooks that a resume repeats may have changed the tensors since this object was
-        # created.
+    def _verify_unchanged(
+        self, path: str, tensors: Mapping[str, torch.Tensor], saved_digests: tuple[str, str]
+    ) -> None:
+        """Report a difference if the script has not recreated the parameters that were not saved.
+
+        A changed layout, as after a resize, makes the digests incomparable and is not reported.
+        """
+        unchanged = self._unchanged_checksums[path]
+        # The recorded checksums may be outdated, because a resume repeats some Trainer hooks.
         current = _checksums(
             {name: tensor for name, tensor in tensors.items() if name in unchanged}
         )
         layout, digest = _digests(tensors, current)
-        saved_layout, saved_digest = saved["digests"]
+        saved_layout, saved_digest = saved_digests
         if layout == saved_layout and digest != saved_digest:
             self._report_difference(
                 f"{path} has other initial weights than before the restart, and weights that "
@@ -215,7 +253,8 @@ class HeldModules:
     def modules(self) -> dict[str, Any]:
         """Return each held module that is not part of a declared one.
 
-        The script may replace them during training.
+        Each call searches the owners again, because the script may replace a module during
+        training.
         """
         seen = {id(part) for module in self._declared_modules() for part in module.modules()}
         modules = {}
@@ -246,7 +285,7 @@ class HeldModules:
 
 
 def name_by_class(objects: Iterable[Any]) -> dict[str, Any]:
-    """Return objects by the name of their class and their number within that class."""
+    """Return objects by names that are stable across restarts, such as ``EarlyStopping-0``."""
     groups: dict[str, list[Any]] = {}
     for instance in objects:
         groups.setdefault(type(instance).__name__, []).append(instance)
@@ -255,6 +294,15 @@ def name_by_class(objects: Iterable[Any]) -> dict[str, Any]:
         for name, group in groups.items()
         for number, instance in enumerate(group)
     }
+
+
+def _module_state(
+    tensors: Mapping[str, torch.Tensor], unchanged: Mapping[str, int]
+) -> dict[str, Any]:
+    """Return the saved form of a module, given the checksums of its ``unchanged`` tensors."""
+    changed = sorted(tensors.keys() - unchanged.keys())
+    weights = {name: _deepspeed_compat.local_weights(tensors[name]) for name in changed}
+    return {"changed": weights, "digests": _digests(tensors, unchanged)}
 
 
 def _find_modules(
@@ -284,6 +332,7 @@ def _is_expanded(tensor: torch.Tensor) -> bool:
 
 
 def _shard(tensor: torch.Tensor) -> torch.Tensor:
+    """Return this rank's part of a tensor. An uninitialized lazy parameter has no data to read."""
     if nn.parameter.is_lazy(tensor):
         return tensor
     return local(_deepspeed_compat.local_weights(tensor))
@@ -322,6 +371,7 @@ def _dense_gradient(parameter: torch.Tensor) -> torch.Tensor | None:
 
 
 def _overwrite(tensor: torch.Tensor, saved: torch.Tensor) -> None:
+    """Give a tensor its saved values, in place unless its shape or dtype differs."""
     target = _shard(tensor)
     source = local(saved)
     if (target.shape, target.dtype) == (source.shape, source.dtype):

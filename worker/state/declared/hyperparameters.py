@@ -1,4 +1,12 @@
-"""Reads and compares the hyperparameters of optimizers. See docs/design/changes.md."""
+"""Detects that a user has edited an optimizer's hyperparameters between two starts of a script.
+
+``load_state_dict()`` overwrites the hyperparameters, so a resume would silently undo such an edit.
+The restored values do not reveal it, because a scheduler may have changed them. Instead, each
+process calls :func:`read` before it trains, and saves these *declared* values. A resume passes both
+results to :func:`compare`, and reports each :class:`OptionChange` after its first step.
+
+An *engine* is a DeepSpeed engine, which contains an optimizer. No function changes an optimizer.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +21,10 @@ from reknit.worker.state.adapters import deepspeed_items
 from reknit.worker.state.adapters.accelerate_items import unwrap_optimizer
 
 Hyperparameters = dict[str, list[str | None]]
-"""The stored form of an optimizer's :class:`_OptionValues`, by option."""
+"""Each option's default, followed by its value in each group, as in ``{"lr": ["0.1", "0.01"]}``.
+
+Checkpoints store these strings, so a change to :func:`_format` would be reported as a user's edit.
+"""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -36,12 +47,15 @@ class OptionChange:
     """An option whose declared value differs from that of the run that saved the state."""
 
     option: str
-    group: int
-    before: str
-    now: str
+    group: int  # The index of the parameter group.
+    before: str  # The value that the earlier run declared.
+    now: str  # The value that this process has declared.
 
     def value_in(self, item: object) -> str | None:
-        """Return the value that an optimizer or an engine currently has for this option."""
+        """Return the value that an optimizer or an engine currently has for this option.
+
+        The result is None if the item lacks the group, or the value cannot be formatted.
+        """
         groups = _groups(_optimizer(item))
         if self.group >= len(groups):
             return None
@@ -115,6 +129,7 @@ def compare(saved: Hyperparameters, declared: Hyperparameters) -> Iterator[Optio
 
 
 def _optimizer(item: object) -> object:
+    """Return the torch optimizer that an item is or wraps, or None."""
     if deepspeed_items.is_engine(item):
         item = getattr(item, "basic_optimizer", None)
     item = unwrap_optimizer(item)
@@ -132,7 +147,7 @@ def _value(group: Mapping[str, Any], option: str) -> str | None:
 
 
 def _format(value: object) -> str | None:
-    """Format a flag, a number or a sequence of these.
+    """Format a flag, a number or a sequence of these, and return None for any other value.
 
     Six digits hide the rounding of a float32 tensor.
     """

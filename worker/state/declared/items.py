@@ -23,7 +23,9 @@ from . import framework_checks, hyperparameters, optimizers
 from .held_modules import HeldModules
 
 _GENERATOR_TYPES = (torch.Generator, random.Random, np.random.Generator, np.random.RandomState)
+# Bounds the search for tensors, which must also end in a container that contains itself.
 _MAX_NESTING = 8
+_SCALAR_TYPES = (bool, int, float, str)
 
 
 class Accessors(NamedTuple):
@@ -51,7 +53,7 @@ def is_data_source(item: object) -> bool:
 
 
 def accessors(item: Any) -> Accessors:
-    """Return the accessors of a random generator or of an object with ``state_dict()``."""
+    """Return the accessors of an item for which :func:`needs_object` is true."""
     if isinstance(item, random.Random):
         return Accessors(item.getstate, item.setstate)
     if isinstance(item, np.random.Generator):
@@ -89,6 +91,10 @@ def _zero_redundancy_accessors(optimizer: Any) -> Accessors:
 class Items:
     """The objects that were passed to ``reknit.State``, by name.
 
+    An item is either an *object*, such as a module or a generator, whose state can only be loaded
+    into an existing instance (:func:`needs_object`), or a *plain value*, such as a list or a
+    tensor.
+
     ``values`` has the current items, and ``originals`` has the objects that were passed to the
     constructor. The difference determines how a plain value is restored::
 
@@ -96,29 +102,37 @@ class Items:
         state = State(losses=losses)
         losses.append(0.5)  # A resume refills this list in place, so that `losses` remains valid.
         state.losses = [0.5]  # From here on, a resume assigns a new list to `state.losses`.
+
+    Attributes:
+        values: The current items. This is the constructor's dict, and not a copy. Change it through
+            :meth:`assign` or :meth:`replace`, so that a replaced original can be freed.
+        declared_names: The names that were passed to the constructor.
+        originals: The values that were passed to the constructor. A replaced tensor, module or
+            optimizer remains only while the script refers to it.
+        hyperparameters: The options that each optimizer had before its training started. A resume
+            compares them with the saved ones to detect edits of the script, and updates them.
     """
 
     def __init__(self, values: dict[str, Any]) -> None:
         self.values = values
-        # The names that were passed to the constructor.
         self.declared_names = tuple(values)
+
+        # `replace` moves an original from the first mapping to the second, whose weak references
+        # let the script free its device memory.
         self._kept_originals = dict(values)
-        # Weak references let the script free the device memory of an object by replacing it.
         self._replaced_originals: weakref.WeakValueDictionary[str, Any] = (
             weakref.WeakValueDictionary()
+        )
+        self.originals: Mapping[str, Any] = collections.ChainMap(
+            self._kept_originals, self._replaced_originals
         )
         self._container_tensor_refs = {
             name: [weakref.ref(tensor) for tensor in _tensors_in_container(item)]
             for name, item in values.items()
         }
-        # The objects that were passed to the constructor, even if the script has replaced them,
-        # while they exist.
-        self.originals: Mapping[str, Any] = collections.ChainMap(
-            self._kept_originals, self._replaced_originals
-        )
+
         self._accumulation = framework_checks.AccumulationDetector()
         self._is_frozen = False
-        # The hyperparameters that each optimizer had before its training started.
         self.hyperparameters: dict[str, hyperparameters.Hyperparameters] = {}
         for name, item in values.items():
             self._record_hyperparameters(name, item)
@@ -132,11 +146,17 @@ class Items:
         self._is_frozen = False
 
     def assign(self, name: str, value: Any, *, in_loop: bool) -> None:
-        """Replace an item, or add a new one.
+        """Replace or add an item on behalf of the script's ``state.name = value``.
+
+        Args:
+            name: The name of the item.
+            value: The new item.
+            in_loop: Whether the script is inside ``state.loop()``. An optimizer that is assigned
+                there is part of the running training, so its hyperparameters are not recorded.
 
         Raises:
-            UsageError: If an object is first created inside a loop, so that it would not exist
-                after a restart.
+            UsageError: If an object is added or replaced after :meth:`freeze`, or is first created
+                inside a loop, so that it would not exist after a restart.
         """
         current = self.values.get(name)
         if self._is_frozen and _changes_object(current, value):
@@ -181,6 +201,8 @@ class Items:
         After ``State(stats=[mean, std])``, the script may still use ``mean`` directly, so a resume
         must restore that tensor in place. The result is then ``{0: mean, 1: std}``. A tensor that
         has been freed is omitted, and the other tensors keep their keys.
+
+        Checkpoints store the keys, so a save and its restore must pass ``names`` in the same order.
         """
         tensors = (
             reference() for name in names for reference in self._container_tensor_refs.get(name, ())
@@ -194,7 +216,8 @@ class Items:
     def stand_in(self, item: Any) -> Any:
         """Return the object whose state is saved for an item.
 
-        It differs from the item only with DeepSpeed.
+        This is the item itself, except with DeepSpeed: an engine is saved through an
+        ``EngineState``, and its module and optimizer through placeholders without any state.
         """
         return deepspeed_items.stand_in(item, self.values.values())
 
@@ -240,17 +263,13 @@ class Items:
 
     def small_values(self) -> dict[str, Any]:
         """Return the scalars and RNG states, which are cheap to record in every iteration."""
-        scalars = {
-            name: item
-            for name, item in self.values.items()
-            if type(item) in (bool, int, float, str)
-        }
+        scalars = {name: item for name, item in self.values.items() if type(item) in _SCALAR_TYPES}
         return scalars | self.generator_states()
 
     def restore_small_values(self, values: Mapping[str, Any]) -> None:
         """Restore the scalars and RNG states that :meth:`small_values` returned."""
         for name, value in values.items():
-            if type(value) in (bool, int, float, str):
+            if type(value) in _SCALAR_TYPES:
                 self.values[name] = value
             elif is_rng(self.values.get(name)):
                 accessors(self.values[name]).load(value)
@@ -293,7 +312,10 @@ class Items:
             )
 
     def sharded_tensors(self) -> Iterator[tuple[str, Any]]:
-        """Yield the path and the value of each DTensor of the modules."""
+        """Yield the path and the value of each DTensor of the modules, including a Trainer's.
+
+        This calls ``state_dict()``, which reshards the parameters of FSDP2.
+        """
         for name, module in sorted(self.modules().items()):
             for key, value in module.state_dict().items():
                 if is_dtensor(value):
@@ -330,6 +352,11 @@ def _tensors_in_container(item: Any) -> Iterable[torch.Tensor]:
 
 
 def _tensors_in(value: Any, *, depth: int) -> Iterator[torch.Tensor]:
+    """Yield the tensors in a value, where ``depth`` levels already count toward the limit.
+
+    Unlike :func:`nested_tensors`, this follows the containers that a checkpoint can store. Its
+    order determines the stored keys of :meth:`Items.contained_tensors`, and must not change.
+    """
     if isinstance(value, torch.Tensor):
         yield value
     elif isinstance(value, list | tuple | dict | collections.deque) and depth < _MAX_NESTING:

@@ -38,6 +38,15 @@ class LiveTensors:
 
     ``identity`` is a key for the memory of a plain tensor. ``shard_identity`` also accepts a
     DTensor, and returns the key of this rank's shard.
+
+    An instance serves one restore, and never writes to a tensor. The ``claim_`` methods reserve
+    their results for the lifetime of the instance, even if the caller does not use them. Finding an
+    item's tensors calls its ``state_dict()``, which may run collectives.
+
+    Args:
+        items: The live items.
+        saved: The saved state, of which only the description is used.
+        reader: Compares the layouts of live and saved tensors.
     """
 
     def __init__(self, items: Items, saved: RestoreSource, reader: TensorReader) -> None:
@@ -47,11 +56,16 @@ class LiveTensors:
         self._encoded_items = saved.description.items
         self._stored_tensors = saved.description.tensors
         self._accelerator = items.device()
-        # The index of the saved tensor, by the `identity` of its target.
+        # The reservations of `claim_targets`: the saved index, by the `identity` of its target.
         self._index_by_target: dict[Any, int] = {}
 
     def by_path(self, read: Callable[[], Any]) -> dict[str, torch.Tensor]:
-        """Return the tensors in an object's state by path, or none if it has no state yet."""
+        """Return the tensors in the result of ``read`` by path, such as ``.state.0.exp_avg``.
+
+        ``read`` is the script's ``state_dict()`` or an equivalent, which may raise any error before
+        the object's first update. The result is then empty. That costs only memory, because the
+        restore allocates new tensors instead. Errors that are :func:`is_transient` propagate.
+        """
         tensors: list[torch.Tensor] = []
 
         def take(tensor: torch.Tensor, _path: str) -> int:
@@ -64,7 +78,7 @@ class LiveTensors:
         except Exception as error:
             if is_transient(error):
                 raise
-            return {}  # An object may raise any error before its first update.
+            return {}
         return {path: tensors[index] for path, index in tensor_indices(encoded).items()}
 
     def module_targets(self, encoded: Any, module: torch.nn.Module) -> dict[int, torch.Tensor]:
@@ -100,7 +114,17 @@ class LiveTensors:
     def claim_sharded_targets(
         self, item: Any, encoded: Any, indices: Mapping[str, int]
     ) -> dict[int, torch.Tensor]:
-        """Return an object's parameters and optimizer state, if any of them is sharded."""
+        """Claim targets for the sharded model and optimizer that an object wraps.
+
+        Args:
+            item: The live object, such as a wrapper that calls torch's ``get_state_dict``.
+            encoded: Its saved state.
+            indices: The saved tensors that may have targets, by path. Only parameters and optimizer
+                state are considered.
+
+        Returns:
+            The targets by saved index, or an empty dict if none of these tensors is sharded.
+        """
         parameters = set(self._saved.description.parameters)
         prefixes = optimizers.state_prefixes(path for path, _ in leaves(encoded, ""))
         owned = {
@@ -116,24 +140,31 @@ class LiveTensors:
         """Return an object's tensors that the saved tensors with the same paths may overwrite.
 
         Each target is reserved, so that no later call returns it for a different saved tensor.
+
+        Args:
+            item: The live object.
+            indices: The saved tensors that need targets, by their path in the object's state.
+
+        Returns:
+            The targets by saved index. The caller must allocate the tensors that are omitted.
         """
         current = self.by_path(accessors(item).read)
         if not current:
             return {}
 
-        weights = self._weight_indices()
-        weight_indices = set(weights.values())
-        declared = self._declared_storages()
+        index_by_weight = self._weight_indices()
+        weight_indices = set(index_by_weight.values())
+        declared_storages = self._declared_storages()
 
         def claim(shard: torch.Tensor, index: int) -> bool:
             # Tensors that share memory at the start of a run, such as a weight and its average, may
             # have had different values when they were saved.
             key = identity(shard)
-            if key in weights:  # A live weight receives only its own saved values.
-                return weights[key] == index
+            if key in index_by_weight:  # A live weight receives only its own saved values.
+                return index_by_weight[key] == index
             if index in weight_indices:  # A saved weight belongs only in the live weight.
                 return False
-            if shard.untyped_storage() in declared:  # This would change another item.
+            if shard.untyped_storage() in declared_storages:  # This would change another item.
                 return False
             # Any other memory belongs to the first saved tensor that claims it.
             return self._index_by_target.setdefault(key, index) == index
@@ -157,10 +188,14 @@ class LiveTensors:
         return {index for index, storage in storages.items() if users[storage] == 1}
 
     def moved_parameters(self, optimizer: torch.optim.Optimizer) -> set[torch.Tensor]:
-        """Return an optimizer's parameters that were saved on the CPU but are no longer there."""
+        """Return an optimizer's parameters that were saved on the CPU but are no longer there.
+
+        Their optimizer state must follow them to the accelerator. For any other parameter, state on
+        the CPU was offloaded on purpose, and remains there.
+        """
         parameters = optimizers.parameters_of(optimizer)
         candidates = {parameter for parameter in parameters if not parameter.is_cpu}
-        # The states of ring mode do not list their parameters.
+        # A state from ring mode does not list its parameters, so any tensor may be one.
         saved = self._saved.description.parameters or range(len(self._stored_tensors))
         on_host = {index for index in saved if self._stored_tensors[index].device == "cpu"}
         were_all_on_host = len(on_host) == len(saved)

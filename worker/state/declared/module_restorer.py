@@ -14,10 +14,7 @@ from reknit.worker.state.tensors import module_extras
 
 from .encoded_item import EncodedItem
 from .live_tensors import LiveTensors
-from .tensor_reader import (
-    TensorReader,
-    tensor_indices,
-)
+from .tensor_reader import TensorReader, tensor_indices
 
 _MAX_LISTED_KEYS = 5
 # In the extras, the path of a dense gradient is this prefix and the name of its parameter.
@@ -39,7 +36,11 @@ class _RemainingExtras:
 
 
 class ModuleRestorer:
-    """Restores one module once: call :meth:`load`, and later :meth:`load_gradients`.
+    """Restores one module once.
+
+    Call :meth:`load`, then :meth:`reload` if necessary, and finally :meth:`load_gradients`. The
+    steps are separate, because the caller must load the optimizers while no gradients exist. An
+    exception leaves the module partly loaded, and another attempt needs a new instance.
 
     A *target* is a live tensor of the module into which a saved tensor is read directly. The
     *extras* are what ``state_dict()`` omits, such as gradients and non-persistent buffers.
@@ -61,7 +62,7 @@ class ModuleRestorer:
             parameter. All modules share and update it, because they may share parameters.
 
     Attributes:
-        hook_changed_weights: Whether a load hook has overwritten a target.
+        hook_changed_weights: Whether a load hook has overwritten a target during :meth:`load`.
     """
 
     def __init__(
@@ -84,17 +85,24 @@ class ModuleRestorer:
     def load(self, live_tensors: LiveTensors, *, was_restored: bool, is_resized: bool) -> None:
         """Release the module's gradients, and load everything else.
 
-        ``was_restored`` is whether this resume has restored the module before, and ``is_resized``
-        is whether the state was saved with a different world size.
+        Args:
+            live_tensors: Selects the targets.
+            was_restored: Whether this resume has restored the module before, so that its gradients
+                may be reusable.
+            is_resized: Whether the state was saved with a different world size.
+
+        Raises:
+            RuntimeError: If the saved keys or shapes do not match the module.
         """
         module = self._module
         encoded = self._encoded.state
         targets = live_tensors.module_targets(encoded, module) if self._in_place else {}
         read = self._reader.weight_reader(encoded, targets)
         extras, to_saved_device = self._decode_extras(read)
-        if "grad" in extras:
+        if "grad" in extras:  # The key is absent if the state was saved without gradients.
             self._release_gradients(was_restored=was_restored)
-        # A non-persistent buffer may depend on the rank or on the world size.
+        # Buffers are loaded first, because `load_state_dict()` rejects one whose shape differs. A
+        # resize skips the non-persistent (transient) ones, which may depend on the world size.
         module_extras.load_buffers(
             module,
             extras,
@@ -103,7 +111,12 @@ class ModuleRestorer:
         )
 
         if targets:
-            self._load_in_place(decode(encoded, read), targets)
+            # A load hook may overwrite a weight, and rely on `load_state_dict()` to copy the saved
+            # values afterward. But `state` contains the weight itself, so it must be read again.
+            state = decode(encoded, read)
+            self.hook_changed_weights = self._reader.run_and_repair(
+                lambda: _load_weights(module, state), targets
+            )
         else:
             self._load_from_copy()
         module_extras.load_flags(module, extras)
@@ -112,7 +125,7 @@ class ModuleRestorer:
         self._remaining = _RemainingExtras(extras.get("grad"), other)
 
     def reload(self) -> None:
-        """Load the weights again from separate tensors, if :meth:`load` has used targets.
+        """Load the weights again from separate tensors. This has no effect unless ``in_place``.
 
         The caller does this if any module has ``hook_changed_weights``. For example, one load hook
         resets a weight, and a second hook caches its norm. :meth:`load` has repaired the weight,
@@ -152,7 +165,12 @@ class ModuleRestorer:
     ) -> tuple[dict[str, Any], Callable[[torch.Tensor], torch.Tensor]]:
         """Return the extras, and a function that moves one of their tensors to its saved device.
 
-        The gradients in the extras are placeholders, which :meth:`load_gradients` fills.
+        The gradients in the extras are placeholders without memory, which :meth:`load_gradients`
+        replaces. A gradient that is also in a declared container already has its memory, and is
+        read immediately.
+
+        ``read`` puts buffers on the host, from where they are copied into the module's buffers. The
+        returned function is for those that the module does not have yet.
         """
         gradients = _gradient_indices(self._encoded.extras)
         saved_devices: dict[int, torch.device] = {}
@@ -170,26 +188,17 @@ class ModuleRestorer:
         return decode(self._encoded.extras, read_extra), to_saved_device
 
     def _release_gradients(self, *, was_restored: bool) -> None:
-        reader = self._reader
+        """Remove the live gradients, but keep those whose memory can be used again."""
         if was_restored:
-            reader.offers.offer_released(
-                reader.match(self._encoded.extras, _gradients(self._module))
-            )
+            reusable = self._reader.match(self._encoded.extras, _gradients(self._module))
+            self._reader.offers.offer_released(reusable)
         self._bucket_views.update(module_extras.clear_gradients(self._module))
 
     def _load_from_copy(self) -> None:
+        """Read the weights into new tensors on the host, and let the module copy them."""
         encoded = self._encoded.state
-        _load_weights(self._module, decode(encoded, self._reader.weight_reader(encoded, {})))
-
-    def _load_in_place(self, state: Any, targets: Mapping[int, torch.Tensor]) -> None:
-        """Load a state that contains a module's own tensors, and undo the changes of its hooks.
-
-        A hook may overwrite a tensor, and rely on ``load_state_dict()`` to copy the saved values
-        into it afterward.
-        """
-        self.hook_changed_weights = self._reader.run_and_repair(
-            lambda: _load_weights(self._module, state), targets
-        )
+        read = self._reader.weight_reader(encoded, targets={})
+        _load_weights(self._module, decode(encoded, read))
 
 
 def has_standard_load(module: torch.nn.Module) -> bool:
@@ -219,7 +228,7 @@ def _load_weights(module: torch.nn.Module, state: dict[str, Any]) -> None:
     A quantized layer has such keys.
     """
     if not has_standard_load(module):
-        module.load_state_dict(state)
+        module.load_state_dict(state)  # An override may not accept `strict` or return the keys.
         return
 
     missing, unexpected = module.load_state_dict(state, strict=False)

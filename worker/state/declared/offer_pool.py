@@ -15,7 +15,20 @@ class OfferPool:
     were taken from their owners, as optimizer state and gradients are. After :meth:`allow_reuse`,
     they can also replace a new allocation.
 
-    Taking an offer drops the pool's reference, so that its memory can be freed.
+    Taking an offer drops the pool's reference, so that its memory can be freed. The pool never
+    inspects a tensor, so the caller must verify the checksum of each offer that it takes.
+
+    A resume restores the same saved state more than once if the script has nested loops. Each
+    restore uses a pool on one thread, in this order::
+
+        pool.offer_released({0: momentum})  # All released tensors precede `allow_reuse`.
+        pool.allow_reuse({0})
+        if pool.reusable(0) is not None:
+            momentum = pool.take_released(0)  # The caller now owns this tensor.
+        with pool.item_scope():  # Once for each item, at any point. Scopes must not be nested.
+            pool.offer_current({1: average})
+            source = pool.take(1)  # The caller may only copy from this tensor.
+        pool.clear()
     """
 
     def __init__(self) -> None:
@@ -44,7 +57,10 @@ class OfferPool:
         return dict(self._released)
 
     def allow_reuse(self, indices: set[int]) -> None:
-        """Declare which released tensors share no memory, and can thus get a new owner."""
+        """Declare which released tensors share no memory, and can thus get a new owner.
+
+        The declaration holds until the next call or :meth:`clear`.
+        """
         self._reusable_indices = indices
 
     def reusable(self, index: int) -> torch.Tensor | None:
@@ -64,3 +80,4 @@ class OfferPool:
         """Drop all offers. This is always safe, because their tensors can be read again."""
         self._current.clear()
         self._released.clear()
+        self._reusable_indices = set()

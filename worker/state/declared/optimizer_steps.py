@@ -1,6 +1,8 @@
 """Detects whether the declared optimizers have gradients that they have not applied.
 
-See docs/design/state.md.
+A *step* is an iteration of the script's training loop, and an *optimizer step* is a call of
+``Optimizer.step()``. With gradient accumulation, several steps share one optimizer step. A save is
+postponed until the accumulation has ended; see docs/design/state.md.
 """
 
 from __future__ import annotations
@@ -34,8 +36,9 @@ class _StepHook:
     In a compiled step, the hook only assigns a constant, because reading a value would add a guard.
     """
 
+    # Set by each optimizer step, and cleared when `OptimizerSteps` has recorded that step.
     was_called = False
-    # The first gradient after the latest step that was not compiled.
+    # The result of `_first_gradient` after the latest optimizer step that was not compiled.
     gradient_after_optimizer_step: _GradientVersion | None = None
 
     def __init__(self) -> None:
@@ -58,12 +61,20 @@ class _GradientVersion(NamedTuple):
 
 @dataclasses.dataclass(slots=True)
 class _ObservedStep:
-    """What is known about the latest step of one optimizer."""
+    """What is known about the latest step of one optimizer.
+
+    Attributes:
+        hook: The hook on the optimizer.
+        gradient_at_iteration_end: The gradient that counts as applied while it is unchanged. It is
+            recorded at the end of an iteration with an optimizer step, when the hook is added, and
+            after a restore. If it is None, any gradient counts as new.
+        update_step: The step in which the optimizer last stepped, or None if it has not stepped
+            since the hook was added or the state was restored.
+    """
 
     hook: _StepHook
-    # The first gradient at the end of the iteration in which the optimizer last stepped.
     gradient_at_iteration_end: _GradientVersion | None
-    update_step: int | None = None  # The step of the loop in which that optimizer step ran.
+    update_step: int | None = None
 
 
 class OptimizerSteps:
@@ -83,7 +94,14 @@ class OptimizerSteps:
     :meth:`is_accumulating` looks for changes since the end of that iteration, whereas
     :meth:`applied_gradients` looks for changes since the optimizer step itself.
 
-    The queries reflect the latest call of :meth:`observe`, which must precede them.
+    The training thread calls :meth:`start_at` when a training starts, :meth:`restored` after a
+    restore, and :meth:`observe` between steps. The queries reflect the latest :meth:`observe`, and
+    must receive the same ``step``. They ignore an optimizer that does not support hooks.
+
+    Attributes:
+        update_step: The step in which any optimizer last stepped, or else the initial step.
+        longest_interval: The highest number of steps between two consecutive optimizer steps of one
+            optimizer in this process. It is 1 without accumulation.
     """
 
     def __init__(self) -> None:
@@ -96,9 +114,7 @@ class OptimizerSteps:
         # the search is too slow for every step.
         self._held: list[weakref.ref[Optimizer]] | None = None
         self._has_observed_step = False
-        # The step of the loop in which an optimizer last stepped.
         self.update_step = 0
-        # The highest number of steps between two consecutive steps of one optimizer.
         self.longest_interval = 1
 
     def search_again(self) -> None:
@@ -112,7 +128,7 @@ class OptimizerSteps:
     def observe(self, items: Items, step: int) -> None:
         """Add hooks to new optimizers, and record the optimizer steps since the previous call.
 
-        ``step`` is the number of completed steps.
+        ``step`` is the number of completed steps. Repeating the call for a step has no effect.
         """
         for optimizer in self._find_optimizers(items):
             observed = self._register(optimizer)
@@ -154,6 +170,7 @@ class OptimizerSteps:
                 applied.update(gradient_ids)
             else:
                 pending.update(gradient_ids)
+        # Optimizers may share parameters. A gradient is applied if any of them has applied it.
         return bool(pending - applied)
 
     def applied_gradients(self, items: Items) -> list[torch.Tensor]:
@@ -171,7 +188,8 @@ class OptimizerSteps:
         return [gradient for key, gradient in applied.items() if key not in pending]
 
     def _find_optimizers(self, items: Items) -> list[Optimizer]:
-        """Return the optimizers that are items, or that other items hold."""
+        """Return the optimizers that are items or that items hold, possibly with duplicates."""
+        # The optimizer of a DeepSpeed engine has a stand-in. The engine tracks its accumulation.
         declared = [
             item
             for item in items.values.values()
@@ -201,12 +219,16 @@ class OptimizerSteps:
             try:
                 observed = self._observed[optimizer]
             except (AttributeError, KeyError, TypeError):
-                continue
+                continue  # `_register` has not seen this optimizer, or could not add the hook.
             yield optimizer, observed
 
 
 def _held_optimizers(items: Items) -> list[Optimizer]:
-    """Return the optimizers in the attributes of the items, without calling a property."""
+    """Search the attributes of the items for optimizers, breadth first.
+
+    The search must not run the script's code. It therefore reads ``__dict__`` instead of
+    properties, and avoids ``isinstance`` on attributes, which a proxy can intercept.
+    """
     if items.engines():
         return []  # For a DeepSpeed engine, `EngineState.is_accumulating` provides the answer.
     optimizers: dict[int, Optimizer] = {}
@@ -228,6 +250,7 @@ def _members(value: Any) -> Iterable[Any]:
     if kind in (list, tuple, dict):
         elements = value.values() if kind is dict else value
         return itertools.islice(elements, _MAX_CONTAINER_LENGTH)
+    # reknit's adapters refer to a whole Trainer or State, and thus to unrelated objects.
     if not hasattr(kind, "state_dict") or kind.__module__.startswith("reknit."):
         return ()
     return list(getattr(value, "__dict__", {}).values())
@@ -252,7 +275,7 @@ def _is_unchanged(optimizer: Optimizer, *, since: _GradientVersion | None) -> bo
 
 
 def _first_gradient(optimizer: Optimizer) -> _GradientVersion | None:
-    """Return the version of the first readable gradient, which represents all of them."""
+    """Return the version of the first dense gradient, which represents all of them, or None."""
     for gradient in _gradients(optimizer):
         shard = _shard(gradient) if is_dtensor(gradient) else gradient
         if has_plain_data(shard):

@@ -1,4 +1,7 @@
-"""Handles the parts of an optimizer's state that its state dict does not preserve."""
+"""Inspects the optimizers of a ``State``, and loads them without changing their saved tensors.
+
+In this module, ``values`` are the items of the ``State`` by name.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +17,11 @@ from reknit.worker.state.adapters import deepspeed_items
 
 
 def describe(values: Mapping[str, Any]) -> dict[str, SavedOptimizer]:
-    """Return the class and the parameter names of each optimizer among the items of a ``State``."""
+    """Return the class and the parameter names of each optimizer among the items of a ``State``.
+
+    A state dict only numbers the parameters. A parameter that belongs to no declared module has an
+    empty name, so that the positions of the names still match these numbers.
+    """
     names: dict[int, str] = {}
     for root, module in values.items():
         if isinstance(module, nn.Module):
@@ -52,6 +59,7 @@ def undeclared_parameters(values: Mapping[str, Any]) -> dict[str, torch.Tensor]:
     saved = saved_parameters(values)
     undeclared = {}
     for name, item in values.items():
+        # This also skips the optimizer of a DeepSpeed engine, which saves its parameters itself.
         if not isinstance(deepspeed_items.stand_in(item, values.values()), torch.optim.Optimizer):
             continue
         for number, group in enumerate(getattr(item, "param_groups", ())):
@@ -67,7 +75,10 @@ def kind_of(optimizer: torch.optim.Optimizer) -> str:
 
 
 def free_state(item: Any) -> None:
-    """Free an optimizer's state before a restore, so that it is not on the device twice."""
+    """Free an optimizer's state before a restore, so that it is not on the device twice.
+
+    The caller must load the optimizer before its next step.
+    """
     if can_free_state(item):
         _local_optimizer(item).state.clear()
 
@@ -78,6 +89,7 @@ def can_free_state(item: Any) -> bool:
 
 
 def _local_optimizer(item: Any) -> Any:
+    """Return a ZeRO optimizer's local optimizer (None if it has none), or else the item."""
     return getattr(item, "optim", None) if is_zero_redundancy(item) else item
 
 
@@ -93,11 +105,15 @@ def _replaces_state_on_load(item: object) -> bool:
     method = getattr(type(item), "load_state_dict", None)
     if method is torch.optim.Optimizer.load_state_dict:
         return True
+    # An override may copy into the existing state. That of bitsandbytes is known to replace it.
     return getattr(method, "__module__", "").startswith("bitsandbytes.")
 
 
 def state_prefixes(paths: Iterable[str]) -> tuple[str, ...]:
-    """Return the prefixes of optimizer state among the paths of a nested or flat state dict."""
+    """Return the prefixes of optimizer state among the paths of a nested or flat state dict.
+
+    For example, the path ``.optim.param_groups.0.lr`` results in the prefix ``.optim.state.``.
+    """
     owners = {path.partition(".param_groups")[0] for path in paths if ".param_groups" in path}
     return tuple(f"{owner}.state." for owner in owners)
 
@@ -126,9 +142,10 @@ def load(
 
     Args:
         optimizer: The optimizer.
-        load_state_dict: The function that loads it.
-        state_dict: The saved state, which this function modifies.
-        moved: The parameters that the script has moved from the CPU to an accelerator. Their state
+        load_state_dict: The function that loads it, which is usually its own method.
+        state_dict: The saved state. This function consumes it: it replaces entries, and the
+            optimizer keeps the tensors. Even after an exception, it must not be loaded again.
+        moved: The parameters that were saved on the CPU, but are now on an accelerator. Their state
             follows them.
     """
     if not isinstance(state_dict, Mapping) or not {"state", "param_groups"} <= state_dict.keys():
@@ -142,7 +159,7 @@ def load(
         saved = state_dict["state"].get(number, {})
         keep_on_host = parameter not in moved
         for key in saved:
-            if (number, key) in withheld:
+            if (number, key) in withheld:  # Replace the empty tensor that the optimizer has loaded.
                 saved[key] = withheld.pop((number, key))
                 state[key] = saved[key]
             _correct_entry(state, saved, key, parameter, keep_on_host=keep_on_host)
@@ -166,9 +183,14 @@ def _correct_entry(
 def _withhold_from_conversion(
     optimizer: torch.optim.Optimizer, state_dict: Mapping[str, Any], moved: set[torch.Tensor]
 ) -> dict[tuple[int, str], torch.Tensor]:
-    """Withhold the tensors of which torch would make useless copies on an accelerator.
+    """Replace with empty tensors the entries that torch would needlessly copy on an accelerator.
 
-    They are replaced by empty tensors in ``state_dict``, and returned.
+    These are the offloaded tensors, and those with a different dtype than their parameter. Their
+    copies would be discarded, but could exhaust the device's memory first.
+
+    Returns:
+        The removed tensors by parameter number and key, such as ``(0, "exp_avg")``. The caller must
+        put them into the optimizer after it has loaded ``state_dict``.
     """
     if type(optimizer).load_state_dict is not torch.optim.Optimizer.load_state_dict:
         return {}  # A custom method may need the values.

@@ -1,4 +1,7 @@
-"""The states of the global random number generators."""
+"""Saves, restores and compares the states of the global random number generators.
+
+The generators belong to the whole process, so a restore also undoes the draws of other threads.
+"""
 
 from __future__ import annotations
 
@@ -16,9 +19,12 @@ import xxhash
 class RandomState(msgspec.Struct, frozen=True, array_like=True):
     """The states of the generators of Python, NumPy, torch and the rank's accelerator.
 
+    Checkpoints store the fields by position, so a new field must be last and have a default.
+
     Attributes:
         python: The version, the words and the cached Gaussian of ``random.getstate()``.
-        numpy: The keys, the position, whether a Gaussian is cached, and that Gaussian.
+        numpy: The state of NumPy's default MT19937 generator: the keys, the position, whether a
+            Gaussian is cached, and that Gaussian.
         cpu: The state of torch's generator for the CPU.
         accelerator: Empty if the rank has no accelerator with a generator.
     """
@@ -51,7 +57,11 @@ def _accelerator_state(device: torch.device | None) -> bytes:
 
 
 def restore(state: RandomState, device: torch.device | None) -> None:
-    """Restore the global random number generators to the states that :func:`capture` returned."""
+    """Restore the global random number generators to the states that :func:`capture` returned.
+
+    The accelerator's generator is unchanged if ``device`` is None, or the state was saved without
+    one.
+    """
     version, words, gauss = state.python
     random.setstate((version, tuple(array.array("I", words)), gauss))
     keys, position, has_gauss, cached = state.numpy
@@ -73,7 +83,10 @@ def preserved(device: torch.device | None) -> Iterator[None]:
 
 
 def digests(*states: RandomState) -> dict[str, int]:
-    """Return a digest of each generator's sequence of states, by the name of its field."""
+    """Return one digest for each field of :class:`RandomState`, which covers all of ``states``.
+
+    Ranks exchange the digests instead of the much larger states; see :func:`shared_generators`.
+    """
     by_name = {}
     for name in RandomState.__struct_fields__:
         sequence = [getattr(state, name) for state in states]
@@ -82,7 +95,11 @@ def digests(*states: RandomState) -> dict[str, int]:
 
 
 def shared_generators(by_rank: Sequence[Mapping[str, int]]) -> set[str]:
-    """Return the names of the generators whose :func:`digests` are equal on all ranks."""
+    """Return the names of the generators whose :func:`digests` are equal on all ranks.
+
+    The script has seeded these generators identically, so a resize must keep them equal across the
+    ranks, with :func:`merge`. ``by_rank`` must not be empty.
+    """
     shared = set()
     for name, digest in by_rank[0].items():
         if all(other[name] == digest for other in by_rank):
@@ -91,7 +108,7 @@ def shared_generators(by_rank: Sequence[Mapping[str, int]]) -> set[str]:
 
 
 def merge(own: RandomState, saved: RandomState, names: Collection[str]) -> RandomState:
-    """Return ``own`` with the named generators of ``saved``."""
+    """Return a copy of ``own`` in which the fields ``names`` have the values of ``saved``."""
     return msgspec.structs.replace(own, **{name: getattr(saved, name) for name in names})
 
 

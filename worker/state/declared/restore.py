@@ -29,12 +29,7 @@ from .live_tensors import LiveTensors, is_transient
 from .module_restorer import ModuleRestorer, has_standard_load
 from .optional_wrapper import with_saved_names
 from .restore_memory import RestoreMemory
-from .tensor_reader import (
-    RestoreSource,
-    TensorReader,
-    tensor_indices,
-    update_in_place,
-)
+from .tensor_reader import RestoreSource, TensorReader, tensor_indices, update_in_place
 
 _LOAD_ERRORS = (ValueError, RuntimeError, LookupError, TypeError, AssertionError)
 """The exceptions with which ``load_state_dict()`` rejects a mismatched state."""
@@ -98,13 +93,19 @@ class Restorer:
         are restored before all other objects, because that function would otherwise initialize an
         optimizer that had not been used yet.
 
+        The items' own methods may run collectives, so all ranks load them in sorted order. Nothing
+        is rolled back: after an error, even an ignored one, items may be partly loaded or empty.
+        Training must not continue until a final restore has succeeded.
+
         Args:
-            names: The items.
+            names: The items to load, all of which must be in the saved state.
             ignore_errors: Whether to skip the items that cannot be loaded yet, for example because
-                the script adds a parameter group before it reaches its inner loop.
+                the script adds a parameter group before it reaches its inner loop. Use it only if
+                a final restore follows, which reports the errors that persist.
             is_final: False if the items will be restored again.
-            is_true_on_all: Combines a condition of all ranks. A final restore requires it, and
-                calls it exactly once. A process that restores alone passes ``bool``.
+            is_true_on_all: A collective that returns whether its argument is true on all ranks. A
+                final restore requires it, and calls it exactly once. A process that restores alone
+                passes ``bool``.
 
         Raises:
             StateError: If an item does not exist, or rejects its state. The message names the item.
@@ -114,24 +115,22 @@ class Restorer:
         without_tensors = [name for name in objects if name not in with_tensors]
         plain_values = self._of_kind(names, "value", "declared value")
         generators = self._of_kind(names, "generator")
-        loading = functools.partial(_loading, ignore_errors=ignore_errors)
 
         with self._reader.restoring(is_final=is_final):
             freed = self._free_optimizers(objects, ignore_errors=ignore_errors)
-            modules: dict[str, ModuleRestorer] = {}
-            for name in self._of_kind(names, "module"):
-                with loading(name):
-                    modules[name] = self._load_module(name)
+            modules = self._load_modules(names, ignore_errors=ignore_errors)
             if is_final:
                 assert is_true_on_all is not None, "a final restore requires is_true_on_all"
                 _reload_if_changed(modules, is_true_on_all, ignore_errors=ignore_errors)
 
+            # An object that was not freed holds both its old and its new tensors while it loads.
             self._memory.reuse_or_free_released(copied_objects=set(with_tensors) - freed)
             self._load_all(with_tensors + plain_values, ignore_errors=ignore_errors)
 
             for name, module in modules.items():
-                with loading(name):
+                with _loading(name, ignore_errors=ignore_errors):
                     module.load_gradients()
+            # Generators are last, because loading any other item may draw from them.
             self._load_all(without_tensors + generators, ignore_errors=ignore_errors)
         self._history.record_names(names)
 
@@ -165,6 +164,11 @@ class Restorer:
         return freed
 
     def _object(self, name: str) -> Any:
+        """Return the object that loads an item's state.
+
+        This is the item, unless DeepSpeed manages it, or a resize has added or removed DDP's
+        wrapper.
+        """
         item = self._items.values.get(name)
         if item is None:
             raise StateError(
@@ -176,9 +180,20 @@ class Restorer:
             return with_saved_names(item, self._saved.description.items[name])
         return item
 
+    def _load_modules(
+        self, names: Collection[str], *, ignore_errors: bool
+    ) -> dict[str, ModuleRestorer]:
+        """Load the modules among ``names``, and return the restorers of those that succeeded."""
+        modules = {}
+        for name in self._of_kind(names, "module"):
+            with _loading(name, ignore_errors=ignore_errors):
+                modules[name] = self._load_module(name)
+        return modules
+
     def _load_module(self, name: str) -> ModuleRestorer:
         """Load a module except for its gradients, which the returned object can load."""
         module = self._object(name)
+        # A custom `load_state_dict()` may need the old weights, which a direct read would destroy.
         in_place = name not in self._unchecked_names and has_standard_load(module)
         restorer = ModuleRestorer(
             module,
@@ -207,36 +222,37 @@ class Restorer:
         elif encoded.kind in ("object", "generator"):
             self._load_object(name, encoded.state)
         else:
-            # A plain value with tensors on an accelerator is not offered, because the offer would
-            # keep the device memory that `_load_plain_value` frees.
-            get_state = None
-            if tensor_indices(encoded.state) and not self._memory.accelerator_indices(
-                encoded.state
-            ):
-                get_state = functools.partial(operator.getitem, self._items.values, name)
-            with self._memory.offering(name, get_state):
-                self._load_plain_value(name, encoded)
+            self._load_plain_value(name, encoded)
 
     def _load_plain_value(self, name: str, encoded: EncodedItem) -> None:
         """Load a value in place if it was the object passed to ``State``, or else replace it."""
-        value = encoded.state
-        is_on_accelerator = bool(self._memory.accelerator_indices(value))
-        # Device memory is freed before the saved tensors are allocated.
-        if encoded.kind != "declared value" or name not in self._items.originals:
-            if is_on_accelerator:
-                self._items.replace(name, None)
-            self._items.replace(name, self.decode(value))
-            return
+        # Old tensors on an accelerator are freed before the saved ones are allocated. They are not
+        # offered for reuse, because the offer would keep them allocated.
+        free_first = bool(self._memory.accelerator_indices(encoded.state))
+        get_state = None
+        if tensor_indices(encoded.state) and not free_first:
+            get_state = functools.partial(operator.getitem, self._items.values, name)
 
+        with self._memory.offering(name, get_state):
+            if encoded.kind == "declared value" and name in self._items.originals:
+                self._update_original(name, encoded, free_first=free_first)
+            else:
+                if free_first:
+                    self._items.replace(name, None)
+                self._items.replace(name, self.decode(encoded.state))
+
+    def _update_original(self, name: str, encoded: EncodedItem, *, free_first: bool) -> None:
+        """Load a value into the object passed to ``State``, and make that object the item again."""
+        value = encoded.state
         declared = self._items.originals[name]
-        if is_on_accelerator and isinstance(declared, dict | list | collections.deque):
+        if free_first and isinstance(declared, dict | list | collections.deque):
             declared.clear()
         if isinstance(declared, torch.Tensor):
             saved = decode(value, functools.partial(self._reader.read, target=declared))
         else:
             saved = self.decode(value)
         self._items.replace(name, update_in_place(declared, saved))
-        if encoded.has_extras:
+        if encoded.has_extras:  # The value is a parameter, and its extras are its gradient.
             declared.grad = None  # This frees the old gradient before the saved one is allocated.
             declared.grad = self.decode(encoded.extras)
 
@@ -245,7 +261,7 @@ class Restorer:
         if isinstance(item, HeldModules) or optimizers.can_free_state(item):
             return False  # Their tensors are overwritten in place, or have been released.
         # The search calls `state_dict()`, which may have side effects on a data source or on an
-        # item in `skip_restore_check`.
+        # unchecked item.
         kind = self._encoded(name).kind
         return kind == "object" and name not in self._unchecked_names and not is_data_source(item)
 
@@ -279,7 +295,12 @@ def _reload_if_changed(
 
 @contextmanager
 def _loading(name: str, *, ignore_errors: bool) -> Iterator[None]:
-    """Convert the errors of loading an item to ``StateError``, unless errors are ignored."""
+    """Convert an item's rejection of its state to a ``StateError`` that names the item.
+
+    The failure of a device or a peer keeps its type, because it does not indicate a mismatched
+    state. ``ignore_errors`` suppresses ``StateError`` and all ``_LOAD_ERRORS``, including such
+    failures.
+    """
     try:
         yield
     except StateError:

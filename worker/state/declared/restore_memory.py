@@ -32,11 +32,7 @@ from .encoded_item import EncodedItem
 from .held_modules import HeldModules
 from .items import accessors
 from .live_tensors import LiveTensors
-from .tensor_reader import (
-    RestoreSource,
-    TensorReader,
-    tensor_indices,
-)
+from .tensor_reader import RestoreSource, TensorReader, tensor_indices
 
 # Loading an object allocates a second copy of its tensors. If these copies need more device memory
 # than this in total, the released tensors are freed first and must be read again. The limit is
@@ -94,7 +90,12 @@ class RestoreMemory:
             yield
 
     def reuse_or_free_released(self, *, copied_objects: Collection[str]) -> None:
-        """Make the released tensors reusable, unless copies of some objects need their memory."""
+        """Make the released tensors reusable, or free them if their device memory is needed.
+
+        Args:
+            copied_objects: The names of the objects that are still to be loaded, and that hold
+                their old tensors while the new ones are allocated.
+        """
         offers = self._reader.offers
         if self._needs_device_memory(copied_objects):
             offers.clear()
@@ -103,31 +104,24 @@ class RestoreMemory:
     def decode_for(self, name: str, item: Any, encoded: Any) -> Any:
         """Return the argument for a ``load_state_dict()`` that may copy or keep the tensors.
 
-        The object receives new tensors, because its current ones may share memory with anything in
-        the script. Sharded parameters and optimizer state have known owners, so they are
-        overwritten and passed back, as ``set_state_dict`` expects. For all other tensors, that is
-        the last resort on a full device.
+        This may already overwrite tensors of the object, even if it then raises an exception.
+
+        Args:
+            name: The name of the item.
+            item: The live object.
+            encoded: Its saved state.
+
+        Raises:
+            torch.OutOfMemoryError: If the state does not fit on the device, even with targets.
         """
         if isinstance(item, deepspeed_items.EngineState):
             # The engine copies the weights into its partitions, so they are read onto the host.
-            return decode(encoded, self._reader.weight_reader(encoded, {}))
+            return decode(encoded, self._reader.weight_reader(encoded, targets={}))
         if isinstance(item, HeldModules):
             # A Trainer's additional modules are overwritten in place, like declared modules.
             targets = self._reader.match(encoded, self._live_tensors.by_path(item.restore_targets))
             return decode(encoded, self._reader.weight_reader(encoded, targets))
-
-        # Only tensors that are on an accelerator or sharded may be overwritten.
-        indices = self.accelerator_indices(encoded)
-        indices |= {
-            path: index
-            for path, index in tensor_indices(encoded).items()
-            if self._stored_tensors[index].sharded_like
-        }
-        targets = self._live_tensors.claim_sharded_targets(item, encoded, indices)
-        with suppress(torch.OutOfMemoryError):
-            return self._decode_into(encoded, targets)
-        # An `except` block would keep the failed attempt's tensors alive through the traceback.
-        return self._decode_on_full_device(name, item, encoded, targets, indices)
+        return self._decode_with_fallbacks(name, item, encoded)
 
     def accelerator_indices(self, encoded: Any) -> dict[str, int]:
         """Return the indices of a saved value's tensors that were on an accelerator, by path."""
@@ -137,19 +131,27 @@ class RestoreMemory:
             if self._stored_tensors[index].device != "cpu"
         }
 
-    def _decode_on_full_device(
-        self,
-        name: str,
-        item: Any,
-        encoded: Any,
-        targets: Mapping[int, torch.Tensor],
-        indices: Mapping[str, int],
-    ) -> Any:
-        """Retry without the offers, and then by overwriting the item's tensors at ``indices``."""
+    def _decode_with_fallbacks(self, name: str, item: Any, encoded: Any) -> Any:
+        """Decode an object's state in up to three attempts, each of which needs less memory.
+
+        1. Allocate new tensors, because the current ones may share memory with anything in the
+           script. Only sharded parameters and optimizer state, whose owners are known, are
+           overwritten and passed back, as torch's ``set_state_dict`` expects.
+        2. If an earlier restore has left offers, free them and try again.
+        3. Warn, and overwrite all tensors of the object that are not known to share memory.
+
+        A failed attempt writes only saved values into its targets, so it is safe to repeat.
+        """
+        indices = self._overwritable_indices(encoded)
+        sharded_targets = self._live_tensors.claim_sharded_targets(item, encoded, indices)
+        # An `except` block would keep the failed attempt's tensors alive through the traceback.
+        with suppress(torch.OutOfMemoryError):
+            return self._decode_into(encoded, sharded_targets)
+
         if name in self._history.names:
             self._reader.offers.clear()
             with suppress(torch.OutOfMemoryError):
-                return self._decode_into(encoded, targets)
+                return self._decode_into(encoded, sharded_targets)
 
         report(
             f"warning: the device has no memory for a second copy of {name}, so State overwrites "
@@ -158,8 +160,17 @@ class RestoreMemory:
         )
         return self._decode_into(encoded, self._live_tensors.claim_targets(item, indices))
 
+    def _overwritable_indices(self, encoded: Any) -> dict[str, int]:
+        """Return the indices of the tensors that were on an accelerator or sharded, by path."""
+        sharded = {
+            path: index
+            for path, index in tensor_indices(encoded).items()
+            if self._stored_tensors[index].sharded_like
+        }
+        return self.accelerator_indices(encoded) | sharded
+
     def _decode_into(self, encoded: Any, targets: Mapping[int, torch.Tensor]) -> Any:
-        @functools.cache
+        @functools.cache  # Tied tensors have the same index, and must remain one tensor.
         def read(index: int) -> torch.Tensor:
             return self._reader.read(index, target=targets.get(index))
 

@@ -21,6 +21,11 @@ def describe_stale(applied: Iterable[torch.Tensor], captured: CapturedState) -> 
     """Return advice if the ``applied`` gradients are a large part of a snapshot.
 
     The snapshot cannot omit them, because the script may still read them.
+
+    Args:
+        applied: The distinct gradients that are unchanged since their optimizer step. Only those
+            that the snapshot contains count, and of a DTensor only this rank's shard.
+        captured: This rank's snapshot, which still refers to the live tensors.
     """
     shards = filter(has_plain_data, map(local, applied))
     stale = sum(shard.nbytes for shard in shards if identity(shard) in captured.indices)

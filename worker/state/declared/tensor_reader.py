@@ -63,7 +63,11 @@ class TensorReader:
         history: Recognizes the tensors that are still intact after an earlier restore.
 
     Attributes:
-        container_tensors: The tensors of declared containers, which are always restored in place.
+        container_tensors: The tensors that the script has passed to ``State`` inside containers, as
+            in ``State(stats=[mean, std])``, by saved index. They are always restored in place,
+            because the script may still refer to them.
+        offers: The caller adds offers, and the reads consume them. A *released* offer has no owner,
+            and can be returned itself. A *current* offer belongs to an item, and is only copied.
     """
 
     def __init__(self, items: Items, saved: RestoreSource, history: LoadHistory) -> None:
@@ -72,7 +76,7 @@ class TensorReader:
         self._history = history
         self._stored_tensors = saved.description.tensors
         self._accelerator = items.device()
-        self._templates: dict[str, Any] = {}
+        self._templates: dict[str, Any] = {}  # The modules' DTensors by path; see `_template`.
 
         contained = items.contained_tensors(saved.description.items)
         self.container_tensors = {
@@ -87,12 +91,14 @@ class TensorReader:
     def restoring(self, *, is_final: bool) -> Iterator[None]:
         """Enclose one restore, and drop the unused offers at its end.
 
-        Unless it is final, the reads record checksums, which the next restore compares.
+        Unless it is final, the reads record checksums, which the next restore compares. Reads
+        outside this context are allowed, and record none. The context must not be nested.
         """
         self._records_checksums = not is_final
         try:
             yield
         finally:
+            self._records_checksums = False
             self.offers.clear()
 
     def read(
@@ -101,7 +107,7 @@ class TensorReader:
         """Return a saved tensor in the first destination that applies.
 
         1. Its entry in :attr:`container_tensors`, regardless of the arguments.
-        2. ``target``.
+        2. ``target``, which is resized if necessary, but keeps its dtype and its device.
         3. A new tensor on the host, unless ``on_device``.
         4. A reused or new tensor on its saved device.
         """
@@ -125,6 +131,9 @@ class TensorReader:
         The reader puts each weight into its entry in ``targets``, or else on the host. Tensors for
         ``set_extra_state()`` and an engine's extras are read onto their saved device instead,
         because their receiver may keep them without copying.
+
+        The reader returns the same tensor for a repeated index, so that tied weights remain tied.
+        It keeps all of its results allocated until the caller drops it.
         """
         kept = kept_indices(encoded)
 
@@ -137,7 +146,15 @@ class TensorReader:
         return read
 
     def match(self, encoded: Any, current: Mapping[str, torch.Tensor]) -> dict[int, torch.Tensor]:
-        """Return the tensors that can hold the saved tensor with the same path, by its index."""
+        """Pair live tensors with saved ones that have the same path, shape, dtype and sharding.
+
+        Args:
+            encoded: A saved value.
+            current: The tensors of the live value, by paths like those of :func:`tensor_indices`.
+
+        Returns:
+            The live tensors that have a match, by saved index.
+        """
         indices = {
             path: index for path, index in tensor_indices(encoded).items() if path in current
         }
@@ -166,16 +183,24 @@ class TensorReader:
         return tensor if self._history.intact({self._stored_tensors[index]: tensor}) else None
 
     def fill(self, index: int, target: torch.Tensor) -> None:
-        """Copy the saved values into ``target``, from an intact offer or else from the source."""
+        """Copy the saved values into ``target``, from an intact offer or else from the source.
+
+        Unlike in :meth:`read`, ``target`` must already have the saved shape.
+        """
         self._copy_or_read(index, target, earlier=self.offers.take(index))
 
     def run_and_repair(
         self, action: Callable[[], None], targets: Mapping[int, torch.Tensor]
     ) -> bool:
-        """Run ``action``, and read those of the already loaded ``targets`` again that it changes.
+        """Run ``action``, and then undo its changes to ``targets`` by reading them again.
+
+        Args:
+            action: Code that may write to the targets, such as a module's load hooks. If it raises
+                an exception, nothing is repaired.
+            targets: Tensors that already have their saved values, by saved index.
 
         Returns:
-            Whether it has changed any of them.
+            Whether any target had to be read again.
         """
         tensors = {self._stored_tensors[index]: tensor for index, tensor in targets.items()}
         self._history.record(tensors)
@@ -236,6 +261,7 @@ class TensorReader:
         """Return whether a tensor is writable, and has the saved shape, dtype and sharding."""
         entry = self._stored_tensors[index]
         shard = dtensors.local(tensor)
+        # A stride of 0 results from `expand()`, whose elements share memory.
         if not has_plain_data(shard) or shard.is_inference() or 0 in shard.stride():
             return False
         shape = entry.global_shape if entry.sharded_like else entry.shape
@@ -243,14 +269,18 @@ class TensorReader:
         return (tensor.shape, tensor.dtype, dtensors.sharding(tensor)) == expected
 
     def _template(self, entry: StoredTensor) -> Any:
-        """Return the live DTensor whose sharding a saved shard adopts, or None if there is none."""
+        """Return the live DTensor whose sharding a saved shard adopts, or None if there is none.
+
+        A device mesh cannot be saved, so ``sharded_like`` is the path of a module's DTensor with
+        the same mesh and placements. It is empty for a tensor that is not sharded.
+        """
         if entry.sharded_like and entry.sharded_like not in self._templates:
             self._templates = dict(self._items.sharded_tensors())
         return self._templates.get(entry.sharded_like)
 
 
 def tensor_indices(encoded: Any) -> dict[str, int]:
-    """Return the index of each tensor in a saved value, by path."""
+    """Return the index of each tensor in a saved value by path, as in ``{".linear.bias": 1}``."""
     indices = {}
     for path, leaf in leaves(encoded, ""):
         index = tensor_index(leaf)
@@ -260,7 +290,11 @@ def tensor_indices(encoded: Any) -> dict[str, int]:
 
 
 def kept_indices(encoded: Any) -> set[int]:
-    """Return the indices of the tensors that a module or an engine may keep instead of copying."""
+    """Return the indices of the tensors that a module or an engine may keep instead of copying.
+
+    torch saves ``get_extra_state()`` under the key ``_extra_state``, and an engine's state has the
+    buffers and flags of its module under ``extras``.
+    """
     paths = tensor_indices(encoded)
     return {
         index
@@ -276,7 +310,13 @@ def shard_identity(tensor: torch.Tensor) -> tuple[Any, ...] | None:
 
 
 def update_in_place(declared: Any, saved: Any) -> Any:
-    """Copy a saved value into the declared object, to which the script may hold a reference."""
+    """Copy a saved value into the declared object, to which the script may hold a reference.
+
+    A container receives the saved elements themselves, so ``saved`` must be a different container.
+
+    Returns:
+        ``declared``, or ``saved`` if the type cannot be updated in place, as for a number.
+    """
     if isinstance(declared, torch.Tensor):
         with torch.no_grad():
             if declared.shape != saved.shape:

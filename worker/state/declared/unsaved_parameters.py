@@ -18,19 +18,14 @@ def describe_unsaved(items: Items, captured: CapturedState) -> str | None:
     """Return a warning that names the trained parameters that a snapshot lacks, if any.
 
     Only a snapshot shows this, because the ``state_dict()`` of any object may include a parameter
-    or a copy of it.
-    """
-    storages = {tensor.untyped_storage() for tensor in captured.tensors}
-    candidates = {}
-    for path, parameter in optimizers.undeclared_parameters(items.values).items():
-        shard = local(parameter)
-        is_trained = parameter.requires_grad and has_plain_data(shard) and shard.numel() > 0
-        if is_trained and shard.untyped_storage() not in storages:
-            candidates[f"{path} of shape {list(parameter.shape)}"] = shard.detach()
+    or a copy of it. A parameter that happens to equal a saved tensor is taken for saved, so the
+    check can miss one. It may copy tensors to the host, and is too slow for every step.
 
-    shapes = {shard.shape for shard in candidates.values()}
-    copies = {_host_checksum(tensor) for tensor in captured.tensors if tensor.shape in shapes}
-    unsaved = [name for name, shard in candidates.items() if _host_checksum(shard) not in copies]
+    Args:
+        items: The items of the ``State``.
+        captured: A capture of all items, since which no parameter has changed.
+    """
+    unsaved = _without_saved_copy(_uncaptured_parameters(items, captured), captured)
     if not unsaved:
         return None
     return (
@@ -38,6 +33,26 @@ def describe_unsaved(items: Items, captured: CapturedState) -> str | None:
         f"not save, and that a restart would reset: {format_names(unsaved, 3)}; pass each such "
         "parameter or its module to State"
     )
+
+
+def _uncaptured_parameters(items: Items, captured: CapturedState) -> dict[str, torch.Tensor]:
+    """Return this rank's trained shards that share no memory with the capture, by display name."""
+    storages = {tensor.untyped_storage() for tensor in captured.tensors}
+    shards = {}
+    for path, parameter in optimizers.undeclared_parameters(items.values).items():
+        shard = local(parameter)
+        is_trained = parameter.requires_grad and has_plain_data(shard) and shard.numel() > 0
+        if is_trained and shard.untyped_storage() not in storages:
+            shards[f"{path} of shape {list(parameter.shape)}"] = shard.detach()
+    return shards
+
+
+def _without_saved_copy(shards: dict[str, torch.Tensor], captured: CapturedState) -> list[str]:
+    """Return the names of the shards whose values no captured tensor has."""
+    # Filtering by shape avoids hashing anything in the usual case, in which `shards` is empty.
+    shapes = {shard.shape for shard in shards.values()}
+    copies = {_host_checksum(tensor) for tensor in captured.tensors if tensor.shape in shapes}
+    return [name for name, shard in shards.items() if _host_checksum(shard) not in copies]
 
 
 def _host_checksum(tensor: torch.Tensor) -> int:

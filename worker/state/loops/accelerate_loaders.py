@@ -24,11 +24,16 @@ NO_RNG_STATE = b""
 
 
 class PrefetchState(TypedDict):
-    """The saved state of an :class:`AccelerateIterator`."""
+    """The saved state of an :class:`AccelerateIterator`. Checkpoints store these keys.
+
+    Attributes:
+        epoch: The loader's epoch, from which Accelerate derives the order of the samples.
+        before_fetch: The encoded global RNG states before the prefetched batch was loaded. It is
+            ``NO_RNG_STATE`` before the first batch, or if worker processes load the batches.
+        exhausted: Whether the last batch has been returned, so that none is prefetched.
+    """
 
     epoch: int
-    # The global RNGs before the prefetched batch was loaded, or `NO_RNG_STATE` if workers loaded
-    # it.
     before_fetch: bytes
     exhausted: bool
 
@@ -54,7 +59,8 @@ def source(iterable: Any) -> Any:
 def samples_per_step(loader: Any) -> int | None:
     """Return the global batch size of any iterable.
 
-    It is None if the order of the samples may depend on the world size.
+    It is None if the size is unknown, or the order of the samples may depend on the world size. The
+    position in an epoch then cannot be converted to a different world size.
     """
     if not is_prepared(loader):
         return skipping.samples_per_step(loader)
@@ -86,13 +92,19 @@ def _is_independent_of_world_size(batch_sampler: Any) -> bool:
 
 
 def rest_of_epoch(base: DataLoader[Any], samples_done: int) -> DataLoader[Any]:
-    """Return a loader over this rank's share of the epoch after ``samples_done`` samples."""
+    """Return a loader over this rank's share of the rest of an epoch, after a resize.
+
+    Args:
+        base: The :func:`source` of a prepared loader that is not dispatched, and whose
+            :func:`samples_per_step` is known.
+        samples_done: The number of samples that all ranks together have consumed in this epoch.
+    """
     shard: Any = base.batch_sampler
     whole = _unsharded(shard)
     rest: Any = BatchSampler(
         _SamplesAfter(whole.sampler, samples_done), whole.batch_size, whole.drop_last
     )
-    if shard is not whole:
+    if shard is not whole:  # Accelerate adds its `BatchSamplerShard` only for several ranks.
         rest = type(shard)(
             rest, shard.num_processes, shard.process_index, shard.split_batches, shard.even_batches
         )
@@ -102,14 +114,22 @@ def rest_of_epoch(base: DataLoader[Any], samples_done: int) -> DataLoader[Any]:
 class AccelerateIterator:
     """Yields the same batches as ``iter(loader)``, and can save its position.
 
-    When it resumes, the generators must be in the states that they had at the start of the epoch,
-    and the caller must restore the global ones again after :meth:`skip` or :meth:`replay`.
+    To resume, the caller must follow this order:
+
+    1. Restore the random generators to their states at the start of the epoch, so that the sampler
+       repeats its order.
+    2. Create this iterator with ``saved``, which also sets the epoch of the loader.
+    3. Before any ``next()``, call :meth:`skip` once if ``open_source`` can skip batches, or else
+       :meth:`replay`.
+    4. Restore the global generators to their states at the time of the save, because step 3 leaves
+       them in an earlier state.
 
     Args:
         loader: A loader that Accelerate has prepared.
         open_source: Returns an iterator over its ``base_dataloader`` that has skipped the given
-            number of batches.
-        saved: The state to resume from.
+            number of batches. It is called at most once. ``loader.base_dataloader`` is replaced
+            during that call, so the function must have its own reference to the original.
+        saved: The state to resume from, or None for a new epoch.
     """
 
     def __init__(
@@ -123,6 +143,8 @@ class AccelerateIterator:
         self._epoch: int = loader.iteration
         self._batches: Iterator[Any] = iter(loader)
         self._has_started = False
+        # The global RNG states at the start of the latest `next()`. It remains None if the loader
+        # has worker processes, which use their own generators.
         self._before_fetch: RandomState | None = None
 
     def __iter__(self) -> Self:
@@ -149,26 +171,17 @@ class AccelerateIterator:
         After the first call, no saved state directly precedes the prefetched batch. That call is
         therefore repeated if possible, which loads both batches.
         """
-
-        def batches() -> Iterator[Any]:
-            exhausted = self._saved is not None and self._saved["exhausted"]
-            # Opening may draw a seed, so it needs the RNG state of the start of the epoch.
-            rest = self._open_source(count)
-            # Accelerate yields one batch while it prefetches the next. This placeholder stands for
-            # the last consumed batch, and is discarded.
-            yield None
-            self._restore_generators()
-            if not exhausted:
-                yield from rest
-
         can_reload = not self._loader.num_workers and not self._loader.use_stateful_dataloader
         if count == 1 and can_reload:
             next(self)
         elif count:
-            self._start(batches)
+            self._start(lambda: self._placeholder_and_rest(count))  # This discards the placeholder.
 
     def replay(self, count: int, report: Callable[[str], None]) -> None:
-        """Load and discard ``count`` batches."""
+        """Load and discard ``count`` batches, and pass messages for the user to ``report``.
+
+        The last call prefetches the next batch to train on, so it runs with the saved RNG states.
+        """
         if count:
             skipping.discard(self, count - 1, report)
             self._restore_generators()
@@ -185,7 +198,22 @@ class AccelerateIterator:
             exhausted=self._has_started and self._loader.end_of_dataloader,
         )
 
+    def _placeholder_and_rest(self, count: int) -> Iterator[Any]:
+        """Yield None in place of the last consumed batch, and then the batches after ``count``.
+
+        Accelerate prefetches the first real batch when it returns the placeholder, and is then in
+        the same state as at the time of the save.
+        """
+        exhausted = self._saved is not None and self._saved["exhausted"]
+        # Opening may draw a seed, so it needs the RNG state of the start of the epoch.
+        rest = self._open_source(count)
+        yield None
+        self._restore_generators()
+        if not exhausted:
+            yield from rest
+
     def _restore_generators(self) -> None:
+        """Restore the RNG states for the prefetched batch, and keep them for the next save."""
         if self._saved is not None and self._saved["before_fetch"] != NO_RNG_STATE:
             self._before_fetch = msgspec.msgpack.decode(
                 self._saved["before_fetch"], type=RandomState
