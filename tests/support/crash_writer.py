@@ -40,7 +40,7 @@ def write_forever(root: Path, step: int, pipe: int) -> None:
     while True:
         second.save(step, "ab")
         pending = first.reach(first.save(step, "ab"))
-        assert pending.is_committed, pending.error
+        assert pending.is_committed, pending.last_error
         os.write(pipe, step.to_bytes(4, "big"))
         cleanup.clean_up_checkpoints(
             root, JOB, RUN, keep=KEEP, catalog=catalog_after(pending.checkpoint, step)

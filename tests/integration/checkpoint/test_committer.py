@@ -17,7 +17,7 @@ from reknit.checkpoint.restore import read_checkpoint
 from reknit.checkpoint.run_record import RunRecords
 from reknit.events import CheckpointCommitted, CheckpointFailed
 from reknit.worker.state.checkpoints import committer as module
-from reknit.worker.state.checkpoints import save_procedure
+from reknit.worker.state.checkpoints import directory, save_procedure
 from reknit.worker.state.checkpoints.pending import ManifestFields, Stage
 from reknit.worker.state.checkpoints.writer import Uploads
 from support.checkpoints import JOB, RUN, Saver, save, snapshot
@@ -47,7 +47,7 @@ def saved_steps(root: Path) -> list[int]:
 def test_first_writer_commits_once_all_snapshots_are_verified(tmp_path: Path) -> None:
     a, b = Saver("a", tmp_path), Saver("b", tmp_path)
     first = a.save(5, "ab")
-    second = b.save(5, "ab", is_verified=False, awaits_commit=True)
+    second = b.save(5, "ab", awaits_verification=True, awaits_commit=True)
     a.reach(first, Stage.REPORTED)
     b.reach(second, Stage.STORED)
     assert not saved_steps(tmp_path)
@@ -65,7 +65,7 @@ def test_missing_report_fails_the_checkpoint_and_frees_its_space(tmp_path: Path)
     first = a.save(5, "ab")
     second = b.reach(b.save(5, "ab"))
     a.expect_no_more_reports(first)
-    assert "the share of b is not visible" in a.reach(first).error
+    assert "the share of b is not visible" in a.reach(first).last_error
     b.discard(second)
     wait_until(lambda: not list(tmp_path.glob("*/*/step-*")), what="the files are removed")
 
@@ -94,17 +94,19 @@ def test_checkpoint_that_lost_a_writer_does_not_block_the_next(tmp_path: Path) -
 def test_writers_with_different_states_cannot_commit(tmp_path: Path) -> None:
     a = Saver("a", tmp_path)
     Saver("b", tmp_path).save(5, "ab", fingerprint=1)
-    assert "on b differ" in a.reach(a.save(5, "ab")).error
+    assert "on b differ" in a.reach(a.save(5, "ab")).last_error
 
 
 def test_error_affects_only_one_checkpoint(tmp_path: Path) -> None:
     a = Saver("a", tmp_path)
     (tmp_path / JOB).touch()
-    assert "a cannot write to" in a.reach(a.save(5)).error
+    assert "a cannot write to" in a.reach(a.save(5)).last_error
     (tmp_path / JOB).unlink()
     assert (
         "ZeroDivisionError"
-        in a.reach(a.save(6, manifest=ManifestFields(verified_steps=lambda _parent: 1 // 0))).error
+        in a.reach(
+            a.save(6, manifest_fields=ManifestFields(verified_steps=lambda _parent: 1 // 0))
+        ).last_error
     )
     a.reach(a.save(7))
     assert [type(event) for event in a.events] == [
@@ -119,7 +121,7 @@ def test_final_checkpoint_is_written_again_if_its_files_vanish(
 ) -> None:
     monkeypatch.setattr(module, "RETRY_PAUSE", 0.01)
     a = Saver("a", tmp_path)
-    pending = a.reach(a.save(5, retries_errors=True, is_verified=False), Stage.STORED)
+    pending = a.reach(a.save(5, retries_errors=True, awaits_verification=True), Stage.STORED)
     shutil.rmtree(tmp_path / JOB)
     a.mark_verified(pending)
     assert a.reach(pending).is_committed
@@ -147,7 +149,7 @@ def test_outage_keeps_only_the_oldest_and_the_best_state(
     a = Saver("a", tmp_path, keep_best="min:loss")
     for step, loss in enumerate((5.0, 4.0, 1.0, 2.0, 3.0), 1):
         a.cancel_superseded(a.unfinished)
-        latest = a.save(step, manifest=ManifestFields(evaluation={"loss": loss}))
+        latest = a.save(step, manifest_fields=ManifestFields(evaluation={"loss": loss}))
     unblock.set()
     a.reach(latest)
     assert saved_steps(tmp_path) == [5, 3, 1]
@@ -171,6 +173,30 @@ def test_retention_covers_the_resumed_run_even_if_the_state_came_from_memory(
     assert [
         path for path, *_ in find_deletable(list_manifests(tmp_path, JOB), run=RUN, keep=1)
     ] == [earlier]
+
+
+def test_concurrent_commit_is_withdrawn_when_removal_fails_halfway(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    a, b = Saver("a", tmp_path), Saver("b", tmp_path)
+    pending = b.reach(b.save(5, "ab"))
+    monkeypatch.setattr(directory, "remove_reports", lambda *_: a.reach(a.save(5, "ab")))
+
+    def fail_after_first_file() -> Iterator[int]:
+        yield pending.progress.assigned_files[0]
+        raise OSError("the disk has failed")
+
+    path = tmp_path / JOB / pending.directory
+    directory.remove_share(path, "b", fail_after_first_file())
+    assert [type(event) for event in a.events] == [CheckpointCommitted]
+    assert not saved_steps(tmp_path)
+
+
+def test_progress_is_measured_when_a_listed_file_has_vanished(tmp_path: Path) -> None:
+    (tmp_path / "complete").touch()
+    (tmp_path / ".growing.tmp").write_bytes(b"abc")
+    (tmp_path / ".renamed.tmp").symlink_to("missing")  # It is listed, but `stat` fails.
+    assert directory.measure_progress(tmp_path) == (1, 3)
 
 
 def test_commit_while_a_writer_removes_its_files_is_withdrawn(
@@ -228,7 +254,7 @@ def test_blocked_write_fails_only_while_the_storage_works(
         wait_until(lambda: len(probes) > 2, what="several probes have failed")
         assert not a.events
     assert a.reach(queued).is_committed
-    assert "unresponsive" in blocked.error
+    assert "unresponsive" in blocked.last_error
 
 
 def test_blocked_commit_does_not_delay_the_next(
@@ -246,7 +272,7 @@ def test_blocked_commit_does_not_delay_the_next(
     monkeypatch.setattr(a.writer, "can_write_chunk", is_blocked.is_set)
     with monkeypatch.context() as fault:
         fault.setattr("reknit.checkpoint.commit.write_manifest", block)
-        assert "unresponsive" in a.reach(a.save(1)).error
+        assert "unresponsive" in a.reach(a.save(1)).last_error
     assert a.reach(a.save(2)).is_committed
     is_released.set()
 
@@ -254,7 +280,7 @@ def test_blocked_commit_does_not_delay_the_next(
 def test_superseded_final_checkpoint_reports_the_cause(tmp_path: Path) -> None:
     a = Saver("a", tmp_path)
     a.reach(a.save(40))
-    assert "step 40 is already saved" in a.reach(a.save(20, retries_errors=True)).error
+    assert "step 40 is already saved" in a.reach(a.save(20, retries_errors=True)).last_error
 
 
 @pytest.mark.usefixtures("unblock")

@@ -353,7 +353,7 @@ def test_checkpoint_of_two_writers_is_usable_even_if_its_upload_fails(
     for name in "ba":
         saver = Saver(name, ADDRESS)
         pending = saver.reach(saver.save(5, "ab", commits_locally=True))
-        assert (f"failed to access {ADDRESS}" in str(pending.error)) == bool(server.refused)
+        assert (f"failed to access {ADDRESS}" in str(pending.last_error)) == bool(server.refused)
     assert [describe_location(item) for item in list_checkpoints(ADDRESS, JOB)] == [location]
 
 

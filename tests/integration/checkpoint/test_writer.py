@@ -105,7 +105,7 @@ from support.ring.rings import wait_until
 saver = Saver("w0", root)
 # Each checkpoint needs about 68 kB.
 first, second, failed = (saver.reach(saver.save(step)) for step in (1, 2, 3))
-assert "No space left on device" in failed.error, failed.error
+assert "No space left on device" in failed.last_error, failed.last_error
 manifest, skipped = latest_verified(root, JOB)
 assert manifest.step == 2 and skipped == (), (manifest, skipped)
 wait_until(lambda: not (root / JOB / failed.directory).exists(), what="the files are removed")

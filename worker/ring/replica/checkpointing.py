@@ -416,7 +416,7 @@ class Checkpointer:
             ),
             shares=[Share(files, partial(self._is_finite, snapshot))],
             cost=snapshot.seconds,
-            manifest=ManifestFields(
+            manifest_fields=ManifestFields(
                 workers=len(committed.owners),
                 evaluation=self._evaluations.get(snapshot.step),
                 terms=terms,

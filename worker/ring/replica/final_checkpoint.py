@@ -107,7 +107,7 @@ class FinalCheckpoint:
 
                 writers = self._writers(last)[:max_writers]
                 if writers == pending.writers and has_ended:
-                    return pending.error or "it was not committed"
+                    return pending.last_error or "it was not committed"
                 if has_ended:
                     pending = self._start(last, writers, copy_share)
                 elif writers != pending.writers:
@@ -135,9 +135,11 @@ class FinalCheckpoint:
 
     def _error_to_report(self, outcome: _Outcome, pending: PendingCheckpoint) -> str | None:
         if outcome is _Outcome.GRACE_EXPIRED:
-            return pending.error or "it was not committed within the grace period"
+            return pending.last_error or "it was not committed within the grace period"
         if outcome is _Outcome.STORAGE_OUTAGE:
-            return pending.error or f"timed out waiting for {self._driver.context.checkpoint_dir}"
+            return (
+                pending.last_error or f"timed out waiting for {self._driver.context.checkpoint_dir}"
+            )
         return None  # For `UNSHARED`, a `CheckpointFailed` event has already reported the error.
 
     def _writers(self, last: Committed) -> list[str]:
@@ -181,7 +183,7 @@ class FinalCheckpoint:
         worker has reported its files, the attempt can thus still succeed. It is not canceled in
         that case, and only stops waiting for further reports.
         """
-        if pending.stage < Stage.REPORTED or pending.error is not None:
+        if pending.stage < Stage.REPORTED or pending.last_error is not None:
             self._committer.cancel(pending)
         else:
             self._committer.expect_no_more_reports(pending)

@@ -33,7 +33,7 @@ class PeriodicWrites:
 
     def start(self, pending: PendingCheckpoint, digests: Sequence[int]) -> None:
         """Start to write a copy that has the given digests."""
-        pending.is_verified = False
+        pending.awaits_verification = True
         self._unverified_digests[pending] = digests
         self._committer.start(pending)
         self._recent.append(pending)
@@ -63,7 +63,7 @@ class PeriodicWrites:
                 self._committer.record_error(pending, f"{self._worker}: {problem}")
                 continue
             pending.cost += stall_seconds
-            pending.manifest.evaluation = evaluation
+            pending.manifest_fields.evaluation = evaluation
             self._committer.mark_verified(pending)
 
     def fail_unverified(self, reason: str) -> None:
@@ -81,5 +81,5 @@ class PeriodicWrites:
     def record_peer_error(self, checkpoint: str, reason: str) -> None:
         """Fail a checkpoint that has failed on a peer. Any thread may call this."""
         for pending in tuple(self._recent):  # The copy is atomic, unlike the iteration.
-            if pending.checkpoint == checkpoint and pending.error is None:
+            if pending.checkpoint == checkpoint and pending.last_error is None:
                 self._committer.record_peer_error(pending, reason)

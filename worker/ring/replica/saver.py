@@ -144,7 +144,7 @@ def _save_if_newer(
             writers=[context.node],
         ),
         shares=[Share(files, is_finite)],
-        manifest=ManifestFields(
+        manifest_fields=ManifestFields(
             after_failure=request.after_failure,
             terms=request.terms,
             chain=snapshot.chain,
@@ -156,8 +156,8 @@ def _save_if_newer(
 
     committer.start(pending)
     committer.wait_for(lambda: pending.has_ended, None)
-    if pending.error is not None:
-        raise CheckpointError(pending.error)
+    if pending.last_error is not None:
+        raise CheckpointError(pending.last_error)
     if pending.is_committed:
         print_notice(
             f"saved the snapshot of step {pending.step}: {root / context.job / pending.directory}"

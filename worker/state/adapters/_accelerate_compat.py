@@ -7,7 +7,7 @@ from typing import Any
 
 from reknit._utils.errors import UsageError
 
-_UNSPECIFIED_PROCESSES = -1
+_UNSPECIFIED_PROCESSES = -1  # Accelerate's value if a configuration file omits `num_processes`.
 
 
 def prepared_loaders(accelerator: Any) -> list[Any]:
@@ -23,7 +23,17 @@ def prepared_schedulers(accelerator: Any) -> list[Any]:
 def launch_arguments(launch: Any, path: str) -> tuple[Any, Any]:
     """Return the arguments of ``accelerate launch`` for a configuration file, and its contents.
 
-    ``launch`` is the module ``accelerate.commands.launch``.
+    This repeats the preparation in Accelerate's ``launch_command``, without starting a process.
+
+    Args:
+        launch: The module ``accelerate.commands.launch``.
+        path: The configuration file.
+
+    Returns:
+        The ``argparse.Namespace`` with the file's values applied, and the parsed file.
+
+    Raises:
+        UsageError: If this version of Accelerate lacks a required function.
     """
     for name in ("launch_command_parser", "load_config_from_file", "_validate_launch_command"):
         if not hasattr(launch, name):
@@ -31,6 +41,7 @@ def launch_arguments(launch: Any, path: str) -> tuple[Any, Any]:
                 f"this version of Accelerate has no {name}; upgrade reknit, or downgrade Accelerate"
             )
 
+    # The parser requires the name of a script, which is never opened.
     args = launch.launch_command_parser().parse_args([f"--config_file={path}", "script"])
     if getattr(launch.load_config_from_file(path), "num_processes", None) == _UNSPECIFIED_PROCESSES:
         # Accelerate requires a number, and divides the CPU threads by it.
@@ -38,6 +49,8 @@ def launch_arguments(launch: Any, path: str) -> tuple[Any, Any]:
 
     args, config, has_mixed_precision = launch._validate_launch_command(args)  # noqa: SLF001
     if args.use_deepspeed:
+        # Accelerate uses this list to detect conflicts with a separate DeepSpeed configuration
+        # file.
         fields = list(config.deepspeed_config)
         if has_mixed_precision:
             fields.append("mixed_precision")

@@ -1,6 +1,11 @@
 """Private APIs of DeepSpeed that reknit uses. Importing this module does not import DeepSpeed.
 
 DeepSpeed documents neither the attributes of its optimizers nor the keys of their state dicts.
+Check :func:`is_known_optimizer` and then :func:`probe` before accessing an engine or its optimizer.
+Otherwise, an unsupported class or version raises ``AttributeError`` or ``KeyError``.
+
+An ``optimizer`` here is DeepSpeed's wrapper, whose attribute ``optimizer`` is the torch optimizer.
+It updates the *master weights*, which are flat fp32 copies that are partitioned among the ranks.
 """
 
 # ruff: noqa: SLF001
@@ -28,30 +33,37 @@ class _Optimizer(NamedTuple):
 
 
 _FLAT_KEYS = ("base_optimizer_state", "single_partition_of_fp32_groups")
+# The keys are class names, so that DeepSpeed need not be imported.
 _OPTIMIZERS = {
+    # ZeRO stages 1 and 2. An optimizer step resets `micro_step_id` to -1.
     "DeepSpeedZeroOptimizer": _Optimizer(
-        "single_partition_of_fp32_groups",
-        _FLAT_KEYS,
-        lambda optimizer: optimizer.micro_step_id >= 0,
+        masters="single_partition_of_fp32_groups",
+        keys=_FLAT_KEYS,
+        has_gradients=lambda optimizer: optimizer.micro_step_id >= 0,
     ),
+    # This class keeps a list for each parameter group, with a flag for each parameter.
     "BF16_Optimizer": _Optimizer(
-        "fp32_groups_flat_partition",
-        _FLAT_KEYS,
-        lambda optimizer: any(map(any, optimizer.fp32_groups_has_gradients)),
+        masters="fp32_groups_flat_partition",
+        keys=_FLAT_KEYS,
+        has_gradients=lambda optimizer: any(map(any, optimizer.fp32_groups_has_gradients)),
     ),
+    # Here an optimizer step resets `micro_step_id` to 0. The flag marks a recent backward pass.
     "DeepSpeedZeroOptimizer_Stage3": _Optimizer(
-        "fp32_partitioned_groups_flat",
-        ("optimizer_state_dict", "fp32_flat_groups"),
-        lambda optimizer: optimizer.micro_step_id > 0 or optimizer._epilogue_ran_this_backward,
+        masters="fp32_partitioned_groups_flat",
+        keys=("optimizer_state_dict", "fp32_flat_groups"),
+        has_gradients=lambda optimizer: (
+            optimizer.micro_step_id > 0 or optimizer._epilogue_ran_this_backward
+        ),
     ),
 }
+# The attributes of a dynamic loss scaler that change during training.
 _SCALER_FIELDS = ("cur_scale", "cur_iter", "last_overflow_iter", "cur_hysteresis")
 
 
 def is_known_optimizer(optimizer: object) -> bool:
     """Return whether this module can access an optimizer.
 
-    Subclasses, such as ZenFlow's, have additional state.
+    Subclasses, such as ZenFlow's, are rejected, because their additional state would not be saved.
     """
     return type(optimizer).__name__ in _OPTIMIZERS
 
@@ -90,6 +102,7 @@ def master_weights(optimizer: Any) -> list[torch.Tensor]:
 
 def has_gradients(engine: Any) -> bool:
     """Return whether an engine holds gradients that no optimizer step has consumed yet."""
+    # While the engine postpones the reduction, the optimizer has not seen the gradients yet.
     is_deferred = getattr(engine, "_inside_coalesce_grad_reduction", False)
     return bool(_kind(engine.optimizer).has_gradients(engine.optimizer) or is_deferred)
 
@@ -103,7 +116,8 @@ def forced_boundary(engine: Any) -> bool | None:
 def read_optimizer(optimizer: Any) -> dict[str, Any]:
     """Return the parts of an optimizer's state that change during training.
 
-    The result has no objects that need pickle.
+    The result has no objects that need pickle, and its tensors are not copies. Checkpoints store
+    its keys. The entry of a scaler is empty if the optimizer has none, or if its scale is constant.
     """
     state = optimizer.state_dict()
     partitions = {key: state[key] for key in _kind(optimizer).keys}
@@ -122,6 +136,7 @@ def load_optimizer(optimizer: Any, saved: dict[str, Any]) -> None:
 
     Its tensors may be on the CPU.
     """
+    # The live state supplies the constant entries that were not saved, and the loss scaler object.
     state = optimizer.state_dict() | saved["partitions"]
     for name, value in saved["loss_scaler"].items():
         setattr(state["loss_scaler"], name, value)

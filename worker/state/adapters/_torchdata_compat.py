@@ -18,17 +18,24 @@ def is_unstarted_loader(item: object) -> bool:
 
 
 def pending_state(loader: Any) -> dict[str, Any]:
-    """Return the state, possibly empty, from which an unstarted loader will start."""
+    """Return the state from which a loader will start, without creating its iterator.
+
+    The loader must satisfy :func:`is_unstarted_loader`. torchdata keeps the argument of
+    ``load_state_dict()`` in ``next_iter_state`` until the next iteration. The result is empty if no
+    state was loaded, so that the loader will start from its first sample.
+    """
     return loader.next_iter_state or {}
 
 
 def set_pending_state(loader: Any, state: dict[str, Any]) -> None:
-    """Restore the result of :func:`pending_state`.
+    """Restore the result of :func:`pending_state`, which may be empty.
 
-    A subclass may define another format, so its method is bypassed.
+    The state has the format of ``StatefulDataLoader`` itself. A subclass's ``load_state_dict()``
+    may expect a different format, so it is bypassed.
     """
     _loader_class().load_state_dict(loader, state)
 
 
 def _loader_class() -> Any:
+    """Return the class, or ``()``, which matches no object, if torchdata is not imported."""
     return class_if_imported("torchdata.stateful_dataloader", "StatefulDataLoader")

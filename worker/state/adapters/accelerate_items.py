@@ -30,7 +30,10 @@ def unwrap_optimizer(item: Any) -> Any:
 
 
 def read(accelerator: Any) -> dict[str, Any]:
-    """Return the accumulation counter, the gradient scaler, and how each loader shuffles."""
+    """Return the accumulation counter, the gradient scaler, and how each loader shuffles.
+
+    Checkpoints store the keys of the result. Models and optimizers are saved as separate items.
+    """
     loaders = _accelerate_compat.prepared_loaders(accelerator)
     scaler_state = None if accelerator.scaler is None else accelerator.scaler.state_dict()
     return {
@@ -43,18 +46,24 @@ def read(accelerator: Any) -> dict[str, Any]:
 
 
 def load(accelerator: Any, state: dict[str, Any]) -> None:
-    """Restore the result of :func:`read`, which was called at the end of an accumulation."""
-    before = state["accumulation_steps"]
-    now = accelerator.gradient_accumulation_steps
-    accelerator.step = state["step"] * now // before
+    """Restore the result of :func:`read`, which was called at the end of an accumulation.
+
+    Loaders are matched by position, so the script must prepare them in the same order as before.
+    """
+    # `step` counts micro-batches, and Accelerate synchronizes at each multiple of the accumulation
+    # length. That length may change with the world size, so `step` is scaled to remain a multiple.
+    saved_length = state["accumulation_steps"]
+    current_length = accelerator.gradient_accumulation_steps
+    accelerator.step = state["step"] * current_length // saved_length
+    # The saved state is None without a scaler, and empty if the scaler was disabled.
     if accelerator.scaler is not None and state["scaler"]:
         accelerator.scaler.load_state_dict(state["scaler"])
 
-    # A loader that the script prepares inside its loop does not exist yet, and starts from zero
-    # anyway.
+    # The lengths may differ: a loader that the script prepares inside its loop does not exist yet.
+    # Such a loader starts from epoch 0 each time, so it needs no saved state.
     loaders = _accelerate_compat.prepared_loaders(accelerator)
     for loader, epoch, saved in zip(loaders, state["epochs"], state["generators"], strict=False):
-        loader.iteration = epoch
+        loader.iteration = epoch  # Accelerate passes this to the sampler's `set_epoch()`.
         generator = _generator(loader)
         if saved is not None and generator is not None:
             generator.set_state(saved)

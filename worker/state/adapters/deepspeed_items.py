@@ -32,7 +32,11 @@ def is_engine(item: object) -> bool:
 
 
 def stand_in(item: Any, declared: Iterable[Any]) -> Any:
-    """Return the object to save for one of the ``declared`` items, usually the item itself."""
+    """Return the object to save for one of the ``declared`` items, which were passed to ``State``.
+
+    An engine is replaced by an :class:`EngineState`. The model or optimizer of a declared engine is
+    replaced by an object without state, so that it is not saved twice. Any other item is unchanged.
+    """
     if "deepspeed" not in sys.modules:
         return item
     if not isinstance(item, (nn.Module, torch.optim.Optimizer, _optimizer_class())):
@@ -67,6 +71,9 @@ class EngineState:
     """This rank's share of an engine.
 
     It consists of the weights, buffers, optimizer partitions, loss scaler, scheduler and counters.
+
+    An unsupported engine is rejected only when it is saved or loaded. :meth:`parameters` and
+    :meth:`optimizer_state` merely inspect the engine, and return empty results for such an engine.
     """
 
     def __init__(self, engine: Any) -> None:
@@ -92,6 +99,7 @@ class EngineState:
         try:
             return _deepspeed_compat.has_gradients(self._engine)
         except (AttributeError, KeyError):
+            # This method runs often, so the full check is only used to explain a failure.
             self._check_supported()
             raise
 
@@ -110,8 +118,8 @@ class EngineState:
         scheduler_state = None if engine.lr_scheduler is None else engine.lr_scheduler.state_dict()
         return {
             "settings": self._settings(),
-            # Below stage 3, the weights are equal on all ranks. They come first, so that the ranks
-            # can share them.
+            # Below stage 3, the weights are equal on all ranks. They must precede the tensors that
+            # differ by rank, so that a snapshot can deduplicate them.
             "weights": self._weights(),
             "module": non_parameters,
             "extras": module_extras.read(engine.module, gradients=False),
@@ -136,17 +144,10 @@ class EngineState:
         weights = self._weights()
         self._check_matches(state, weights)
 
-        is_partitioned = engine.zero_optimization_partition_weights()
-        if is_partitioned:
-            # Releases the gathered weights, which become stale.
-            engine.optimizer.checkpoint_event_prologue()
-        _deepspeed_compat.load_optimizer(engine.optimizer, state["optimizer"])
-        for name, tensor in weights.items():
-            tensor.copy_(state["weights"][name])
-        if is_partitioned:
-            engine.optimizer.checkpoint_event_epilogue()
+        self._load_optimizer_and_weights(state, weights)
 
         module_extras.load_buffers(engine.module, state["extras"], transient=True)
+        # This entry omits the parameters, which were loaded above.
         engine.module.load_state_dict(state["module"], strict=False)
         module_extras.load_flags(engine.module, state["extras"])
 
@@ -157,6 +158,22 @@ class EngineState:
         if state["boundary"] is not None:
             engine.set_gradient_accumulation_boundary(state["boundary"])
 
+    def _load_optimizer_and_weights(
+        self, state: dict[str, Any], weights: dict[str, torch.Tensor]
+    ) -> None:
+        optimizer = self._engine.optimizer
+        is_partitioned = self._engine.zero_optimization_partition_weights()
+        if is_partitioned:
+            # Releases the gathered weights, which become stale.
+            optimizer.checkpoint_event_prologue()
+        # Loading the optimizer may overwrite the weights, so the saved weights are copied last.
+        _deepspeed_compat.load_optimizer(optimizer, state["optimizer"])
+        for name, tensor in weights.items():
+            tensor.copy_(state["weights"][name])
+        if is_partitioned:
+            # All-gathers the parameters that DeepSpeed keeps unpartitioned.
+            optimizer.checkpoint_event_epilogue()
+
     def _weights(self) -> dict[str, torch.Tensor]:
         return {
             name: _deepspeed_compat.local_weights(parameter)
@@ -164,7 +181,10 @@ class EngineState:
         }
 
     def _settings(self) -> dict[str, Any]:
-        """Return the settings that determine the meaning of the partitions and of the counters."""
+        """Return the settings that determine the meaning of the partitions and of the counters.
+
+        The keys appear in error messages, but checkpoints also store them, so do not reword them.
+        """
         engine = self._engine
         return {
             "the world size": dist.get_world_size(),

@@ -53,12 +53,24 @@ class Committer:
     delay the next.
 
     That thread runs a :class:`SaveProcedure`. This class starts and cancels the procedures, and
-    handles their errors. A *final* checkpoint, which no later one would replace, is retried after
-    an error. Any other checkpoint is discarded.
+    handles their errors. A *final* checkpoint, which no later one would replace, has
+    ``retries_errors`` set and is retried after an error. Any other checkpoint is discarded.
+
+    There are three ways to stop a checkpoint, and each builds on the previous one:
+
+    * :meth:`cancel` ends it and releases its memory. Its files remain, so the first writer may
+      still commit them.
+    * :meth:`discard` also deletes this process's files.
+    * :meth:`record_error` first announces a failure, and discards only if there is no retry.
+
+    Any thread may call the methods, which take the reentrant lock of ``UnfinishedCheckpoints`` for
+    each transition. All writers must start their checkpoints in the same order.
 
     Args:
         name: This process's name among the writers.
-        announce: Receives each commit and each new error of this process, on any thread.
+        context: The run's configuration, including the checkpoint directory.
+        announce: Receives each commit and each new error of this process. It is called on any
+            thread, without the lock.
         event_log: Returns the ID of the event log, which fences the commit: it fails if another
             event log has taken over the job's checkpoints.
         local_writers: The number of processes that share the node's ``--upload-limit``.
@@ -104,7 +116,11 @@ class Committer:
         return self._unfinished.checkpoints
 
     def start(self, pending: PendingCheckpoint) -> None:
-        """Start to save a checkpoint in the background."""
+        """Start to save a checkpoint in the background.
+
+        Call this once for each checkpoint. The memory of ``pending.shares`` must not change until
+        that attribute is empty.
+        """
         pending.start_time = time.monotonic()
         earlier = self._unfinished.add(pending, self._path(pending))
         procedure = self._create_procedure(pending, earlier)
@@ -139,6 +155,11 @@ class Committer:
         with self._unfinished.changing():
             pending.expect_no_more_reports()
 
+    def stop_retrying(self, pending: PendingCheckpoint) -> None:
+        """Let a checkpoint continue, but discard it after its next error."""
+        with self._unfinished.changing():
+            pending.stop_retrying()
+
     def cancel(self, pending: PendingCheckpoint) -> None:
         """Cancel a checkpoint, so that its memory can be reused.
 
@@ -152,6 +173,9 @@ class Committer:
     def cancel_superseded(self, queue: Sequence[PendingCheckpoint]) -> list[PendingCheckpoint]:
         """Cancel the checkpoints that a new snapshot replaces, to bound the memory of an outage.
 
+        ``queue`` is ordered oldest first. Its first checkpoint is kept, so that slow storage still
+        completes one, and so is the best one according to ``--keep-best``.
+
         Returns:
             The remaining checkpoints.
         """
@@ -164,7 +188,7 @@ class Committer:
 
     def record_error(self, pending: PendingCheckpoint, reason: str) -> None:
         """Announce a failure, and discard the checkpoint unless it is final."""
-        if reason != pending.error:
+        if reason != pending.last_error:  # A retry usually fails for the same reason.
             self._announce(
                 CheckpointFailed(
                     checkpoint=pending.checkpoint,
@@ -181,13 +205,15 @@ class Committer:
     def discard(self, pending: PendingCheckpoint) -> None:
         """Cancel a checkpoint that can no longer be committed, and remove this process's files."""
         self.cancel(pending)
-        if pending.has_ended:
-            in_background(lambda: remove_share(self._path(pending), self.name, pending))
+        if pending.has_ended:  # Otherwise a commit is in progress, and needs the files.
+            path = self._path(pending)
+            in_background(lambda: remove_share(path, self.name, pending.progress.assigned_files))
 
     def check_unshared(self) -> Future[bool]:
-        """Start to check whether this node does not share the run's checkpoint directory.
+        """Check in the background whether this node sees a different checkpoint directory.
 
-        In that case, its launcher has already printed a warning.
+        A marker file is created in the directory when a run starts. The result is True if this node
+        cannot see that file, and False if it can or if the storage fails.
         """
         context = self._context
         records = RunRecords(self._root, context.job)
@@ -201,7 +227,10 @@ class Committer:
         return in_background(lacks_mark)
 
     def wait_for(self, condition: Callable[[], bool], timeout: float | None) -> bool:
-        """Wait for a condition on the pending checkpoints, and return False after the timeout."""
+        """Wait for a condition on the pending checkpoints, and return False after the timeout.
+
+        ``condition`` runs with the lock held after each transition, so it must not block.
+        """
         return self._unfinished.wait_for(condition, timeout)
 
     def _create_procedure(
@@ -226,7 +255,7 @@ class Committer:
         return self._root / self._context.job / pending.directory
 
     def _may_be_uploading(self) -> bool:
-        has_failed = any(pending.error is not None for pending in self.unfinished)
+        has_failed = any(pending.last_error is not None for pending in self.unfinished)
         return self.writer.uploads is not None and not has_failed
 
     # The remaining methods run on background threads.
@@ -249,32 +278,42 @@ class Committer:
         """Save a checkpoint. Only a final one survives an error, and is then retried."""
         pending = procedure.pending
         while pending in self.unfinished:
-            try:
-                procedure.run()
-            except SaveCancelled:
+            may_retry = self._attempt(procedure)
+            if not may_retry:
                 break
-            except Superseded as error:
-                if pending.retries_errors:
-                    self._fail(pending, str(error))
-                else:  # The run has a later checkpoint, so an alert would be misleading.
-                    _log.warning(
-                        "dropped a delayed checkpoint",
-                        checkpoint=pending.checkpoint,
-                        reason=str(error),
-                    )
-                break
-            except Exception as error:  # noqa: BLE001
-                # Later checkpoints would otherwise wait for this one forever.
-                if pending.has_ended:
-                    break
-                self._fail(pending, self._describe_error(pending, error))
-                self.wait_for(lambda: pending.has_ended, RETRY_PAUSE)
-            else:
-                self._watchdog.record_success()
-                break
+            self.wait_for(lambda: pending.has_ended, RETRY_PAUSE)
         self._unfinished.end(pending)
 
+    def _attempt(self, procedure: SaveProcedure) -> bool:
+        """Run a procedure once, and return whether it has failed in a way that a retry may fix."""
+        pending = procedure.pending
+        try:
+            procedure.run()
+        except SaveCancelled:
+            return False
+        except Superseded as error:
+            self._report_superseded(pending, error)
+            return False
+        except Exception as error:  # noqa: BLE001
+            # If any error ended this thread, later checkpoints would wait for this one forever.
+            if pending.has_ended:
+                return False
+            self._fail(pending, self._describe_error(pending, error))
+            return True
+        self._watchdog.record_success()
+        return False
+
+    def _report_superseded(self, pending: PendingCheckpoint, error: Superseded) -> None:
+        """Report a commit that was rejected because the run already has a later checkpoint."""
+        if pending.retries_errors:
+            self._fail(pending, str(error))
+        else:  # No progress is lost, so an alert would be misleading.
+            _log.warning(
+                "dropped a delayed checkpoint", checkpoint=pending.checkpoint, reason=str(error)
+            )
+
     def _describe_error(self, pending: PendingCheckpoint, error: Exception) -> str:
+        """Return the reason to announce, and log the traceback of an unexpected error."""
         if isinstance(error, ReknitError):
             return f"{error}; {error.hint}" if error.hint else str(error)
         if isinstance(error, OSError):

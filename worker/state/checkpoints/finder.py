@@ -36,9 +36,13 @@ class CheckpointFinder:
 
     The public methods are collective, except for :meth:`latest_step_up_to`.
     :meth:`find_latest_position` and :meth:`open_latest` also make the checkpoint that they find the
-    parent of the committer's next one.
+    parent of the committer's next one. After a resume from memory only the former runs, so both
+    must record it.
 
     Args:
+        group: The ranks of the run.
+        context: The run's configuration, which selects the directory and the eligible runs.
+        committer: Saves this rank's new checkpoints.
         announced: The generation and step of the run's latest checkpoint in the event log.
         warn: Called with a warning if the storage is unavailable.
     """
@@ -61,7 +65,7 @@ class CheckpointFinder:
         self._latest_manifest: Manifest | None = None
 
     def find_latest_position(self) -> RunPosition | None:
-        """Return the position of this run's latest checkpoint.
+        """Return the generation and step of this run's latest checkpoint, or None if it has none.
 
         If the storage is unavailable, this falls back to the position in the event log.
         """
@@ -76,7 +80,8 @@ class CheckpointFinder:
         of waiting for the storage again. Without a checkpoint, the step is 0 and the age is
         infinite.
         """
-        if self._group.rank != 0:  # Only rank 0 lists the checkpoints.
+        # Only rank 0 has the listing. All other ranks pass zeros, so the maximum is rank 0's value.
+        if self._group.rank != 0:
             local = (0, 0.0)
         elif self._latest_manifest is None:
             local = (0, math.inf)
@@ -91,7 +96,8 @@ class CheckpointFinder:
     def latest_step_up_to(self, step: int) -> int | None:
         """Return the step of the latest checkpoint up to ``step``, or None.
 
-        Any thread of one rank may call this.
+        This first waits up to ``_COMMIT_TIMEOUT`` for such checkpoints that are still being saved.
+        It is not collective, and any thread may call it.
 
         Raises:
             StoreUnreachable: If the storage is unavailable, or is still writing the only such
@@ -105,17 +111,22 @@ class CheckpointFinder:
         if latest is not None:
             return latest.step
 
-        is_outcome_known = have_ended and self._group.rank == 0  # Only rank 0 waits for the commit.
+        # None must mean that no such checkpoint will appear. Only rank 0 can know that, because the
+        # remaining ranks end a checkpoint without waiting for its commit.
+        is_outcome_known = have_ended and self._group.rank == 0
         if awaited and not is_outcome_known:
             raise StoreUnreachable(f"the checkpoint of step {awaited[0].step} is not committed yet")
         return None
 
     def open_latest(self, read: Callable[[PartSource], T]) -> tuple[Manifest, T] | None:
-        """Return the latest checkpoint that all ranks can read, or ``None`` if none exists.
+        """Read the latest checkpoint that all ranks can read, and warn about each skipped one.
 
         Args:
             read: Reads this rank's state from a checkpoint, and raises ``CheckpointError`` if it is
                 damaged.
+
+        Returns:
+            The manifest and the result of ``read``, or None if no checkpoint exists.
 
         Raises:
             CheckpointError: If all checkpoints are damaged, or only some ranks find one.
@@ -146,19 +157,22 @@ class CheckpointFinder:
 
     def _list_latest_position(self) -> RunPosition | None:
         """List the checkpoints on rank 0, and make the latest one the parent of the next."""
-        fallback = None
         try:
             manifests = self._list_resumable()
         except StoreUnreachable as error:
             self._warn(f"the checkpoints are unavailable: {error}")
-            if self._announced_position is not None:
-                fallback = RunPosition(*self._announced_position)
-        else:
-            self._latest_manifest = manifests[0] if manifests else None
-            self._committer.lineage.parent = self._latest_manifest
+            return self._last_known_position()
 
+        self._latest_manifest = manifests[0] if manifests else None
+        self._committer.lineage.parent = self._latest_manifest
+        return position_in(self._context.run, self._latest_manifest)
+
+    def _last_known_position(self) -> RunPosition | None:
+        """Return the position from an earlier listing, or else the one in the event log."""
         position = position_in(self._context.run, self._latest_manifest)
-        return fallback if position is None else position
+        if position is None and self._announced_position is not None:
+            return RunPosition(*self._announced_position)
+        return position
 
     def _list_resumable(self) -> list[Manifest]:
         """Return the intact checkpoints that this run may resume from, latest first."""

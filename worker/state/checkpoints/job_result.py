@@ -27,6 +27,17 @@ class ResultTracker:
     The *result* is the checkpoint at the end of a training, until the script trains again. Only
     :meth:`report` may be called from other threads than the training thread.
 
+    The agent is the process that supervises this node's workers. Each message replaces the previous
+    one, and holds either the error with which the job fails if the script exits now, or None.
+
+    Call :meth:`track` before waiting for the checkpoint, :meth:`report` after a timeout, an error
+    or a commit, and :meth:`clear` once the job no longer depends on the checkpoint.
+
+    Args:
+        agent: The socket to the agent. The caller owns it.
+        rank: This rank. All ranks track the result, but only rank 0 sends messages.
+        directory: The checkpoint directory, for error messages.
+
     Attributes:
         checkpoint: The result, if the job has one that may be unsaved.
     """
@@ -35,7 +46,8 @@ class ResultTracker:
         self._agent = agent
         self._rank = rank
         self._directory = directory
-        # Keeps an outdated message from being sent after a current one.
+        # Held from reading `checkpoint` until the message is sent, so that an outdated message
+        # cannot follow a current one. `clear` assigns without it, because it reports afterward.
         self._lock = threading.Lock()
         self.checkpoint: PendingCheckpoint | None = None
 
@@ -50,17 +62,27 @@ class ResultTracker:
             self.report()
 
     def report(self, cause: str | None = None) -> None:
-        """Send the current state. ``cause`` is the latest error of the storage, if any."""
+        """Send the agent whether the result is unsaved.
+
+        Args:
+            cause: The latest error of the storage. Without one, it is described as unresponsive.
+
+        Raises:
+            OSError: If the connection to the agent is lost.
+        """
         if self._rank != 0:
             return
         with self._lock:
-            result = self.checkpoint
-            error = None
-            if result is not None and not result.is_committed:
-                if not cause:
-                    cause = "the storage is unresponsive"
-                error = (
-                    f"the final checkpoint (step {result.step}) was not saved to "
-                    f"{self._directory}: {cause}"
-                )
+            error = self._describe_unsaved(cause)
             agent_channel.send(self._agent, agent_channel.ResultChanged(error))
+
+    def _describe_unsaved(self, cause: str | None) -> str | None:
+        """Return why the job must not complete, or None if it may."""
+        result = self.checkpoint  # Read once, because the training thread may clear it.
+        if result is None or result.is_committed:
+            return None
+        if not cause:
+            cause = "the storage is unresponsive"
+        return (
+            f"the final checkpoint (step {result.step}) was not saved to {self._directory}: {cause}"
+        )

@@ -1,4 +1,9 @@
-"""Arranges an unsharded state in one flat buffer, and reads it from there."""
+"""Arranges an unsharded state in one flat buffer, and reads it from there.
+
+The buffer holds the bytes of each tensor in row-major order, at an aligned offset. A ``Layout`` has
+an *entry* with the position of each tensor, and an encoded *skeleton* with everything else: the
+nesting of the state, its non-tensor values, and the entries that make up each tensor.
+"""
 
 from __future__ import annotations
 
@@ -19,6 +24,7 @@ from reknit.worker.state.tensors.blocks import Block
 ReadRange = Callable[[int, memoryview], None]
 """Fills a buffer with the bytes of a state that start at an offset."""
 
+# Tensors are read in pieces of at most this size, which bounds the temporary memory.
 _PIECE_BYTES = 16 * 1024 * 1024
 
 
@@ -28,6 +34,9 @@ def flat_layout(description: Description, names: Mapping[int, str]) -> Layout:
     Args:
         description: The state.
         names: Overrides of entry names, by tensor index. The default is the tensor's path.
+
+    Raises:
+        StateError: If the state contains a DTensor.
     """
     entries = []
     tensors = []
@@ -54,7 +63,8 @@ def flat_layout(description: Description, names: Mapping[int, str]) -> Layout:
 
 
 def _stored_tensor(saved: SavedTensor, layout: Layout, *, has_accelerator: bool) -> StoredTensor:
-    entry_index, _ = saved.shards[0]
+    """Reconstruct the description of a tensor that :func:`flat_layout` has arranged."""
+    entry_index, _ = saved.shards[0]  # An unsharded tensor has exactly one shard.
     entry = layout.entries[entry_index]
     device = saved.device if has_accelerator else "cpu"
     return StoredTensor(
@@ -72,14 +82,21 @@ def _stored_tensor(saved: SavedTensor, layout: Layout, *, has_accelerator: bool)
 class FlatState:
     """Reads a state with a :func:`flat_layout`. It is a source for ``restore.Restorer``.
 
+    An instance is not thread-safe, because all reads share one scratch buffer.
+
     Args:
         skeleton: The decoded skeleton of ``layout``.
         layout: The position of each tensor.
-        data: The bytes of the state, or a function that reads them.
+        data: The bytes of the state, or a function that reads them. The bytes are not copied, so
+            they must not change while this object is in use.
         has_accelerator: If false, tensors stay on the CPU even if they were saved from an
             accelerator.
+
+    Raises:
+        StateError: If ``data`` is shorter than the layout requires.
     """
 
+    # `Restorer` checks this to adapt to a new world size, on which a flat state does not depend.
     resized = False
 
     @parsing("the metadata of the state")
@@ -112,6 +129,7 @@ class FlatState:
         dtype = parse_dtype(stored.dtype)
         wanted = dtensors.own_block(target)
         offset = stored.offset
+        # The blocks are consecutive in the buffer. Those outside this rank's shard are not read.
         for block in Block.of(stored).split(_PIECE_BYTES // dtype.itemsize):
             size = block.numel * dtype.itemsize
             if block.intersect(wanted).numel:

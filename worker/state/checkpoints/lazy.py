@@ -1,4 +1,4 @@
-"""Reads a checkpoint of either mode, with placeholders for tensors whose data is copied later."""
+"""Reads a checkpoint of ring mode or restart mode, and loads each tensor's data only on request."""
 
 from __future__ import annotations
 
@@ -19,7 +19,9 @@ from reknit.worker.state.saved import SavedState
 from .layout import FlatState
 from .source import CheckpointSource
 
-_ARRAY_TAG = "N"  # Marks a NumPy array in an encoded state.
+# `non_tensor_codec` encodes a NumPy array as a list that starts with this tag and ends with the
+# index of the tensor that holds its data.
+_ARRAY_TAG = "N"
 
 
 class LazyCheckpoint:
@@ -28,10 +30,18 @@ class LazyCheckpoint:
     :meth:`state_dict` returns placeholders, and :meth:`read` or :meth:`copy` fetches their data. A
     placeholder is recognized by identity, so pass the object itself and not a view or a copy.
 
+    An instance is not thread-safe.
+
+    Example::
+
+        checkpoint = LazyCheckpoint(path)
+        placeholders = checkpoint.state_dict("model")
+        weight = checkpoint.read(placeholders["head.weight"])
+
     Attributes:
         description: The state of rank 0.
         has_all_parameters: False if a sharded model also has plain parameters that differ between
-            ranks.
+            ranks, as with pipeline parallelism. Rank 0's state then lacks some of the model.
 
     Raises:
         CheckpointError: If a file is missing or damaged.
@@ -39,31 +49,29 @@ class LazyCheckpoint:
 
     def __init__(self, path: StoragePath) -> None:
         self._saved: SavedState | FlatState
-        if read_manifest(path).has_parts:
+        if read_manifest(path).has_parts:  # Restart mode saves one part for each rank.
             source = CheckpointSource(path)
             self._saved = SavedState(source, rank=0, current_world_size=None)
-            is_replicated = len({part.replicated_digest for part in source.parts}) == 1
-        else:
+            self.has_all_parameters = _has_all_parameters(path, source, self._saved)
+        else:  # Ring mode saves one unsharded state.
             reader = CheckpointReader(path)
             layout = reader.index.layout
             self._saved = FlatState(
                 read_skeleton(layout), layout, reader.read, has_accelerator=False
             )
-            is_replicated = True
+            self.has_all_parameters = True
 
         self.description = self._saved.description
-        self.has_all_parameters = is_replicated or not self.description.has_shards
-        if not self.has_all_parameters:
-            # The digests also cover optimizer states, so only the complete index shows whether
-            # parameters differ.
-            skeleton = read_skeleton(CheckpointReader(path).index.layout)
-            self.has_all_parameters = skeleton.has_all_parameters
+        # By tensor index. These references keep the `id()` keys of `_stored` valid.
         self._placeholders: dict[int, torch.Tensor] = {}
-        self._stored: dict[int, StoredTensor] = {}  # By the ID of a placeholder.
+        self._stored: dict[int, StoredTensor] = {}  # By the `id()` of a placeholder.
 
     @parsing("the index of the checkpoint")
     def state_dict(self, name: str) -> Any:
-        """Return the state of an item, in which each tensor is a placeholder on the meta device."""
+        """Return the state of an item, in which each tensor is a placeholder on the meta device.
+
+        ``name`` is a key of ``description.items``, such as "model" for ``State(model=...)``.
+        """
         _kind, encoded, *_ = self.description.items[name]
         arrays = {leaf[-1] for _, leaf in leaves(encoded, "") if _is_array(leaf)}
 
@@ -86,6 +94,12 @@ class LazyCheckpoint:
 
         The tensors are read in their stored order, and each rank reads only what overlaps its
         shards.
+
+        Args:
+            pairs: Tuples ``(target, placeholder)`` of tensors with the same global shape.
+
+        Raises:
+            KeyError: If a placeholder is not from this object's :meth:`state_dict`.
         """
 
         def location(pair: tuple[torch.Tensor, torch.Tensor]) -> tuple[int, int]:
@@ -104,6 +118,16 @@ class LazyCheckpoint:
             self._placeholders[index] = tensor
             self._stored[id(tensor)] = stored
         return self._placeholders[index]
+
+
+def _has_all_parameters(path: StoragePath, source: CheckpointSource, saved: SavedState) -> bool:
+    """Return whether rank 0's state in a checkpoint of restart mode describes the whole model."""
+    is_replicated = len({part.replicated_digest for part in source.parts}) == 1
+    if is_replicated or not saved.description.has_shards:
+        return True
+    # The digests also cover optimizer states, so only the complete index shows whether parameters
+    # differ.
+    return read_skeleton(CheckpointReader(path).index.layout).has_all_parameters
 
 
 def _is_array(leaf: object) -> bool:

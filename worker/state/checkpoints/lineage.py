@@ -11,12 +11,12 @@ from reknit.checkpoint.latest import RunSelection, candidates
 from reknit.checkpoint.local_cache import list_checkpoints
 from reknit.checkpoint.manifest import Manifest, draft_manifest
 from reknit.checkpoint.policy import best_so_far, latest_regular
-from reknit.checkpoint.reports import (
-    Report,
-)
+from reknit.checkpoint.reports import Report
 from reknit.config.child_process_env import RunContext
 
 from .pending import PendingCheckpoint
+
+_NO_PARENT = ""  # How a manifest stores that it is the first of its lineage.
 
 
 class CheckpointLineage:
@@ -29,6 +29,9 @@ class CheckpointLineage:
     ``CheckpointFinder`` sets ``parent`` during a resume, and ``SaveProcedure`` after each commit.
     In ring mode, a ``CheckpointRestored`` event sets ``resumed_from``.
 
+    There is no lock. Each attribute holds an immutable value that is replaced as a whole, and a
+    process commits its checkpoints in order.
+
     Attributes:
         parent: The latest checkpoint that this process has committed or restored.
         resumed_from: The ID of the checkpoint that another process has restored for this run.
@@ -40,15 +43,30 @@ class CheckpointLineage:
         self.resumed_from: str | None = None
 
     def draft(self, pending: PendingCheckpoint, reports: Sequence[Report]) -> Manifest:
-        """Return a checkpoint's manifest. This lists the storage to find the parent."""
+        """Return a checkpoint's manifest without writing it. This lists the storage.
+
+        Args:
+            pending: The checkpoint.
+            reports: Each writer's list of the files that it has stored.
+
+        Raises:
+            CheckpointError: If the states of the writers differ, or if a resumed run cannot
+                determine the parent because the listing fails.
+        """
         return self._draft(pending, reports, self._find_parent(pending))
 
     def draft_locally(self, pending: PendingCheckpoint, reports: Sequence[Report]) -> Manifest:
-        """Return the manifest of a local copy, without accessing the object store."""
+        """Return the manifest of the copy on this node's disk that precedes an upload.
+
+        Unlike :meth:`draft`, this relies on ``self.parent``, so it works while the object store is
+        unavailable.
+        """
         draft = self._draft(pending, reports, self.parent)
         if self.parent is None and self._context.resume:
-            # Only the store has the parent's manifest.
-            draft = msgspec.structs.replace(draft, parent=self.resumed_from or "", verified_steps=0)
+            # Only the store has the parent's manifest. Without it, the draft can link to the
+            # parent's ID, but cannot claim that the steps before the resume were verified.
+            parent_id = self.resumed_from or _NO_PARENT
+            draft = msgspec.structs.replace(draft, parent=parent_id, verified_steps=0)
         return draft
 
     def _find_parent(self, pending: PendingCheckpoint) -> Manifest | None:
@@ -66,6 +84,8 @@ class CheckpointLineage:
                 raise  # Retention needs the link to the resumed run.
             return self.parent  # One unreadable checkpoint must not prevent all commits.
 
+        # The candidates are ordered latest first. They may include this checkpoint, from a local
+        # commit or an earlier attempt, and it must not become its own parent.
         usable = candidates(listed, RunSelection.of(context))
         manifests = [
             item.manifest
@@ -88,20 +108,16 @@ class CheckpointLineage:
             CheckpointError: If the states of the writers differ.
         """
         spec = pending.spec
-        fields = pending.manifest
+        fields = pending.manifest_fields
         run = self._context.run
-        for report in reports:
-            if report.fingerprint != spec.fingerprint:
-                raise CheckpointError(
-                    f"the steps or tensor sizes on {report.writer} differ from those on the other "
-                    "workers",
-                    hint="do not store per-worker data in the State",
-                )
+        _check_fingerprints(reports, spec.fingerprint)
 
         verified_steps = 0
         if fields.verified_steps is not None:
             verified_steps = fields.verified_steps(parent)
-        parent_id = ""  # This is how a manifest stores that it has no parent.
+
+        # Retention reads these links to decide which earlier checkpoints it must keep.
+        parent_id = _NO_PARENT
         regular_ancestor = None
         best_ancestor = None
         earlier_runs: set[str] = set()
@@ -135,3 +151,14 @@ class CheckpointLineage:
             best_ancestor=best_ancestor,
             earlier_runs=earlier_runs,
         )
+
+
+def _check_fingerprints(reports: Sequence[Report], expected: int) -> None:
+    """Raise ``CheckpointError`` unless all writers have stored pieces of the same state."""
+    for report in reports:
+        if report.fingerprint != expected:
+            raise CheckpointError(
+                f"the steps or tensor sizes on {report.writer} differ from those on the other "
+                "workers",
+                hint="do not store per-worker data in the State",
+            )

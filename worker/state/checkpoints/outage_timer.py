@@ -17,14 +17,18 @@ _UPLOAD_TIMEOUT = 3600.0
 class OutageTimer:
     """Distinguishes an outage of the storage from slow or throttled uploads.
 
-    Any thread may use it.
+    The storage counts as unavailable after ``schedule.OUTAGE_TIMEOUT`` seconds without progress, or
+    after the longer ``_UPLOAD_TIMEOUT`` while an upload may be running. A rate limit extends both
+    by the time for which it can delay one upload.
+
+    Any thread may use the timer without a lock, because its only mutable state is one timestamp.
 
     Args:
         upload_limit: This process's rate limit in bytes per second, or 0 if it has none.
         may_be_uploading: Returns whether an upload can explain a lack of progress.
 
     Attributes:
-        progress_at: When the storage last completed an operation.
+        progress_at: The monotonic time of the latest :meth:`reset`.
     """
 
     def __init__(self, upload_limit: float, may_be_uploading: Callable[[], bool]) -> None:
@@ -34,7 +38,7 @@ class OutageTimer:
         self._throttle_seconds = MAX_OBJECT_BYTES / upload_limit if upload_limit else 0.0
 
     def reset(self) -> None:
-        """Count the time without progress from now on."""
+        """Restart the timer, because an operation has completed or a new wait starts."""
         self.progress_at = time.monotonic()
 
     def upload_allowance(self) -> float:
@@ -45,6 +49,9 @@ class OutageTimer:
         return self._throttle_seconds + _UPLOAD_TIMEOUT - schedule.OUTAGE_TIMEOUT
 
     def seconds_until_outage(self) -> float:
-        """Return the seconds until the storage counts as unavailable, unless it makes progress."""
+        """Return the seconds until the storage counts as unavailable, unless it makes progress.
+
+        The result is zero or negative during an outage.
+        """
         deadline = self.progress_at + self.upload_allowance() + schedule.OUTAGE_TIMEOUT
         return deadline - time.monotonic()

@@ -1,4 +1,8 @@
-"""One process's view of a checkpoint that has been started."""
+"""One process's view of a checkpoint that has been started.
+
+Several processes, the *writers*, save a checkpoint together. Each stores its files and then a
+*report* that lists them. The first writer *commits* by combining all reports into the manifest.
+"""
 
 from __future__ import annotations
 
@@ -16,11 +20,14 @@ class Share(NamedTuple):
     """The files that a process writes from one piece of memory."""
 
     files: Mapping[int, memoryview]  # The data of each file, by number.
-    is_finite: Callable[[], bool]
+    is_finite: Callable[[], bool]  # Returns False if a weight in the data is NaN or Inf.
 
 
 class DirectoryProgress(NamedTuple):
-    """How much all writers have stored in the directory of a checkpoint."""
+    """How much all writers have stored in the directory of a checkpoint.
+
+    Values compare as tuples, so completing a file is progress although it lowers the second field.
+    """
 
     complete_files: int
     incomplete_bytes: int
@@ -28,6 +35,12 @@ class DirectoryProgress(NamedTuple):
 
 class Stage(enum.IntEnum):
     """The progress of one process with a checkpoint.
+
+    Stages are compared by order. These are the only transitions::
+
+        advance_to:    WRITING -> STORED -> REPORTED -> COMMITTING  (STORED may be skipped)
+        abort_commit:  COMMITTING -> REPORTED
+        end:           any stage -> ENDED, which is permanent
 
     Attributes:
         WRITING: The files are being written or uploaded, or wait for an earlier checkpoint.
@@ -47,8 +60,8 @@ class Stage(enum.IntEnum):
 class SaveOutcome(enum.Enum):
     """What this process knows about the result of a checkpoint."""
 
-    OPEN = enum.auto()
-    COMMITTED = enum.auto()
+    OPEN = enum.auto()  # The checkpoint has neither ended nor been committed.
+    COMMITTED = enum.auto()  # This outcome is permanent.
     # It has failed or was cancelled, or this process has not waited for another writer's commit.
     NO_KNOWN_COMMIT = enum.auto()
 
@@ -76,6 +89,8 @@ class CheckpointSpec:
 class ManifestFields:
     """The fields of :class:`Manifest` that the creator of a checkpoint provides.
 
+    ``Manifest`` documents the fields, which have the same names and meanings except for these two.
+
     Attributes:
         evaluation: The manifest's field ``measured``.
         verified_steps: Computes the manifest's field of that name from the parent checkpoint.
@@ -100,9 +115,9 @@ class StorageProgress:
 
     Attributes:
         assigned_files: The numbers of this process's files, which a discard removes.
-        files: This process's files on a disk.
-        synced_pieces: The progress within each file. See `Writer.write`.
-        directories: The most progress that was seen in each directory.
+        files: This process's files that are complete on a disk, by number.
+        synced_pieces: The hashes of the durable blocks of each file, which a retry can skip.
+        directories: The most progress that was seen in each checkpoint directory, by name.
         uploaded_files: The names of the files that the object store has received.
         operations: A key for each storage operation that has succeeded. Only a new key postpones
             the outage timeout, so that retries which repeat the same work eventually time out.
@@ -132,41 +147,65 @@ class StorageProgress:
 class PendingCheckpoint:
     """The progress of this process with the checkpoint that ``spec`` describes.
 
-    Instances compare by identity. Any thread may read them, but the fields have different writers:
+    Instances compare by identity.
 
-    * The creator may complete ``manifest`` and ``cost`` until the checkpoint is verified.
-    * The checkpoint's own thread updates ``progress`` and ``busy_since``.
-    * Threads wait for ``stage``, ``is_verified``, ``expects_reports``, ``error`` and
-      ``outcome``. After the start, they change only within `UnfinishedCheckpoints.changing`.
+    **Synchronization.** This class has no lock. All checkpoints of a process share the condition
+    variable of ``UnfinishedCheckpoints``, because a thread may wait for several of them. Any thread
+    may read a single field without it. Until ``Committer.start``, the creator may set any field.
+    Afterward, the comments on the groups of fields state who may write them.
+
+    **Valid states.**
+
+    ============  ===============  =========================================================
+    stage         outcome          meaning
+    ============  ===============  =========================================================
+    before ENDED  OPEN             In progress. With ``last_error``, an attempt has failed.
+    before ENDED  COMMITTED        Saved. The checkpoint's thread is about to end it.
+    ENDED         COMMITTED        Saved, even if ``last_error`` is set.
+    ENDED         NO_KNOWN_COMMIT  Failed, cancelled, or left to the first writer to commit.
+    ============  ===============  =========================================================
+
+    The four flags are independent of each other. After the start, none changes from false to true.
 
     Attributes:
-        shares: The data to write, until :meth:`release_shares`.
+        awaits_commit: Whether this process watches for the manifest if another writer commits.
+        manifest_fields: The metadata from which the first writer drafts the manifest.
         cost: Seconds of training time that the snapshot has taken.
-        is_verified: If false, the report waits for `Committer.mark_verified`.
+        awaits_verification: Whether the creator is still checking that the snapshot is valid. The
+            files are written meanwhile, but the report is withheld, which prevents the commit.
         retries_errors: Whether an error is retried instead of ending the checkpoint.
-        awaits_commit: This process watches for the manifest even if it does not commit.
-        busy_since: When its thread last completed an operation or a wait, and thus started the
-            next operation. It is None during a wait.
         expects_reports: Whether a missing report may still arrive.
-        error: The latest failure. It remains set if a retry succeeds.
+        last_error: The latest failure. A retry does not clear it, so that a repeated error is
+            announced only once. Use :attr:`is_committed` to test for success.
+        busy_since: The monotonic time at which the current storage operation started, or None
+            while the checkpoint's thread waits. The watchdog detects a hang from it.
+        shares: The data to write. It is empty once the snapshot's memory may be reused.
     """
 
+    # Constant after the start.
     spec: CheckpointSpec
     _: dataclasses.KW_ONLY
-    shares: Sequence[Share] = ()
-    cost: float = 0.0
-    is_verified: bool = True
-    retries_errors: bool = False
     awaits_commit: bool = False
-    manifest: ManifestFields = dataclasses.field(default_factory=ManifestFields)
-
-    stage: Stage = dataclasses.field(default=Stage.WRITING, init=False)
-    progress: StorageProgress = dataclasses.field(default_factory=StorageProgress, init=False)
     start_time: float = dataclasses.field(default=0.0, init=False)
-    busy_since: float | None = dataclasses.field(default=None, init=False)
+
+    # Written by the creator, and only while `awaits_verification` is true.
+    manifest_fields: ManifestFields = dataclasses.field(default_factory=ManifestFields)
+    cost: float = 0.0
+
+    # Written by any thread, through the transition methods and with the lock held.
+    awaits_verification: bool = False
+    retries_errors: bool = False
     expects_reports: bool = dataclasses.field(default=True, init=False)
-    error: str | None = dataclasses.field(default=None, init=False)
+    stage: Stage = dataclasses.field(default=Stage.WRITING, init=False)
     outcome: SaveOutcome = dataclasses.field(default=SaveOutcome.OPEN, init=False)
+    last_error: str | None = dataclasses.field(default=None, init=False)
+
+    # Written without the lock by the checkpoint's thread and the file threads that it starts.
+    progress: StorageProgress = dataclasses.field(default_factory=StorageProgress, init=False)
+    busy_since: float | None = dataclasses.field(default=None, init=False)
+
+    # Written only by `release_shares`.
+    shares: Sequence[Share] = ()
 
     @property
     def checkpoint(self) -> str:
@@ -199,19 +238,32 @@ class PendingCheckpoint:
         return self.outcome is SaveOutcome.COMMITTED
 
     def is_working_toward(self, stage: Stage) -> bool:
-        """Return whether this process has neither reached a stage nor failed."""
-        return self.stage < stage and self.error is None
+        """Return whether the first attempt is still running, and has not reached a stage.
+
+        Retries do not count, because they may continue for as long as the storage fails.
+        """
+        return self.stage < stage and self.last_error is None
 
     def value_of(self, metric: str) -> float | None:
         """Return the value of a metric for the saved state, if it was evaluated."""
-        if self.manifest.evaluation is None:
+        if self.manifest_fields.evaluation is None:
             return None
-        return self.manifest.evaluation.get(metric)
+        return self.manifest_fields.evaluation.get(metric)
 
     def require_commit(self) -> None:
         """Before the start, request to retry errors and to wait for the manifest."""
         self.retries_errors = True
         self.awaits_commit = True
+
+    def release_shares(self) -> None:
+        """Let the snapshot's memory be reused. This is idempotent, and needs no lock.
+
+        This happens at the end, or as soon as the files are written if no retry can need them.
+        """
+        self.shares = ()
+
+    # The remaining methods are transitions, which must run in `UnfinishedCheckpoints.changing()`.
+    # Each is safe in every stage, because another thread may cancel the checkpoint at any time.
 
     def stop_retrying(self) -> None:
         """Let the next error end the checkpoint."""
@@ -219,34 +271,32 @@ class PendingCheckpoint:
 
     def mark_verified(self) -> None:
         """Allow this process to write its report."""
-        self.is_verified = True
+        self.awaits_verification = False
 
     def expect_no_more_reports(self) -> None:
         """Record that no other writer is still working on the checkpoint."""
         self.expects_reports = False
 
     def advance_to(self, stage: Stage) -> None:
-        """Move to a stage, unless an earlier attempt has passed it."""
+        """Move forward to a stage before ``ENDED``.
+
+        This has no effect if the checkpoint has ended, or if a retry repeats an earlier stage.
+        """
+        assert stage is not Stage.ENDED, "use end(), which also sets the outcome"
         self.stage = max(self.stage, stage)
 
     def abort_commit(self) -> None:
-        """Leave ``COMMITTING`` after an error, so that the checkpoint can be cancelled."""
-        self.stage = min(self.stage, Stage.REPORTED)
+        """Make a failed commit cancellable again. This has no effect outside ``COMMITTING``."""
+        if self.stage is Stage.COMMITTING:
+            self.stage = Stage.REPORTED
 
     def record_error(self, reason: str) -> None:
-        """Record a failure, which does not end the checkpoint by itself."""
-        self.error = reason
+        """Record a failure, which changes neither the stage nor the outcome."""
+        self.last_error = reason
 
     def record_commit(self) -> None:
         """Record that the manifest exists, even if a cancellation has just ended the checkpoint."""
         self.outcome = SaveOutcome.COMMITTED
-
-    def release_shares(self) -> None:
-        """Let the snapshot's memory be reused.
-
-        This happens at the end, or as soon as the files are written if no retry can need them.
-        """
-        self.shares = ()
 
     def end(self) -> None:
         """Move to ``ENDED``, and release the snapshot's memory."""

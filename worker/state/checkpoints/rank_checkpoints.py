@@ -13,11 +13,8 @@ import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 
-from reknit._utils import msgpack_codec
-from reknit.checkpoint.manifest import INDEX_NUMBER
 from reknit.checkpoint.naming import checkpoint_id
 from reknit.checkpoint.object_store import storage_path
-from reknit.checkpoint.tensor_layout import chunk_count
 from reknit.config.child_process_env import RunContext
 from reknit.events import CheckpointCommitted, CheckpointFailed
 from reknit.worker.process import agent_channel
@@ -25,13 +22,14 @@ from reknit.worker.state import schedule
 from reknit.worker.state.group import Group
 from reknit.worker.state.schedule import Wait
 from reknit.worker.state.snapshots.contents import WrittenPart
-from reknit.worker.state.snapshots.parts import Part, SnapshotId, loss_history_of
+from reknit.worker.state.snapshots.parts import Part, SnapshotId
 from reknit.worker.state.verification.checkpoint_record import CheckpointRecord
 
+from . import part_files
 from .committer import Committer
 from .finder import CheckpointFinder
 from .job_result import ResultOutcome, ResultTracker
-from .pending import CheckpointSpec, ManifestFields, PendingCheckpoint, SaveOutcome, Share, Stage
+from .pending import CheckpointSpec, PendingCheckpoint, SaveOutcome, Stage
 from .rank_queue import RankQueue
 from .stall_watch import StallWatch, WriteStatus
 from .writer import MAX_THREADS
@@ -45,8 +43,8 @@ _FAILED_EXIT_TIMEOUT = 1.0
 class Checkpoints:
     """The checkpoints of one run.
 
-    The methods that start or finish a checkpoint are collective. ``finder`` looks up the
-    checkpoints that are already committed.
+    All ranks must call the methods that are marked as collective in the same order. ``finder``
+    looks up the checkpoints that are already committed.
 
     A checkpoint passes through these states, which :class:`RankQueue` records:
 
@@ -64,7 +62,7 @@ class Checkpoints:
         agent: The socket to the agent, which receives the outcome of each checkpoint.
         context: The run's configuration, including the checkpoint directory.
         event_log: The ID of the event log. A commit fails if another event log has taken over the
-            job's checkpoints.
+            job's checkpoints. It is empty if the ID is unknown.
         announced: The generation and step of the run's latest checkpoint in the event log.
         local_ranks: The number of ranks whose parts this process writes.
     """
@@ -124,7 +122,7 @@ class Checkpoints:
 
     @property
     def newest_directory(self) -> str:
-        """The directory of the checkpoint that was started last."""
+        """The directory of the checkpoint that was started last. :meth:`start` must have run."""
         assert self._queue.last_started is not None
         return self._queue.last_started.directory
 
@@ -138,7 +136,8 @@ class Checkpoints:
     ) -> None:
         """Start to write a snapshot as a checkpoint in the background.
 
-        Each part must be passed by exactly one rank.
+        This is collective. A *part* is one rank's serialized state, and each part must be passed by
+        exactly one rank.
 
         Args:
             written: The parts that this rank writes. They must not change while they are in
@@ -150,12 +149,10 @@ class Checkpoints:
                 older ones.
             evaluation: The value of the metric of ``--keep-best`` for this state, by name.
         """
-        local = self._committer.name, [written_part.part for written_part in written]
-        gathered = dict(self._group.all_gather(local, tuple[str, list[Part]]))
-        parts = sorted(itertools.chain.from_iterable(gathered.values()), key=lambda part: part.rank)
-        # Rank 0 writes the index and commits, even if it has no part.
-        rank_zero, *other_ranks = gathered
-        writers = [rank_zero] + [name for name in other_ranks if gathered[name]]
+        parts, writers = self._gather_parts(written)
+        shares = part_files.chunk_shares(parts, written, self._committer.writer.chunk_bytes)
+        if self._group.rank == 0:
+            shares.append(part_files.index_share(parts))
 
         header = parts[0]
         generation, number = header.snapshot
@@ -166,51 +163,31 @@ class Checkpoints:
                 generation=generation,
                 writers=writers,
             ),
-            shares=self._divide(parts, written),
-            is_verified=saver is None,
+            shares=shares,
+            awaits_verification=saver is not None,
             retries_errors=saver is None and header.is_result,
-            manifest=ManifestFields(
-                has_parts=True,
-                workers=len(parts),
-                evaluation=evaluation,
-                after_failure=after_failure,
-                ends_training=header.is_result,
-                requires=[directory for directory in header.final_checkpoints if directory],
+            manifest_fields=part_files.manifest_fields(
+                parts, after_failure=after_failure, evaluation=evaluation
             ),
         )
-        if (losses := loss_history_of(parts)) is not None:
-            pending.manifest.steps_before_spikes = [spike.good_step for spike in losses.spikes]
-            if losses.last_normal is not None and not header.is_result:
-                pending.manifest.normal_loss_step = losses.last_normal.step
-
         self._stalls.checkpoint_starts(is_writing=self.is_writing())
         self._queue.add(pending, header.snapshot)
 
-    def _divide(self, parts: Sequence[Part], written: Sequence[WrittenPart]) -> list[Share]:
-        """Return this rank's files.
-
-        The chunks hold the parts in rank order, and the index holds their headers.
-        """
-        chunk_bytes = self._committer.writer.chunk_bytes
-        sizes = {part.size for part in parts}
-        chunks_by_part_size = {size: chunk_count(size, chunk_bytes(size)) for size in sizes}
-        first_numbers = [0, *itertools.accumulate(chunks_by_part_size[part.size] for part in parts)]
-
-        shares = []
-        for written_part in written:
-            part = written_part.part
-            data = written_part.data.data[: part.size]
-            size = chunk_bytes(len(data))
-            chunks = [data[start : start + size] for start in range(0, len(data), size)]
-            files = dict(enumerate(chunks, start=first_numbers[part.rank]))
-            shares.append(Share(files, written_part.is_finite))
-        if self._group.rank == 0:
-            index = memoryview(msgpack_codec.encode(parts))
-            shares.append(Share({INDEX_NUMBER: index}, is_finite=lambda: True))
-        return shares
+    def _gather_parts(self, written: Sequence[WrittenPart]) -> tuple[list[Part], list[str]]:
+        """All-gather the headers of all parts and the names of the writers, in rank order."""
+        local = self._committer.name, [written_part.part for written_part in written]
+        gathered = dict(self._group.all_gather(local, tuple[str, list[Part]]))
+        parts = sorted(itertools.chain.from_iterable(gathered.values()), key=lambda part: part.rank)
+        # Rank 0 writes the index and commits, even if it has no part.
+        rank_zero, *other_ranks = gathered
+        writers = [rank_zero] + [name for name in other_ranks if gathered[name]]
+        return parts, writers
 
     def create_record(self) -> CheckpointRecord:
-        """Return an empty record for the steps that follow the checkpoint that was started last."""
+        """Return an empty record for the steps that follow the checkpoint that was started last.
+
+        A resumed run compares its steps with that record. :meth:`start` must have run.
+        """
         pending = self._queue.last_started
         assert pending is not None
 
@@ -222,13 +199,16 @@ class Checkpoints:
         return CheckpointRecord(self._group, path, wait_for_commit)
 
     def drop_superseded(self) -> None:
-        """Cancel the queued checkpoints that a new snapshot replaces, to bound their memory."""
+        """Cancel the queued checkpoints that a new snapshot replaces, to bound their memory.
+
+        All ranks must call this method, although it does not communicate.
+        """
         self._queue.drop_superseded()
 
     def cancel(self) -> None:
         """Cancel the checkpoints that are neither final nor being committed.
 
-        All ranks must call this method.
+        All ranks must call this method, although it does not communicate.
         """
         self._queue.cancel_unless_final()
 
@@ -236,12 +216,12 @@ class Checkpoints:
         """Wait for the pending files, and return whether all ranks have written them in time.
 
         This is collective. With ``None``, the wait lasts until the storage has made no progress
-        for a long time.
+        for a long time. A write that has failed also counts as finished.
         """
 
         def is_written() -> bool:
             for pending in self._queue.queued:
-                last_stage = Stage.REPORTED if pending.is_verified else Stage.STORED
+                last_stage = Stage.STORED if pending.awaits_verification else Stage.REPORTED
                 if pending.is_working_toward(last_stage):
                     return False
             return True
@@ -293,7 +273,7 @@ class Checkpoints:
 
         # One all-reduce carries the outcomes of both checkpoints.
         has_write_failed, has_previous_commit_failed = self._group.maximum(
-            [pending.error is not None, self._has_commit_failed(previous)]
+            [pending.last_error is not None, self._has_commit_failed(previous)]
         )
         if previous is not None and has_previous_commit_failed:
             # The checkpoint service would remove its files only after a later commit.
@@ -312,12 +292,12 @@ class Checkpoints:
     def _conclude_written(self, pending: PendingCheckpoint) -> None:
         """Let the commit proceed with the existing reports. Only a final one may be retried."""
         if not self._queue.is_final(pending):
-            pending.stop_retrying()
+            self._committer.stop_retrying(pending)
         self._committer.expect_no_more_reports(pending)
 
     def _conclude_failed(self, pending: PendingCheckpoint) -> None:
         """Share a rank's error in a collective, and cancel the checkpoint unless it is final."""
-        error = self._group.first(pending.error, str)
+        error = self._group.first(pending.last_error, str)
         if not pending.is_committed:  # A retry may have succeeded.
             self._committer.record_error(pending, error)
         if not self._queue.is_final(pending):
@@ -349,7 +329,7 @@ class Checkpoints:
     def commit_and_wait(self) -> bool:
         """Authorize the commit of the latest checkpoint, and wait for all checkpoints.
 
-        Only the checkpoint of a saver needs that authorization.
+        This is collective. Only the checkpoint of a saver needs that authorization.
 
         Returns:
             Whether the latest checkpoint was committed.
@@ -361,7 +341,10 @@ class Checkpoints:
         return self._group.is_true_on_any(self._queue.last_started.is_committed)
 
     def finish_result(self) -> ResultOutcome:
-        """Wait for the latest checkpoint, which is the job's result unless training continues."""
+        """Wait for the latest checkpoint, which is the job's result unless training continues.
+
+        This is collective. Call it after :meth:`start`, before that checkpoint is concluded.
+        """
         result = self._queue.mark_newest_final()
         self._result.track(result)
         self.wait(Wait.UNTIL_STALLED)
@@ -376,7 +359,7 @@ class Checkpoints:
             "the checkpoint at the end of the loop is not saved yet, so saving continues in the "
             "background"
         )
-        self._result.report(result.error)
+        self._result.report(result.last_error)
         return ResultOutcome.RETRYING
 
     def _release_result(self, result: PendingCheckpoint) -> None:

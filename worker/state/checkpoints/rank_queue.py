@@ -16,8 +16,14 @@ class RankQueue:
 
     Independently, the checkpoint at the end of a training is *final* from :meth:`mark_newest_final`
     until :meth:`release_final`. Later checkpoints require it, so it is not cancelled in that time.
+    A checkpoint that is final but no longer queued is still being committed or retried.
 
-    No method is collective, but the training threads of all ranks must make the same transitions.
+    Only the training thread may use this class. No method communicates, but all ranks must make the
+    same transitions, because the contents of the queue determine which collectives they run.
+
+    Args:
+        committer: Writes the checkpoints in the background. It may finish a checkpoint at any time,
+            which does not change the queue.
 
     Attributes:
         last_started: The checkpoint that was added last, even if it has ended.
@@ -26,6 +32,7 @@ class RankQueue:
 
     def __init__(self, committer: Committer) -> None:
         self._committer = committer
+        # Both map a checkpoint to the in-memory snapshot that it is written from, oldest first.
         self._queue: dict[PendingCheckpoint, SnapshotId] = {}
         self._final_checkpoints: dict[PendingCheckpoint, SnapshotId] = {}
         self.last_started: PendingCheckpoint | None = None
@@ -47,7 +54,7 @@ class RankQueue:
         return {
             snapshot
             for pending, snapshot in (self._queue | self._final_checkpoints).items()
-            if pending.shares
+            if pending.shares  # The committer empties this when it no longer needs the memory.
         }
 
     @property
@@ -67,20 +74,24 @@ class RankQueue:
         self._committer.start(pending)
 
     def conclude_oldest(self) -> PendingCheckpoint:
-        """Remove the oldest checkpoint from the queue, and return it."""
+        """Remove the oldest checkpoint from the queue, which must not be empty, and return it."""
         pending = next(iter(self._queue))
         del self._queue[pending]
         self.last_concluded = pending
         return pending
 
     def mark_newest_final(self) -> PendingCheckpoint:
-        """Make the newest queued checkpoint final, and return it."""
+        """Make the newest queued checkpoint final, and return it. The queue must not be empty."""
         newest = next(reversed(self._queue))
         self._final_checkpoints[newest] = self._queue[newest]
         return newest
 
     def release_final(self, pending: PendingCheckpoint) -> None:
-        """Stop protecting a final checkpoint, and cancel it unless it is still queued."""
+        """Stop protecting a result of :meth:`mark_newest_final`. Call this at most once for each.
+
+        A queued checkpoint continues as an ordinary one. A concluded checkpoint is cancelled,
+        because nothing else would stop its retries. That does not undo a commit.
+        """
         del self._final_checkpoints[pending]
         if pending not in self._queue:
             self._committer.cancel(pending)
@@ -96,8 +107,10 @@ class RankQueue:
             del self._queue[pending]
 
     def cancel_unless_final(self) -> None:
-        """Cancel the queued checkpoints that are neither final nor being committed."""
+        """Dequeue and cancel all checkpoints that are not final. A commit in progress continues."""
         cancellable = [pending for pending in self._queue if pending not in self._final_checkpoints]
+        # Each checkpoint waits for its predecessor, so cancelling the oldest first would let the
+        # next one start to write.
         for pending in reversed(cancellable):
             del self._queue[pending]
             self._committer.cancel(pending)

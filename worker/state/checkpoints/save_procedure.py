@@ -7,18 +7,14 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import closing, suppress
 from functools import partial
+from pathlib import Path
 
 from reknit._utils.errors import CheckpointError
 from reknit._utils.formatting import format_names
 from reknit.checkpoint.commit import commit
 from reknit.checkpoint.delete import has_manifest
 from reknit.checkpoint.local_cache import commit_locally, mark_uploaded
-from reknit.checkpoint.reports import (
-    Report,
-    list_reports,
-    read_report,
-    write_report,
-)
+from reknit.checkpoint.reports import Report, list_reports, read_report, write_report
 from reknit.checkpoint.storage import StoragePath, exists
 from reknit.config.child_process_env import RunContext
 from reknit.events import CheckpointCommitted
@@ -26,9 +22,9 @@ from reknit.events import CheckpointCommitted
 from .directory import measure_progress, withdraw_if_incomplete
 from .lineage import CheckpointLineage
 from .outage_timer import OutageTimer
-from .pending import PendingCheckpoint, Stage
+from .pending import PendingCheckpoint, Share, Stage
 from .unfinished import UnfinishedCheckpoints
-from .writer import Writer, map_concurrently
+from .writer import Uploads, Writer, map_concurrently
 
 _MIN_POLL_INTERVAL = 0.01
 _MAX_POLL_INTERVAL = 1.0
@@ -57,11 +53,19 @@ class SaveProcedure:
     Any thread can cancel a checkpoint by ending it. Its own thread then raises ``SaveCancelled`` at
     the next wait, stage or piece of a file.
 
+    Each step must be safe to repeat, because a retry starts again at step 1 and skips only the work
+    that ``pending.progress`` records. Storage is never accessed with the lock held.
+
     Attributes:
         earlier: The checkpoints that were unfinished when this one started.
         path: The checkpoint's directory under ``root``. With an object store, the files are first
             written to a local directory under ``writer.root``.
         name: This process's name among the writers.
+        root: The directory or URL that contains the checkpoints of all jobs.
+        writer: Writes and uploads the files.
+        unfinished: Provides the lock for the transitions of ``pending``, and the waits for them.
+        lineage: Drafts the manifest, and records it as the parent of the next checkpoint.
+        outage: Is reset on progress, so that threads which wait for the checkpoint keep waiting.
         announce: Receives the commit.
         event_log: Returns the ID of the event log, which fences the commit. See :func:`commit`.
     """
@@ -81,101 +85,121 @@ class SaveProcedure:
     announce: Callable[[CheckpointCommitted], None]
     event_log: Callable[[], str]
 
+    @property
+    def _disk_directory(self) -> Path:
+        """Where the files are written. It differs from ``path`` only with an object store."""
+        return self.writer.root / self.pending.directory
+
     def run(self) -> None:
-        """Store this process's share. The first writer then commits the checkpoint."""
+        """Store this process's share. The first writer then commits the checkpoint.
+
+        Raises:
+            SaveCancelled: If another thread has ended the checkpoint.
+            Superseded: If the run already has a later checkpoint.
+            CheckpointError: If the writers' reports or files are missing or inconsistent.
+            OSError: If the storage fails.
+        """
         self._wait(lambda: all(older.stage >= Stage.REPORTED for older in self.earlier))
         if self.name in self.pending.writers:
             self._store()
         self._advance(Stage.REPORTED)
 
-        path = self.path
-        first_writer, *other_writers = self.pending.writers
-        if self.name == first_writer:
-            if other_writers:
-                self._poll(lambda: list_reports(path).issuperset(other_writers))
-            # Each writer reports its checkpoints in order, so a report that is still missing for an
-            # earlier checkpoint will never arrive.
-            for older in self.earlier:
-                with self.unfinished.changing():
-                    older.expect_no_more_reports()
-            self._wait(lambda: all(older.has_ended for older in self.earlier))
+        if self.name == self.pending.writers[0]:
+            self._wait_for_reports()
+            self._wait_for_earlier_checkpoints()
             self._commit()
-        elif self.pending.awaits_commit and self._poll(lambda: has_manifest(path)):
+        elif self.pending.awaits_commit and self._poll(lambda: has_manifest(self.path)):
             self._record_commit()
 
-    def _store(self) -> None:
-        """Store this process's files and its report.
+    def _wait_for_reports(self) -> None:
+        """Wait until all other writers have reported or have stopped working."""
+        other_writers = self.pending.writers[1:]
+        if other_writers:
+            # The result is ignored, because a listing may be stale. `_commit` reads each report by
+            # name, and fails if one is missing.
+            self._poll(lambda: list_reports(self.path).issuperset(other_writers))
 
-        A retry continues where the previous attempt has failed.
-        """
+    def _wait_for_earlier_checkpoints(self) -> None:
+        """Keep the commits in order. This must follow :meth:`_wait_for_reports`."""
+        # Each writer reports its checkpoints in order, so a report that is still missing for an
+        # earlier checkpoint will never arrive.
+        for older in self.earlier:
+            with self.unfinished.changing():
+                older.expect_no_more_reports()
+        self._wait(lambda: all(older.has_ended for older in self.earlier))
+
+    def _store(self) -> None:
+        """Store this process's files and its report."""
         report = self._write()
-        if not self.pending.retries_errors:
+        if not self.pending.retries_errors:  # Only a retry could need the memory again.
             self.pending.release_shares()
 
         if (uploads := self.writer.uploads) is not None:
             if self.pending.spec.commits_locally:
                 self._commit_locally(report)
-            names = [
-                stored.file
-                for stored in report.files
-                if stored.file not in self.pending.progress.uploaded_files
-            ]
-            directory = self.writer.root / self.pending.directory
-            for name in uploads.send(directory, names, self._wait_for_cancellation):
-                self.pending.progress.uploaded_files.add(name)
-                self._count_progress_once(key=f"uploaded {name}")
+            self._upload(uploads, report)
         self._advance(Stage.STORED)
 
-        self._wait(lambda: self.pending.is_verified)
+        self._wait(lambda: not self.pending.awaits_verification)
         write_report(self.path, report)
         self._count_progress_once(key="reported")
 
     def _write(self) -> Report:
         """Write the files that are not on the disk yet, and return a report of all files."""
-
-        def on_piece(piece: str) -> None:
-            # The memory may change after a cancellation, so such a file must never get its final
-            # name.
-            if self.pending.has_ended:
-                raise SaveCancelled
-            self._count_progress_once(key=f"wrote {piece}")
-
-        directory = self.writer.root / self.pending.directory
-        self.pending.progress.files = {
+        progress = self.pending.progress
+        # Files of an earlier attempt may have been deleted, and must then be written again.
+        progress.files = {
             number: stored
-            for number, stored in self.pending.progress.files.items()
-            if exists(directory / stored.file)
-        }
-        shares = list(self.pending.shares)
-        files = {number: data for share in shares for number, data in share.files.items()}
-        self.pending.progress.assigned_files = list(files)
-        missing = {
-            number: data
-            for number, data in files.items()
-            if number not in self.pending.progress.files
+            for number, stored in progress.files.items()
+            if exists(self._disk_directory / stored.file)
         }
 
-        if shares:  # They are empty after `release_shares`.
-            written = self.writer.write(
-                self.pending.directory, missing, self.pending.progress.synced_pieces, on_piece
-            )
-            with closing(written):
-                for stored in written:
-                    self.pending.progress.files[stored.number] = stored
-                    self._count_progress_once(key=f"synced {stored.file}")
+        shares = self.pending.shares  # Read once, because a cancellation empties the attribute.
+        if shares:
+            self._write_missing_files(shares)
         finite = all(share.is_finite() for share in shares)
         return Report(
-            self.name,
-            tuple(self.pending.progress.files.values()),
-            finite,
-            self.pending.spec.fingerprint,
+            self.name, tuple(progress.files.values()), finite, self.pending.spec.fingerprint
         )
 
+    def _write_missing_files(self, shares: Sequence[Share]) -> None:
+        progress = self.pending.progress
+        files = {number: data for share in shares for number, data in share.files.items()}
+        progress.assigned_files = list(files)
+        missing = {number: data for number, data in files.items() if number not in progress.files}
+
+        written = self.writer.write(
+            self.pending.directory, missing, progress.synced_pieces, self._on_piece_written
+        )
+        with closing(written):
+            for stored in written:
+                progress.files[stored.number] = stored
+                self._count_progress_once(key=f"synced {stored.file}")
+
+    def _on_piece_written(self, piece: str) -> None:
+        """Count progress or abort the file. This runs on the writer's file threads."""
+        # The memory may change after a cancellation, so such a file must never get its final name.
+        if self.pending.has_ended:
+            raise SaveCancelled
+        self._count_progress_once(key=f"wrote {piece}")
+
+    def _upload(self, uploads: Uploads, report: Report) -> None:
+        """Upload the files that no earlier attempt has uploaded."""
+        uploaded = self.pending.progress.uploaded_files
+        names = [stored.file for stored in report.files if stored.file not in uploaded]
+        for name in uploads.send(self._disk_directory, names, self._wait_for_cancellation):
+            uploaded.add(name)
+            self._count_progress_once(key=f"uploaded {name}")
+
     def _commit_locally(self, report: Report) -> None:
-        """Make the files usable before their upload, once all writers on this machine are done."""
+        """Make the files on the disk usable before their upload.
+
+        The last writer to report commits them. If the writers use different disks, none sees all
+        reports, and only the object store gets a manifest.
+        """
         context = self.context
-        directory = self.writer.root / self.pending.directory
-        self._wait(lambda: self.pending.is_verified)
+        directory = self._disk_directory
+        self._wait(lambda: not self.pending.awaits_verification)
         write_report(directory, report)
         if not list_reports(directory).issuperset(self.pending.writers):
             return
@@ -191,6 +215,7 @@ class SaveProcedure:
         interval = _MIN_POLL_INTERVAL
         listed_at = time.monotonic()
         while True:
+            # This is read first, so that one check follows the end of the last writer's work.
             is_last_attempt = not self.pending.expects_reports
             if is_complete():
                 return True
@@ -205,7 +230,7 @@ class SaveProcedure:
     def _observe_other_writers(self) -> None:
         """Count the growth of other writers' files as progress, so that slowness is no outage."""
         for path in tuple(self.unfinished.recent_paths):
-            with suppress(OSError):
+            with suppress(OSError):  # A missing or unreadable directory shows no progress.
                 # Retries that keep failing must not count as progress.
                 highest = self.pending.progress.observe_directory(path.name, measure_progress(path))
                 self._count_progress_once(key=f"found {highest} in {path.name}")
@@ -246,7 +271,9 @@ class SaveProcedure:
             lambda name: self._count_progress_once(key=f"checked {name}"),
         )
         withdraw_if_incomplete(path, manifest)
-        if self.pending.has_ended:  # The commit was blocked, and later ones may have overtaken it.
+        # The watchdog ends a checkpoint whose commit hangs. Later checkpoints may have been
+        # committed since, so this one must be neither announced nor made the parent.
+        if self.pending.has_ended:
             raise SaveCancelled
 
         if self.writer.uploads is not None:
@@ -291,7 +318,11 @@ class SaveProcedure:
             self.pending.record_commit()
 
     def _count_progress_once(self, *, key: str) -> None:
-        """Count each ``key`` once, so that failing retries cannot extend a wait forever."""
+        """Record a completed storage operation, which ``key`` identifies across retries.
+
+        Every call shows the watchdog that this thread is not blocked. Only a new key resets the
+        outage timer, so that failing retries cannot extend a wait forever.
+        """
         self.pending.busy_since = time.monotonic()
         if self.pending.progress.record_operation(key):
             self.outage.reset()

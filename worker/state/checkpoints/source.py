@@ -21,15 +21,21 @@ _READ_BYTES = 16 * 1024 * 1024
 
 
 class CheckpointSource:
-    """Reads a checkpoint of restart mode.
+    """Reads a checkpoint of restart mode. It implements the protocol ``saved.PartSource``.
 
-    Files in an object store are downloaded when they are first needed.
+    Each rank has saved one *part*, which holds its tensor data followed by a description of its
+    state. The concatenated chunk files contain the parts in rank order. Files in an object store
+    are downloaded when they are first needed.
+
+    Attributes:
+        manifest: The checkpoint's metadata.
+        parts: The header of each part, in rank order.
 
     Raises:
         CheckpointError: If the manifest is damaged, or if the checkpoint was written in ring mode.
     """
 
-    max_copies = 1
+    max_copies = 1  # Unlike an in-memory snapshot, a checkpoint has no replicas to fall back on.
 
     def __init__(self, path: StoragePath) -> None:
         self._path = path
@@ -46,11 +52,20 @@ class CheckpointSource:
         self._starts = [0, *itertools.accumulate(part.size for part in self.parts)]
 
     def read(self, rank: int, offset: int, size: int, copy: int) -> Buffer:  # noqa: ARG002
-        """Return a byte range of a rank's part.
+        """Return a byte range of a rank's part. The caller must verify its checksum.
 
-        Raises ``CheckpointError`` if a file is missing or truncated.
+        Args:
+            rank: The rank that saved the part.
+            offset: The start of the range within the part.
+            size: The length of the range, which must not extend beyond the part.
+            copy: The replica to read. It is ignored, because there is only one.
+
+        Raises:
+            CheckpointError: If a file is missing or truncated.
         """
         data = np.empty(size, np.uint8)
+        # Adjacent tensors are usually read next, so their whole chunk is downloaded. A description
+        # is small and may be all that is needed of a part, so only its range is requested.
         has_tensors = offset < self.parts[rank].description_offset
         read = functools.partial(self._data.read_unverified, download=has_tensors)
         start = self._starts[rank] + offset

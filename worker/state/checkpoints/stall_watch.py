@@ -15,16 +15,23 @@ from .committer import Committer
 class WriteStatus(enum.Enum):
     """The result of :meth:`StallWatch.poll`, which is the same on all ranks."""
 
-    IDLE = enum.auto()
-    WRITING = enum.auto()
-    TIMED_OUT = enum.auto()
+    IDLE = enum.auto()  # No rank is writing.
+    WRITING = enum.auto()  # A rank is writing, and the ranks should keep waiting.
+    TIMED_OUT = enum.auto()  # A rank is writing, but the ranks should stop waiting.
 
 
 class StallWatch:
-    """Times the checkpoint queue of one rank.
+    """Decides when the ranks stop waiting for checkpoints that are written in the background.
+
+    It uses two timers. The *age* is the time since a checkpoint was last started or concluded,
+    which means that all ranks finished writing it. The *idle time* is the time since the storage
+    last made progress. It is kept in ``committer.outage``, which the writing threads also reset.
 
     After a wait has timed out, the storage is *stalled*, and training does not wait for the same
     operation again. The stall ends when a checkpoint is concluded or a wait succeeds.
+
+    The training threads of all ranks must call the same methods in the same order. Only
+    :meth:`poll` communicates, but its result depends on the stall, on which the ranks must agree.
     """
 
     def __init__(self, group: Group, committer: Committer) -> None:
@@ -35,7 +42,11 @@ class StallWatch:
         self._has_stalled = False
 
     def checkpoint_starts(self, *, is_writing: bool) -> None:
-        """Restart the timers, except that an earlier write that has stalled keeps its idle time."""
+        """Restart the timers before a checkpoint is queued.
+
+        If this rank ``is_writing`` an earlier checkpoint that has stalled, the idle time continues.
+        Each new checkpoint would otherwise postpone the detection of an outage.
+        """
         self._queue_advanced_at = time.monotonic()
         if not (self._has_stalled and is_writing):
             self._committer.outage.reset()
@@ -51,13 +62,20 @@ class StallWatch:
         self._has_stalled = False
 
     def poll(self, policy: Wait, *, is_writing: bool) -> WriteStatus:
-        """Compare the progress of the waiting ranks, and record a stall. This is collective."""
+        """Compare the progress of the waiting ranks, and record a stall. This is collective.
+
+        Args:
+            policy: ``BRIEFLY`` limits the age, and ``UNTIL_STALLED`` limits the idle time.
+                ``THROUGH_OUTAGE`` allows a longer idle time, and waits even after a stall.
+            is_writing: Whether this rank is still writing or committing a checkpoint.
+        """
         now = time.monotonic()
         idle = now - self._committer.outage.progress_at
         if policy is Wait.THROUGH_OUTAGE:
             idle -= self._committer.outage.upload_allowance()
 
-        # The negation lets the same all-reduce compute the minimum of the idle times.
+        # Progress on any rank shows that the storage works, so the shortest idle time counts. The
+        # negation lets the same all-reduce compute that minimum.
         local = [is_writing, now - self._queue_advanced_at, -idle]
         is_any_writing, age, negated_idle = self._group.maximum(local)
         if not is_any_writing:

@@ -15,10 +15,21 @@ from .pending import PendingCheckpoint
 class UnfinishedCheckpoints:
     """The checkpoints of one process that have not ended, and the lock for their transitions.
 
+    One condition variable covers all checkpoints, because a thread may wait for several of them.
+    A ``PendingCheckpoint`` has no lock, so each of its transitions must run in :meth:`changing`::
+
+        with unfinished.changing():
+            pending.mark_verified()
+
+    Any thread may call the methods. The training thread also takes the lock, so never access the
+    storage while holding it.
+
     Attributes:
-        checkpoints: The checkpoints, oldest first. The tuple may be read without the lock.
-        recent_paths: The directories in which the progress of other writers counts. There are two,
-            because a slower writer may still work on the checkpoint that precedes the final one.
+        checkpoints: The checkpoints, oldest first. The tuple is replaced on each change, so it may
+            be read without the lock.
+        recent_paths: The directories of the last two checkpoints, even if they have ended here. A
+            process that waits for slower writers watches both for growth, because those writers may
+            be one checkpoint behind. Without the lock, copy it with ``tuple()`` before iterating.
     """
 
     def __init__(self) -> None:
@@ -30,16 +41,26 @@ class UnfinishedCheckpoints:
     def changing(self) -> Iterator[None]:
         """Hold the reentrant lock for a transition, and then wake the waiting threads."""
         with self._state_changed:
-            yield
-            self._state_changed.notify_all()
+            try:
+                yield
+            finally:
+                self._state_changed.notify_all()
 
     def wait_for(self, condition: Callable[[], bool], timeout: float | None) -> bool:
-        """Wait for a condition on the pending checkpoints, and return False after the timeout."""
+        """Wait for a condition on the pending checkpoints, and return False after the timeout.
+
+        Args:
+            condition: Runs with the lock held, initially and after each :meth:`changing` block.
+            timeout: The limit in seconds, or None to wait indefinitely.
+        """
         with self._state_changed:
             return self._state_changed.wait_for(condition, timeout)
 
     def add(self, pending: PendingCheckpoint, path: StoragePath) -> Sequence[PendingCheckpoint]:
-        """Append a checkpoint that is saved to ``path``, and return the earlier ones."""
+        """Append a checkpoint that is saved to ``path``, and return the earlier ones.
+
+        This wakes no thread, because threads wait only for the progress of existing checkpoints.
+        """
         with self._state_changed:
             earlier = self.checkpoints
             self.checkpoints = (*earlier, pending)
@@ -47,7 +68,7 @@ class UnfinishedCheckpoints:
         return earlier
 
     def end(self, pending: PendingCheckpoint) -> None:
-        """Remove a checkpoint, and release its snapshot's memory."""
+        """End and remove a checkpoint, which releases its snapshot's memory. This is idempotent."""
         with self.changing():
             pending.end()
             self.checkpoints = tuple(other for other in self.checkpoints if other is not pending)

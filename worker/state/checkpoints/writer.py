@@ -101,13 +101,19 @@ class Writer:
     ) -> Generator[StoredFile, None, None]:
         """Write files of a checkpoint, and yield each one when it is durable.
 
+        Nothing happens until the generator is iterated. Exhaust or close it to join its threads.
+        With an object store, this also deletes the oldest local copies beyond ``keep``.
+
         Args:
             name: The name of the checkpoint's directory.
             files: The data of each file, by number.
             synced: Records the progress within each chunk, from which a retry with the same
                 dictionary continues.
-            on_piece: Receives a name for each piece of a file that has been written. An exception
-                discards the file.
+            on_piece: Receives a name for each piece of a file that has been written. It is called
+                concurrently on the file threads, and an exception aborts the write.
+
+        Raises:
+            OSError: If a file cannot be written. The files that were yielded remain valid.
         """
         directory = self.root / name
         if self.uploads is None:
@@ -130,6 +136,7 @@ class Writer:
                 data,
                 synced.setdefault(number, []),
                 lambda size: on_piece(f"{path.name}:{size}"),
+                # An upload reads the file again, so it benefits from the page cache.
                 direct=self.uploads is None,
             )
             return StoredFile(number, file_size(len(data)), digest, self._worker)
@@ -137,9 +144,10 @@ class Writer:
         yield from map_concurrently(list(files), write_file, self._threads)
 
     def can_write_chunk(self) -> bool:
-        """Return whether the disk stores as much new data as a writer syncs at a time.
+        """Probe the disk with a temporary file, and return whether the write has succeeded.
 
-        This blocks during an outage.
+        The probe syncs as much incompressible data as a real write does at a time, so it is equally
+        slow on a slow disk. It has no timeout, and blocks during an outage.
         """
         try:
             with tempfile.TemporaryFile(dir=self.root, prefix=".probe-") as file:
@@ -156,7 +164,8 @@ def flat_files(
 ) -> dict[int, memoryview]:
     """Return the data of some files of a checkpoint of ring mode.
 
-    The snapshot must contain those chunks.
+    ``snapshot.memory`` holds the range of the serialized state that starts at ``snapshot.offset``,
+    and must cover the chunks in ``numbers``. The returned chunks are views of that memory.
     """
     files = {}
     for number in numbers:
@@ -184,7 +193,7 @@ class Uploads:
         self._threads = threads
         self._job_directory = ObjectPath.at(address) / job
         self._max_bytes_per_second = limit
-        self._lock = threading.Lock()
+        self._lock = threading.Lock()  # Guards `_next_upload_at`.
         self._next_upload_at = 0.0  # The earliest time at which the next upload may start.
 
     def send(
@@ -227,7 +236,8 @@ def map_concurrently(
 ) -> Generator[R, None, None]:
     """Apply ``work`` to the items on several threads and yield the results as they complete.
 
-    The first error is raised, and the items that have not been started are skipped.
+    The first error is raised, and the items that have not been started are skipped. Closing the
+    generator also skips them. In both cases, it first waits for the calls that are running.
     """
     remaining = deque(items)
     results = queue.SimpleQueue[R | BaseException]()

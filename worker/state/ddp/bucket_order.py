@@ -73,6 +73,13 @@ class BucketOrders:
 
     :meth:`rebuild_buckets`, :meth:`rebuild_or_postpone` and :meth:`restore` are collective.
 
+    To save, call one of the first two and then :meth:`read`. To resume, pass that result to
+    :meth:`restore` before the first forward pass.
+
+    The orders are accessed through private APIs of torch. If reading or rebuilding them fails, this
+    class warns once and then behaves as if there were no DDP models, since only rounding is
+    affected.
+
     Args:
         items: The objects that were passed to ``State``. Models are looked up on each call, so they
             may be replaced.
@@ -83,9 +90,9 @@ class BucketOrders:
         self._items = items
         self._report = report
         # The orders of the models that have rebuilt their buckets, which never change again.
-        self._final: weakref.WeakKeyDictionary[nn.Module, str] = weakref.WeakKeyDictionary()
+        self._final_orders: weakref.WeakKeyDictionary[nn.Module, str] = weakref.WeakKeyDictionary()
         # The models for which a snapshot has already been postponed.
-        self._awaited: weakref.WeakSet[nn.Module] = weakref.WeakSet()
+        self._postponed_for: weakref.WeakSet[nn.Module] = weakref.WeakSet()
         self._is_available = True
 
     def use(self, items: Items) -> None:
@@ -99,7 +106,7 @@ class BucketOrders:
         """
         try:
             for model in self._models().values():
-                if model not in self._final:
+                if model not in self._final_orders:
                     bucket_views.rebuild(model)
         except (AttributeError, KeyError) as error:
             self._disable(error)
@@ -116,8 +123,8 @@ class BucketOrders:
             self.rebuild_buckets()
             orders = self._orders()
         halfway = [model for model, order in orders.values() if order is _NoOrder.HALFWAY]
-        postpones = any(model not in self._awaited for model in halfway)
-        self._awaited.update(halfway)
+        postpones = any(model not in self._postponed_for for model in halfway)
+        self._postponed_for.update(halfway)
         return postpones
 
     def read(self) -> dict[str, SavedBuckets]:
@@ -132,10 +139,9 @@ class BucketOrders:
 
         Args:
             saved: The result of :meth:`read`.
-            early: True when a resume enters an enclosing loop, in which case it calls this method
-                again in the innermost loop. An early call handles only the models with
-                ``gradient_as_bucket_view``, so that their saved gradients can be loaded directly
-                into the buckets.
+            early: Whether this is a preliminary call, which a regular call must follow. It handles
+                only the models with ``gradient_as_bucket_view``, so that their saved gradients can
+                be loaded directly into the buckets. It leaves warnings to the regular call.
         """
         for path, (model, order) in self._orders().items():
             if early and not model.gradient_as_bucket_view:
@@ -144,18 +150,23 @@ class BucketOrders:
                 continue
             configuration, stored_order = saved[path]
             wanted = _decode(stored_order)
-            if wanted in (_NoOrder.INITIAL, order):
-                continue
+            if wanted is _NoOrder.INITIAL or wanted == order:
+                continue  # There is no order to restore, or the model already has it.
             if configuration != torch_internals.bucket_configuration(model):
-                continue
+                continue  # The saved order does not apply to these buckets.
 
-            if isinstance(wanted, str) and bucket_views.set_order(model, wanted):
-                self._final[model] = wanted
-            elif not early:
+            if not self._set_order(model, wanted) and not early:
                 self._report(
                     f"warning: the gradient buckets of {path} cannot be restored, so rounding may "
                     "differ"
                 )
+
+    def _set_order(self, model: DistributedDataParallel, order: _Order) -> bool:
+        """Rebuild a model's buckets in a saved order, and return whether that was possible."""
+        if isinstance(order, _NoOrder) or not bucket_views.set_order(model, order):
+            return False
+        self._final_orders[model] = order
+        return True
 
     def _models(self) -> dict[str, DistributedDataParallel]:
         return ddp_models(self._items) if self._is_available else {}
@@ -176,11 +187,12 @@ class BucketOrders:
             return {}
 
     def _order(self, model: DistributedDataParallel) -> _Order:
-        if model in self._final:
-            return self._final[model]
+        """Return a model's current order, and cache it once it is final."""
+        if model in self._final_orders:
+            return self._final_orders[model]
         order = torch_internals.bucket_order(model)
-        if order:
-            self._final[model] = order
+        if order:  # It is empty until DDP has rebuilt the buckets.
+            self._final_orders[model] = order
             return order
         if torch_internals.has_traced_static_graph(model):
             return _NoOrder.HALFWAY

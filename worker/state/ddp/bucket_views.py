@@ -22,7 +22,8 @@ def set_order(model: DistributedDataParallel, order: str) -> bool:
     """Rebuild the buckets in a saved order, and return whether that has succeeded.
 
     Parameters without a gradient receive views of the new buckets, into which the saved gradients
-    can be restored.
+    can be restored. This function does not communicate, and ``order`` is a result of
+    ``torch_internals.bucket_order``.
     """
     parameters = _parameters_with_views(model)
     with _requesting_views(parameter for parameter in parameters if parameter.grad is None):
@@ -34,17 +35,19 @@ def rebuild(model: DistributedDataParallel) -> None:
 
     DDP does so in a forward pass, usually after ``zero_grad()``. At the end of a step, the
     gradients would keep the old buckets allocated in addition to the new ones, so they are moved to
-    the host meanwhile.
+    the host meanwhile. Their values are preserved, but ``parameter.grad`` becomes a new object.
     """
     offloaded = {
         parameter: _OffloadedView(parameter.grad)
         for parameter in _parameters_with_views(model)
         if parameter.grad is not None and _is_part_of_buffer(parameter.grad)
     }
-    with _requesting_views(offloaded):
-        torch_internals.rebuild_buckets(model)
-    for parameter, view in offloaded.items():
-        view.restore(parameter)
+    try:
+        with _requesting_views(offloaded):
+            torch_internals.rebuild_buckets(model)
+    finally:  # Training continues without the rebuild if torch lacks the private API.
+        for parameter, view in offloaded.items():
+            view.restore(parameter)
 
 
 class _OffloadedView:
@@ -56,6 +59,7 @@ class _OffloadedView:
         self._location = grad.shape, grad.stride(), grad.storage_offset()
 
     def restore(self, parameter: torch.Tensor) -> None:
+        """Give the parameter its gradient back, after :func:`_requesting_views` has exited."""
         if parameter.grad is not None:  # DDP has assigned a view of a new bucket.
             parameter.grad.copy_(self._values)
         elif (storage := self._storage()) is not None:  # DDP has kept its buckets.
@@ -66,6 +70,8 @@ class _OffloadedView:
 
 
 def _parameters_with_views(model: DistributedDataParallel) -> list[torch.Tensor]:
+    """Return the parameters whose gradients a rebuild would move to new buckets."""
+    # DDP never rebuilds with `find_unused_parameters`, unless the graph is static.
     rebuilds = model.static_graph or not model.find_unused_parameters
     if not (rebuilds and model.gradient_as_bucket_view):
         return []
@@ -77,13 +83,18 @@ def _parameters_with_views(model: DistributedDataParallel) -> list[torch.Tensor]
 
 
 def _is_part_of_buffer(grad: torch.Tensor) -> bool:
+    """Return whether a gradient keeps a larger allocation alive, such as a bucket."""
+    # A tensor subclass may have no accessible storage, so the exact type is required.
     is_view = type(grad) is torch.Tensor and torch_internals.is_view(grad)
     return is_view and grad.untyped_storage().nbytes() > grad.nbytes
 
 
 @contextmanager
 def _requesting_views(parameters: Iterable[torch.Tensor]) -> Iterator[None]:
-    """Discard the parameters' gradients, so that the enclosed rebuild replaces them with views."""
+    """Discard the parameters' gradients, so that the enclosed rebuild replaces them with views.
+
+    On exit, each gradient is a view of a new bucket, or None if DDP has not replaced it.
+    """
     # DDP replaces only existing gradients. An expanded scalar serves as one, and needs almost no
     # memory.
     placeholders = {

@@ -3,6 +3,10 @@
 The sum is computed with torch's collectives or on reduction servers. The results are bitwise
 identical, so servers can join and leave at any time. The hook is slower than DDP's own all-reduce
 and rounds differently, so it is registered only on request.
+
+A *reduction server* is a separate process that receives a bucket from all ranks and returns the
+sum. Without servers, an all-to-all gives rank i the i-th slice of every rank's bucket. Rank i adds
+those slices in rank order, and an all-gather distributes the sums.
 """
 
 # No `from __future__ import annotations`: DDP checks the hook's annotations by identity.
@@ -37,6 +41,7 @@ class _Reduction:
         slices: This rank's slice of every rank's bucket, with the shape (world size, n), during the
             all-to-all. It is None during the all-gather, which frees its memory.
         work: The collective in progress, which is first the all-to-all and then the all-gather.
+        result: The future that the hook has returned to DDP for this bucket.
     """
 
     bucket: torch.Tensor
@@ -62,6 +67,8 @@ class HookState:
     Attributes:
         compress: Whether fp32 gradients are sent and added in bf16.
         gradient_bytes: The size of the gradients as they are sent.
+        on_cpu: Whether all trained parameters are on the CPU.
+        servers: The connections to the reduction servers, or None to use only collectives.
         reductions: The buckets of the current backward pass that collectives are reducing.
         on_servers: The buckets of the current backward pass that servers are adding.
         keep_alive_work: The latest collectives. If a gloo thread held the last reference to one, it
@@ -90,7 +97,16 @@ class HookState:
 
 
 class OrderedHooks:
-    """Registers the hook on the DDP models of a ``State``, if the options of the run need it."""
+    """Registers the hook on the DDP models of a ``State``, if the options of the run need it.
+
+    All ranks must make the same calls, and only between backward passes, because the hooks read
+    their states without a lock. DDP cannot remove a hook once it is registered.
+
+    Args:
+        method: The value of ``--reduction``. Only "servers" requires the hook. With "auto", a model
+            may use servers only if it has the hook because of ``compress``.
+        compress: Whether fp32 gradients are sent and added in bf16, which requires the hook.
+    """
 
     def __init__(self, method: ReductionMethod, *, compress: bool) -> None:
         self._method = method
@@ -169,6 +185,8 @@ def ordered_all_reduce(
     Each call starts the reduction of one bucket and advances that of the previous one, so both
     overlap with the backward pass. All collectives are issued from this function and never from a
     callback, so their order is the same on all ranks.
+
+    The call for the last bucket blocks until all buckets are reduced, and completes their futures.
     """
     if bucket.index() == 0:  # An exception may have interrupted the previous backward pass.
         state.reductions.clear()
@@ -188,6 +206,7 @@ def ordered_all_reduce(
             _start_collectives(state, flat, values, result)
 
     if bucket.is_last():
+        # The servers are first, because their failure starts additional collectives.
         _finish_on_servers(state)
         _finish_collectives(state)
     return result
@@ -199,6 +218,7 @@ def _finish_on_servers(state: HookState) -> None:
         return
     state.servers.finish([pending.sum for pending in state.on_servers])
     for pending in state.on_servers:
+        # `finish` makes the ranks agree on failed servers, so all ranks take the same branch.
         if pending.sum.missing:
             values = pending.sum.values.to(pending.bucket.device)
             _start_collectives(state, pending.bucket, values, pending.result)
@@ -231,6 +251,7 @@ def _start_collectives(
 
 
 def _finish_collectives(state: HookState) -> None:
+    """Wait for all reductions, copy the sums into DDP's buckets, and complete their futures."""
     reductions = state.reductions
     if not reductions:
         return

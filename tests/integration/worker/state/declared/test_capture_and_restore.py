@@ -161,6 +161,19 @@ def test_gradients_remain_bucket_views_through_a_rebuild_and_a_restore() -> None
         dist.destroy_process_group()
 
 
+def test_gradients_survive_a_failed_bucket_rebuild(monkeypatch: pytest.MonkeyPatch) -> None:
+    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+    try:
+        model = nn.parallel.DistributedDataParallel(nn.Linear(2, 1), gradient_as_bucket_view=True)
+        model(torch.tensor([2.0, 3.0])).backward()
+        monkeypatch.delattr("reknit._compat.torch_internals.rebuild_buckets")
+        with pytest.raises(AttributeError):
+            bucket_views.rebuild(model)
+        assert model.module.weight.grad.tolist() == [[2.0, 3.0]]
+    finally:
+        dist.destroy_process_group()
+
+
 def test_zero_grad_frees_saved_and_restored_gradients_without_garbage_collection() -> None:
     source, target = flattened_items(1), flattened_items(1)
     source["model"](torch.ones(3)).sum().backward()
