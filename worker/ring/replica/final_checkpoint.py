@@ -199,7 +199,7 @@ class FinalCheckpoint:
             remaining, self._previous_seconds, now - earlier.start_time
         )
         # A checkpoint with an evaluation may be the one that `--keep-best` has to keep.
-        if timeout is None or earlier.manifest.evaluation:
+        if timeout is None or earlier.manifest_fields.evaluation:
             return math.inf
         return now + timeout
 
