@@ -31,7 +31,7 @@ spec:
       securityContext: { runAsNonRoot: true, runAsUser: 10001, fsGroup: 10001, fsGroupChangePolicy: OnRootMismatch }
       containers:
         - name: node
-          image: reknit:0.3
+          image: reknit:0.4
           command: ["reknit"]
           args:
             - run
