@@ -19,6 +19,8 @@ import numpy as np
 import torch
 import xxhash
 
+from . import tensor_bytes
+
 UNREADABLE = 0
 """The digest of a value whose content cannot be read. No other value has this digest."""
 
@@ -129,10 +131,10 @@ def _hash_tensor(hasher: xxhash.xxh3_64, tensor: torch.Tensor) -> None:
     plain = tensor.detach()
     if plain.layout is not torch.strided:
         plain = plain.to_dense()
-    plain = plain.resolve_conj().resolve_neg().cpu().contiguous()
+    plain = plain.cpu()
     _hash_header(hasher, "tensor", plain.dtype, tuple(plain.shape))
     if plain.numel():
-        hasher.update(plain.view(-1).view(torch.uint8).numpy().data)
+        hasher.update(tensor_bytes.on_device(plain, 0, plain.nbytes).numpy().data)
 
 
 def _separate_digest(value: Any, depth: int) -> int:

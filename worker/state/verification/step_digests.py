@@ -12,7 +12,9 @@ so a change of either traversal would make a resume from an existing checkpoint 
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Iterator, Mapping
+import enum
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any
 
 import numpy as np
 import torch
@@ -63,19 +65,26 @@ def of_batch(batch: object) -> int:
     Lists and tuples are equivalent. A dataclass contributes only its tensors and arrays, because
     its other fields may be metadata such as the loading time.
     """
-    return of_value(list(_flatten(batch, depth=0)))
+    return _batch_digest(batch, depth=0)
 
 
 def of_value(value: object) -> int:
     """Return a digest of the dense tensors, arrays, numbers and strings in a value.
 
     Other objects, keys, container boundaries, shapes and dtypes are ignored. A DTensor contributes
-    this rank's shard. The values of a mapping are ordered by ``str(key)``, so that order must be
-    the same in every process.
+    this rank's shard. The insertion order of a mapping does not matter.
     """
+    return _value_digest(value, depth=0)
+
+
+def _batch_digest(batch: object, depth: int) -> int:
+    return of_value(list(_flatten(batch, depth)))
+
+
+def _value_digest(value: object, depth: int) -> int:
     hasher = xxhash.xxh3_64()
     tensors: list[torch.Tensor] = []
-    _update(hasher, tensors, value, depth=0)
+    _update(hasher, tensors, value, depth)
     hasher.update(np.array(checksums(tensors), np.uint64).data)
     return hasher.intdigest()
 
@@ -84,16 +93,37 @@ def _learning_rates(optimizer: torch.optim.Optimizer) -> list[object]:
     return [group.get("lr") for group in optimizer.param_groups]
 
 
+def _ordered_entries(
+    mapping: Mapping[Any, object], digest: Callable[[object, int], int], depth: int
+) -> list[tuple[object, object]]:
+    """Return the keys and values of a mapping in an order that is the same in every process.
+
+    The insertion order may derive from a set, and the string of an arbitrary key may contain its
+    address. Entries with such keys therefore become ``(None, digest)``, ordered by their digests.
+    """
+    plain_keys = sorted(filter(_is_plain_key, mapping), key=str)
+    entries: list[tuple[object, object]] = [(key, mapping[key]) for key in plain_keys]
+    digests = [digest(mapping[key], depth) for key in mapping if not _is_plain_key(key)]
+    entries.extend((None, value) for value in sorted(digests))
+    return entries
+
+
+def _is_plain_key(key: object) -> bool:
+    if isinstance(key, tuple):
+        return all(map(_is_plain_key, key))
+    return isinstance(key, str | bytes | int | float | enum.Enum | np.generic | None)
+
+
 def _flatten(value: object, depth: int) -> Iterator[object]:
     """Yield leaves and delimiters: ``{"x": [1]}`` yields ``"{", "x", "[", 1, "]", "}"``."""
     if depth > _MAX_NESTING:
         return
     if isinstance(value, Mapping):
         yield "{"
-        for key in sorted(value, key=str):
+        for key, element in _ordered_entries(value, _batch_digest, depth + 1):
             if isinstance(key, str):  # Any other key may be the identity of an object.
                 yield key
-            yield from _flatten(value[key], depth + 1)
+            yield from _flatten(element, depth + 1)
         yield "}"
     elif isinstance(value, list | tuple):
         yield "["
@@ -127,9 +157,8 @@ def _update(hasher: xxhash.xxh3_64, tensors: list[torch.Tensor], value: object, 
     elif depth >= _MAX_NESTING:
         return
     elif isinstance(value, Mapping):
-        # The order of a dict that was built from a set of strings differs between processes.
-        for key in sorted(value, key=str):
-            _update(hasher, tensors, value[key], depth + 1)
+        for _, element in _ordered_entries(value, _value_digest, depth + 1):
+            _update(hasher, tensors, element, depth + 1)
     elif isinstance(value, list | tuple):
         for element in value:
             _update(hasher, tensors, element, depth + 1)

@@ -187,6 +187,12 @@ def test_plain_tensor_has_the_same_digest_as_a_subclass(dtype: torch.dtype) -> N
         )
 
 
+def test_stride_of_a_single_element_does_not_affect_the_digest() -> None:
+    column = torch.ones(1, 3, dtype=torch.float16)[:, 1]
+    expected = content_digest.digest(torch.ones(1, dtype=torch.float16))
+    assert content_digest.digest(column) == expected != content_digest.UNREADABLE
+
+
 def test_opaque_values_have_no_digest() -> None:
     assert content_digest.digest([1, iter([])]) == 0
     assert content_digest.digest({"f": print}) == 0

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+from collections.abc import Callable
 
 import pytest
 import torch
@@ -10,7 +11,7 @@ import torch
 from reknit._utils import msgpack_codec
 from reknit._utils.errors import ReknitError
 from reknit.worker.state.snapshots.parts import StepDigests
-from reknit.worker.state.verification.step_digests import of_batch
+from reknit.worker.state.verification.step_digests import of_batch, of_value
 
 
 @dataclasses.dataclass
@@ -33,3 +34,13 @@ def test_values_that_depend_on_the_process_are_ignored() -> None:
 def test_record_with_the_earlier_batch_digest_is_rejected() -> None:
     with pytest.raises(ReknitError):
         msgpack_codec.decode(msgpack_codec.encode([0] * 7), StepDigests | None)
+
+
+@pytest.mark.parametrize("digest", [of_batch, of_value])
+def test_addresses_of_keys_are_ignored(digest: Callable[[object], int]) -> None:
+    a, b = object(), object()
+    ones = torch.ones(2)
+    assert digest({a: ones, b: -ones}) == digest({a: -ones, b: ones})
+    assert digest({(0, a): 1, (0, b): 2}) == digest({(0, b): 1, (0, a): 2})
+    assert digest({a: ones, b: -ones}) != digest({a: ones, b: ones})
+    assert digest({(0, "x"): 1, (1, "x"): 2}) != digest({(0, "x"): 2, (1, "x"): 1})
