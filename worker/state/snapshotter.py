@@ -190,15 +190,15 @@ class RankSnapshotter:
             fits = self._memory.prepare(part.size, leaving=leaving)
             self.intervals = dataclasses.replace(self.intervals, in_memory=fits)
 
-        if not self.intervals.in_memory and not checkpoint:
+        if self.intervals.in_memory:
+            written = self._write_to_shared_memory(contents)
+        elif checkpoint:
+            written = self._write_to_private_memory(contents)
+        else:
             # Nothing can be stored, but the schedule advances because the state has been read.
             self._record_snapshot(part, start_time)
             return
 
-        if self.intervals.in_memory:
-            written = self._write_to_shared_memory(contents)
-        else:
-            written = self._write_to_private_memory(contents)
         self._record_snapshot(part, start_time)
         if checkpoint:
             self._checkpoints.start([written], evaluation=evaluation)
