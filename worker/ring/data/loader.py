@@ -213,7 +213,7 @@ def batches_of_loader(
         sampler_order = SamplerOrder(loader, samples, seed)
         if sampler_order.is_infinite and steps is None:
             raise UsageError(
-                f"{type(sampler).__name__} is infinite",
+                f"{sampler_order.sampler_name} is infinite",
                 hint="specify the length of the run: ring.steps(loader, steps=…)",
             )
         schedule = CountedSchedule(
@@ -246,4 +246,5 @@ def _has_default_batching(loader: DataLoader[Any]) -> bool:
 def _is_permutation(sampler: Any, samples: int) -> bool:
     if type(sampler) not in (SequentialSampler, RandomSampler):
         return False
-    return len(sampler) == samples and not getattr(sampler, "replacement", False)
+    covers_dataset = len(sampler) == len(sampler.data_source) == samples
+    return covers_dataset and not getattr(sampler, "replacement", False)

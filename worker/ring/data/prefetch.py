@@ -214,8 +214,14 @@ class LoaderFetch:
         Raises:
             StopIteration: If there is currently no micro-batch to prefetch.
         """
-        turn = self._requests_sent
+        request = self._claim_request(turn=self._requests_sent)
+        if request is None:
+            raise StopIteration  # The DataLoader does not advance to its next process.
         self._requests_sent += 1
+        return request
+
+    def _claim_request(self, turn: int) -> BatchRequest | None:
+        """Choose the request with the number ``turn``, and mark its key as requested."""
         expected = self._upcoming_keys(self._current_key) if self._loader.num_workers else ()
 
         has_pending = False
@@ -230,7 +236,7 @@ class LoaderFetch:
 
         if has_pending:
             return BatchRequest(_PLACEHOLDER)  # The pending requests belong to other processes.
-        raise StopIteration
+        return None
 
     def _may_send(self, key: BatchKey, turn: int) -> bool:
         """Return whether the process that receives request number ``turn`` may fetch ``key``."""

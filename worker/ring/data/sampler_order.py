@@ -264,7 +264,7 @@ class SamplerOrder:
         batches = self._run_sampler(0, check_ranks=True)
         if not batches:
             raise UsageError(
-                f"{type(self._sampling.sampler).__name__} yields no samples",
+                f"{self.sampler_name} yields no samples",
                 hint="check the length of the sampler and drop_last",
             )
 
@@ -272,6 +272,11 @@ class SamplerOrder:
         self.batch_size = self._sampling.batch_size or max(map(len, batches))
         # `draw` replaces this cache instead of modifying it, because other threads read it.
         self._order_by_epoch = {0: _summarize_order(batches)}
+
+    @property
+    def sampler_name(self) -> str:
+        """The class name of the sampler or batch sampler that determines the order."""
+        return type(self._sampling.sampler).__name__
 
     @property
     def is_infinite(self) -> bool:
@@ -297,8 +302,7 @@ class SamplerOrder:
                 batches = rebatch(batches, self.count)
             except ValueError as error:
                 raise UnsupportedInRingMode(
-                    f"{type(self._sampling.sampler).__name__} yields too few samples in this "
-                    f"epoch: {error}",
+                    f"{self.sampler_name} yields too few samples in this epoch: {error}",
                     hint="all epochs of a run must have the same number of steps",
                 ) from error
 

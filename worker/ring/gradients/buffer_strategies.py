@@ -221,12 +221,14 @@ class MeanOfWriters(Strategy):
         the slots that wrote them.
         """
         total, writers = views
+        if changed and self.needs_declaration:
+            if previous is None or not _is_equal_with_nans(current, previous):
+                raise UndeclaredBufferError(self.name)
+            changed = False  # A constant NaN compares as unequal to itself.
         if not changed:
             total.zero_()
             writers.zero_()
             return
-        if self.needs_declaration:
-            raise UndeclaredBufferError(self.name)
         if _has_inexact_integers(current):
             raise UnsupportedInRingMode(
                 f"{self.name} contains integers of more than 50 bits, which cannot be averaged "
@@ -360,6 +362,10 @@ def _is_rewritten_entirely(
     a statistic from a memory bank in which one slot overwrites all populated rows.
     """
     return bool(previous.any()) and bool((changed | (current == 0)).all())
+
+
+def _is_equal_with_nans(left: torch.Tensor, right: torch.Tensor) -> bool:
+    return bool(((left == right) | (left.isnan() & right.isnan())).all())
 
 
 def _has_inexact_integers(tensor: torch.Tensor) -> bool:

@@ -225,19 +225,22 @@ class FlatPacker:
         self.parameters_in_model_order = [parameter for _, parameter in trained]
         # Backward reaches the last layers first, so in this order the first chunks are complete
         # early.
-        self._in_buffer_order = trained[::-1]
-        layout = GradientLayout([p for _, p in self._in_buffer_order], self._gradient_dtype)
+        in_buffer_order = trained[::-1]
+        layout = GradientLayout([p for _, p in in_buffer_order], self._gradient_dtype)
         self.gradient_layout = layout
         self._trailer = _Trailer(self.buffers, len(self.parameters_in_model_order), layout.nbytes)
 
         sections = [*layout.sections, *self._trailer.sections]
         specs = [
-            TensorSpec(name, dtype_name(p.dtype), tuple(p.shape))
-            for name, p in self._in_buffer_order
+            TensorSpec(name, dtype_name(p.dtype), tuple(p.shape)) for name, p in in_buffer_order
         ]
         specs += [entry.spec for entry in self.buffers.entries]
         nonempty = tuple(section for section in sections if section.end > section.start)
         self.shape = Shape(nonempty, flat_layout.pack_schema(specs))
+
+    def _rebuild_if_buffers_changed(self) -> None:
+        if self.buffers.version != self._buffers_version:
+            self._build_layout(self._trained)
 
     def update_layout(self) -> bool:
         """Update the layout after a micro-batch's backward pass, and return whether it changed."""
@@ -325,7 +328,7 @@ class FlatPacker:
 
     def name_of(self, position: int) -> str:
         """Return the name of the parameter at the given position in the flat buffer layout."""
-        name, _ = self._in_buffer_order[position]
+        name, _ = self._trained[::-1][position]
         return name
 
     def has_gradients(self) -> list[bool]:
@@ -416,8 +419,7 @@ class FlatPacker:
             accumulator=accumulator,
         )
         self.buffers.apply(trailer.buffers, buffer_counts, used_slots, samples / micro_batch)
-        if self.buffers.version != self._buffers_version:
-            self._build_layout(self._trained)
+        self._rebuild_if_buffers_changed()
         return summary
 
     def _average_gradients(
@@ -472,8 +474,7 @@ class FlatPacker:
         """Make the module buffers' current values those that every micro-batch starts from."""
         self._tracked.rescan_modules()  # `commit` must see newly added modules.
         self.buffers.commit()
-        if self.buffers.version != self._buffers_version:
-            self._build_layout(self._trained)
+        self._rebuild_if_buffers_changed()
 
     def set_gradients(
         self, gradients: Sequence[tuple[torch.nn.Parameter, torch.Tensor | None]]

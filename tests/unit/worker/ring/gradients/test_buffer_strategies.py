@@ -4,7 +4,7 @@ import pytest
 import torch
 
 from reknit._utils.errors import UnsupportedInRingMode
-from reknit.worker.ring.gradients.buffer_strategies import CustomMerge, Form, Reduced
+from reknit.worker.ring.gradients.buffer_strategies import CustomMerge, Form, MeanOfWriters, Reduced
 
 
 def test_complex_buffer_can_be_merged() -> None:
@@ -26,3 +26,16 @@ def test_merge_rejects_integers_that_would_be_rounded() -> None:
     strategy.write_unweighted(views, torch.tensor([2**53]), 0)
     with pytest.raises(UnsupportedInRingMode, match="53 bits"):
         strategy.write_unweighted(views, torch.tensor([2**53 + 1]), 0)
+
+
+def test_constant_buffer_with_nan_needs_no_declaration() -> None:
+    strategy = MeanOfWriters("mask", Form(torch.float32, (2,)), needs_declaration=True)
+    views = strategy.view([torch.ones(2), torch.ones(2)])
+    mask = torch.tensor([3.0, torch.nan])
+    changed = not torch.equal(mask.clone(), mask)
+    strategy.write(views, mask.clone(), mask, changed)
+    combined = strategy.combine(Reduced(views, mask, used_slots=1, weight=1))
+    torch.testing.assert_close(combined, mask, equal_nan=True)
+
+    with pytest.raises(UnsupportedInRingMode, match="has not declared"):
+        strategy.write(views, mask + 1, mask, changed)
