@@ -290,7 +290,7 @@ def test_slow_upload_gets_more_time_than_a_failing_one(tmp_path: Path) -> None:
     a.writer.uploads = Uploads("s3://bucket", JOB)
     pending = a.save(1, retries_errors=True)
     assert a.outage.upload_allowance() > 3000
-    a.record_error(pending, "access denied")
+    a.fail(pending, "access denied")
     assert a.outage.upload_allowance() == 0
     a.cancel(pending)
 

@@ -60,7 +60,7 @@ class PeriodicWrites:
             if pending.step < step:
                 problem = "it has missed the step that verifies its snapshot"
             if problem:
-                self._committer.record_error(pending, f"{self._worker}: {problem}")
+                self._committer.fail(pending, f"{self._worker}: {problem}")
                 continue
             pending.cost += stall_seconds
             pending.manifest_fields.evaluation = evaluation
@@ -70,7 +70,7 @@ class PeriodicWrites:
         """Fail all unverified checkpoints."""
         while self._unverified_digests:
             pending, _ = self._unverified_digests.popitem()
-            self._committer.record_error(pending, reason)
+            self._committer.fail(pending, reason)
 
     def discard_unverified(self) -> None:
         """Discard all unverified checkpoints."""
@@ -82,4 +82,4 @@ class PeriodicWrites:
         """Fail a checkpoint that has failed on a peer. Any thread may call this."""
         for pending in tuple(self._recent):  # The copy is atomic, unlike the iteration.
             if pending.checkpoint == checkpoint and pending.last_error is None:
-                self._committer.record_peer_error(pending, reason)
+                self._committer.discard_after_peer_error(pending, reason)

@@ -17,6 +17,7 @@ from reknit._utils import log
 from reknit._utils.errors import ReknitError
 from reknit.checkpoint.commit import Superseded
 from reknit.checkpoint.deadline import RETRY_PAUSE, in_background
+from reknit.checkpoint.manifest import Manifest
 from reknit.checkpoint.naming import is_saver_checkpoint
 from reknit.checkpoint.object_store import storage_path
 from reknit.checkpoint.policy import metric_of
@@ -61,7 +62,7 @@ class Committer:
     * :meth:`cancel` ends it and releases its memory. Its files remain, so the first writer may
       still commit them.
     * :meth:`discard` also deletes this process's files.
-    * :meth:`record_error` first announces a failure, and discards only if there is no retry.
+    * :meth:`fail` first announces a failure, and discards only if there is no retry.
 
     Any thread may call the methods, which take the reentrant lock of ``UnfinishedCheckpoints`` for
     each transition. All writers must start their checkpoints in the same order.
@@ -139,7 +140,7 @@ class Committer:
         """Record the ID of the checkpoint that another process has restored for this run."""
         self.lineage.resumed_from = checkpoint
 
-    def record_peer_error(self, pending: PendingCheckpoint, reason: str) -> None:
+    def discard_after_peer_error(self, pending: PendingCheckpoint, reason: str) -> None:
         """Discard a checkpoint whose failure has already been announced."""
         with self._unfinished.changing():
             pending.record_error(reason)
@@ -186,7 +187,7 @@ class Committer:
             self.cancel(pending)
         return [pending for pending in queue if pending not in superseded]
 
-    def record_error(self, pending: PendingCheckpoint, reason: str) -> None:
+    def fail(self, pending: PendingCheckpoint, reason: str) -> None:
         """Announce a failure, and discard the checkpoint unless it is final."""
         if reason != pending.last_error:  # A retry usually fails for the same reason.
             self._announce(
@@ -240,14 +241,14 @@ class Committer:
             pending=pending,
             earlier=earlier,
             path=self._path(pending),
+            on_commit=lambda manifest: self._announce_commit(pending, manifest),
             name=self.name,
-            context=self._context,
+            checkpoint_dir=self._context.checkpoint_dir,
             root=self._root,
             writer=self.writer,
             unfinished=self._unfinished,
             lineage=self.lineage,
             outage=self.outage,
-            announce=self._announce,
             event_log=self._event_log,
         )
 
@@ -260,19 +261,33 @@ class Committer:
 
     # The remaining methods run on background threads.
 
+    def _announce_commit(self, pending: PendingCheckpoint, manifest: Manifest) -> None:
+        self._announce(
+            CheckpointCommitted(
+                checkpoint=manifest.checkpoint,
+                step=manifest.step,
+                path=str(self._path(pending)),
+                bytes=manifest.bytes,
+                seconds=time.monotonic() - pending.start_time,
+                parent=manifest.parent,
+                finite=manifest.finite,
+                cost=pending.cost,
+            )
+        )
+
     def _fail_if_blocked(self, pending: PendingCheckpoint) -> None:
         if self._watchdog.wait_until_blocked(pending, self.writer, _BLOCKED_TIMEOUT):
-            self._fail(
+            self._abort_attempt(
                 pending, f"an operation of {self.name} in {self._path(pending)} is unresponsive"
             )
 
-    def _fail(self, pending: PendingCheckpoint, reason: str) -> None:
-        """Record an error, after leaving ``COMMITTING`` so that the checkpoint can be cancelled."""
+    def _abort_attempt(self, pending: PendingCheckpoint, reason: str) -> None:
+        """Call :meth:`fail` after leaving ``COMMITTING``, which would prevent a discard."""
         with self._unfinished.changing():
             if pending.has_ended:
                 return
             pending.abort_commit()
-        self.record_error(pending, reason)
+        self.fail(pending, reason)
 
     def _run(self, procedure: SaveProcedure) -> None:
         """Save a checkpoint. Only a final one survives an error, and is then retried."""
@@ -298,7 +313,7 @@ class Committer:
             # If any error ended this thread, later checkpoints would wait for this one forever.
             if pending.has_ended:
                 return False
-            self._fail(pending, self._describe_error(pending, error))
+            self._abort_attempt(pending, self._describe_error(pending, error))
             return True
         self._watchdog.record_success()
         return False
@@ -306,7 +321,7 @@ class Committer:
     def _report_superseded(self, pending: PendingCheckpoint, error: Superseded) -> None:
         """Report a commit that was rejected because the run already has a later checkpoint."""
         if pending.retries_errors:
-            self._fail(pending, str(error))
+            self._abort_attempt(pending, str(error))
         else:  # No progress is lost, so an alert would be misleading.
             _log.warning(
                 "dropped a delayed checkpoint", checkpoint=pending.checkpoint, reason=str(error)

@@ -299,7 +299,7 @@ class Checkpoints:
         """Share a rank's error in a collective, and cancel the checkpoint unless it is final."""
         error = self._group.first(pending.last_error, str)
         if not pending.is_committed:  # A retry may have succeeded.
-            self._committer.record_error(pending, error)
+            self._committer.fail(pending, error)
         if not self._queue.is_final(pending):
             self._committer.cancel(pending)
 

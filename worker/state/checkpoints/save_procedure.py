@@ -14,10 +14,9 @@ from reknit._utils.formatting import format_names
 from reknit.checkpoint.commit import commit
 from reknit.checkpoint.delete import has_manifest
 from reknit.checkpoint.local_cache import commit_locally, mark_uploaded
+from reknit.checkpoint.manifest import Manifest
 from reknit.checkpoint.reports import Report, list_reports, read_report, write_report
 from reknit.checkpoint.storage import StoragePath, exists
-from reknit.config.child_process_env import RunContext
-from reknit.events import CheckpointCommitted
 
 from .directory import measure_progress, withdraw_if_incomplete
 from .lineage import CheckpointLineage
@@ -58,31 +57,32 @@ class SaveProcedure:
 
     Attributes:
         earlier: The checkpoints that were unfinished when this one started.
-        path: The checkpoint's directory under ``root``. With an object store, the files are first
-            written to a local directory under ``writer.root``.
+        path: The checkpoint's directory. With an object store, the files are first written to a
+            local directory under ``writer.root``.
+        on_commit: Receives the manifest, if this process has committed it.
         name: This process's name among the writers.
-        root: The directory or URL that contains the checkpoints of all jobs.
+        checkpoint_dir: The directory or URL that contains the checkpoints of all jobs.
+        root: ``checkpoint_dir`` as a path, which a later ``chdir()`` does not affect.
         writer: Writes and uploads the files.
         unfinished: Provides the lock for the transitions of ``pending``, and the waits for them.
         lineage: Drafts the manifest, and records it as the parent of the next checkpoint.
         outage: Is reset on progress, so that threads which wait for the checkpoint keep waiting.
-        announce: Receives the commit.
         event_log: Returns the ID of the event log, which fences the commit. See :func:`commit`.
     """
 
     pending: PendingCheckpoint
     earlier: Sequence[PendingCheckpoint]
     path: StoragePath
+    on_commit: Callable[[Manifest], None]
 
     # All checkpoints of a process share the remaining fields.
     name: str
-    context: RunContext
+    checkpoint_dir: str
     root: StoragePath
     writer: Writer
     unfinished: UnfinishedCheckpoints
     lineage: CheckpointLineage
     outage: OutageTimer
-    announce: Callable[[CheckpointCommitted], None]
     event_log: Callable[[], str]
 
     @property
@@ -197,7 +197,6 @@ class SaveProcedure:
         The last writer to report commits them. If the writers use different disks, none sees all
         reports, and only the object store gets a manifest.
         """
-        context = self.context
         directory = self._disk_directory
         self._wait(lambda: not self.pending.awaits_verification)
         write_report(directory, report)
@@ -205,7 +204,7 @@ class SaveProcedure:
             return
 
         reports = self._read_reports(directory)
-        commit_locally(context.checkpoint_dir, self.lineage.draft_locally(self.pending, reports))
+        commit_locally(self.checkpoint_dir, self.lineage.draft_locally(self.pending, reports))
 
     def _poll(self, is_complete: Callable[[], bool]) -> bool:
         """Wait for other writers.
@@ -258,7 +257,6 @@ class SaveProcedure:
 
     def _commit(self) -> None:
         """Write the manifest, check that its files still exist, and announce the commit."""
-        context = self.context
         path = self.path
         reports = self._read_reports(path)
         draft = self.lineage.draft(self.pending, reports)
@@ -279,21 +277,10 @@ class SaveProcedure:
         if self.writer.uploads is not None:
             # The store has the checkpoint, whatever is wrong with the local copy.
             with suppress(OSError):
-                mark_uploaded(context.checkpoint_dir, manifest)
+                mark_uploaded(self.checkpoint_dir, manifest)
         self.lineage.parent = manifest
         self._record_commit()
-        self.announce(
-            CheckpointCommitted(
-                checkpoint=manifest.checkpoint,
-                step=manifest.step,
-                path=str(path),
-                bytes=manifest.bytes,
-                seconds=time.monotonic() - self.pending.start_time,
-                parent=manifest.parent,
-                finite=manifest.finite,
-                cost=self.pending.cost,
-            )
-        )
+        self.on_commit(manifest)
 
     def _wait(self, condition: Callable[[], bool], timeout: float | None = None) -> None:
         """Wait without counting as blocked. Raise ``SaveCancelled`` if the checkpoint has ended."""
