@@ -18,6 +18,7 @@ from reknit.worker.process import agent_channel, step_counter
 from reknit.worker.process.agent_channel import Progress
 
 from . import procfs
+from .decision.inputs import Exited
 from .final_stall import FinalStall
 from .progress import RankProgress
 from .worker_process import WorkerProcess
@@ -144,7 +145,6 @@ class RankProcess:
         training: The rates and the idle time that are derived from the reports.
         error: The exception that the script raised before any stop request.
         unsaved_result: Why the final checkpoint is not durable.
-        attached: The script uses `reknit.State`.
         step_counter_fd: The file descriptor of the step counter of `reknit.State`.
         is_saving: The rank is writing a final checkpoint.
     """
@@ -159,7 +159,6 @@ class RankProcess:
     error: RankError | None = None
     replication_error: str | None = None
     unsaved_result: str | None = None
-    attached: bool = False
     step_counter_fd: int | None = None
     is_saving: bool = False
     stop: RankStop = dataclasses.field(init=False)
@@ -171,6 +170,11 @@ class RankProcess:
     def address(self) -> str:
         """The address of the port that is reserved for this rank process, as ``host:port``."""
         return join(*self.reserved_socket.getsockname()[:2])
+
+    @property
+    def attached(self) -> bool:
+        """Whether the script uses `reknit.State`."""
+        return self.step_counter_fd is not None
 
     @property
     def stack(self) -> str:
@@ -189,7 +193,6 @@ class RankProcess:
     def attach(self, step_counter_fd: int) -> None:
         """Record that the script uses `reknit.State`, and take ownership of its step counter."""
         self.step_counter_fd = step_counter_fd
-        self.attached = True
 
     def observe_error(self, error: RankError) -> None:
         """Record the script's exception, unless a stop request may have caused it."""
@@ -232,7 +235,7 @@ class RankProcess:
         `NodeProgress`.
         """
         assert self.started_at is not None
-        self.training.observe_counter(step_counter.read(self.step_counter_fd))
+        self.training.observe_counter(self.read_counter())
         stall = None if self.latest_report is None else self.latest_report.stall
         stall = self.training.observe_idle_time(stall, time.monotonic(), stall_after)
         if stall is not None:
@@ -250,6 +253,43 @@ class RankProcess:
             waits=waits,
             replication_error=self.replication_error,
             saving_seconds=self.training.counter.saving_before,
+        )
+
+    def read_counter(self) -> step_counter.CounterReading:
+        """Return the contents of the step counter. The step is unknown before `attach`."""
+        return step_counter.read(self.step_counter_fd)
+
+    def request_stop(
+        self,
+        running: WorkerProcess,
+        number: int,
+        message: agent_channel.StopRequested,
+        *,
+        graceful: bool,
+    ) -> None:
+        """Record where the rank is stalled, and then stop it. See `RankStop.request`."""
+        self.final_stall.freeze(time.monotonic())
+        self.stop.request(running, number, message, graceful=graceful)
+
+    def record_exit(self, exited: Exited, counter: step_counter.CounterReading) -> Exited:
+        """Record the final `counter`, and return `exited` with the rank's error and progress."""
+        stall = self.final_stall.freeze(exited.now)
+        idle_seconds = self.final_stall.waited_seconds(exited.now)
+        if counter.step != step_counter.UNKNOWN:
+            idle_seconds = exited.now - counter.step_at
+        self.training.observe_counter(counter)
+        lifetime = 0.0 if self.started_at is None else exited.now - self.started_at
+        return dataclasses.replace(
+            exited,
+            worked_seconds=self.training.worked_seconds(lifetime),
+            error=self.error,
+            unsaved_result=self.unsaved_result,
+            stack=self.stack,
+            stall=stall,
+            step=counter.step,
+            in_first_accumulation=bool(counter.in_first_accumulation),
+            queued_steps=max(0, counter.launched_step - counter.step),
+            idle_seconds=idle_seconds,
         )
 
     def close(self) -> None:

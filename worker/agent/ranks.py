@@ -6,12 +6,10 @@
 from __future__ import annotations
 
 import asyncio
-import dataclasses
 import os
 import socket
-import time
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+from contextlib import closing, suppress
 
 from reknit.checkpoint.naming import generation_of, run_of
 from reknit.config.child_process_env import AgentContext
@@ -280,8 +278,7 @@ class Ranks:
         """
         self._messages.receive_all(worker)
         process = self._group.processes[worker]
-        process.final_stall.freeze(time.monotonic())
-        process.stop.request(self._running[worker], number, request, graceful=graceful)
+        process.request_stop(self._running[worker], number, request, graceful=graceful)
 
     def send_deferred_signals(self) -> None:
         """Send the stop signals that were deferred to let the ranks save their state.
@@ -294,43 +291,23 @@ class Ranks:
     def on_exit(self, exited: Exited) -> Exited:
         """Remove a rank process that has exited, and add its error and last step to ``exited``."""
         self._messages.receive_all(exited.worker)
-        counter = step_counter.read(self._group.processes[exited.worker].step_counter_fd)
-        process = self._remove(exited.worker)
-        has_completed = exited.code == 0 and process.started_at is not None
-        if has_completed and not process.attached:
-            for flag in _flags_that_need_state(self._group.started_attempt.spec):
+        process = self._group.processes.pop(exited.worker)
+        asyncio.get_running_loop().remove_reader(process.channel)
+        with closing(process):
+            counter = process.read_counter()
+            exited = process.record_exit(exited, counter)
+        if process.started_at is None:
+            return exited
+
+        attempt = self._group.started_attempt
+        if exited.code == 0 and not process.attached:
+            for flag in _flags_that_need_state(attempt.spec):
                 self.output.warn_once(
                     f"{flag} had no effect, because the script has not run a loop of reknit.State"
                 )
-
-        stall = process.final_stall.freeze(exited.now)
-        idle_seconds = process.final_stall.waited_seconds(exited.now)
-        step = None
-        if counter.step != step_counter.UNKNOWN:
-            step = counter.step
-            idle_seconds = exited.now - counter.step_at
-        if process.started_at is not None:
-            self._group.started_attempt.events.publish_last_step(step, idle_seconds, counter)
-        process.training.observe_counter(counter)
-        lifetime = 0.0 if process.started_at is None else exited.now - process.started_at
-        return dataclasses.replace(
-            exited,
-            worked_seconds=process.training.worked_seconds(lifetime),
-            error=process.error,
-            unsaved_result=process.unsaved_result,
-            stack=process.stack,
-            stall=stall,
-            step=counter.step,
-            in_first_accumulation=bool(counter.in_first_accumulation),
-            queued_steps=max(0, counter.launched_step - counter.step),
-            idle_seconds=idle_seconds,
-        )
-
-    def _remove(self, worker: str) -> RankProcess:
-        process = self._group.processes.pop(worker)
-        asyncio.get_running_loop().remove_reader(process.channel)
-        process.close()
-        return process
+        step = None if counter.step == step_counter.UNKNOWN else counter.step
+        attempt.events.publish_last_step(step, exited.idle_seconds, counter)
+        return exited
 
     async def close(self) -> None:
         """Stop serving snapshots to other nodes, and wait until the ranks' output is written."""

@@ -90,6 +90,8 @@ class TracingPublisher:
             departure.removal_trace = trace
             if departure.has_exited:
                 self._finish_departure(process, trace)
+        for process in members & self._departures.keys():  # An evicted process may rejoin.
+            self._departures[process].removal_trace = None
         self._members = members
 
     def post(self, bus: Bus, job: str, action: Post) -> None:

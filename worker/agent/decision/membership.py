@@ -158,20 +158,33 @@ def _on_evicted(
 
 def _scale_to_target(state: AgentState, target: int, spares: int, now: float) -> AgentDecision:
     """Add or stop workers. A worker and its successor count as one."""
-    kept = [record for record in state.wanted_records if record.successor is None]
+    # The old worker represents the pair, because it still trains while its successor joins.
+    predecessors = {
+        record.successor: record
+        for record in state.wanted_records
+        if record.successor is not None and record.phase == "alive"
+    }
+    kept = [
+        predecessors.get(record.worker, record)
+        for record in state.wanted_records
+        if record.successor is None
+    ]
     decision = AgentDecision(state)
     for record in _select_for_removal(kept, len(kept) - target, spares):
-        unwanted = replace(record, wanted=False)
-        decision = decision.with_record(unwanted)
-        decision = decision.chain(
-            request_exit, unwanted, now, state.config.grace, "the job was scaled down"
-        )
+        decision = decision.chain(_remove_worker, record, now)
+        if record.successor is not None and (successor := state.record(record.successor)):
+            decision = decision.chain(_remove_worker, successor, now)
     for _ in range(target - len(kept)):
         state, _worker = add_worker(decision.state, now)
         decision = AgentDecision(state, decision.actions)
     return decision.then(
         PrintMessage(f"scaling {state.node} to {format_count(target, 'worker')} (was {len(kept)})")
     )
+
+
+def _remove_worker(state: AgentState, record: WorkerRecord, now: float) -> AgentDecision:
+    unwanted = replace(record, wanted=False, successor=None)
+    return request_exit(state, unwanted, now, state.config.grace, "the job was scaled down")
 
 
 def _select_for_removal(kept: list[WorkerRecord], number: int, spares: int) -> list[WorkerRecord]:

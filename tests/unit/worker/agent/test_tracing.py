@@ -113,3 +113,13 @@ def test_expected_exit_before_its_removal_leaks_no_state(recorder: TraceRecorder
     recorder.world(2, "n-1")
     assert recorder.spans == []
     assert not recorder.publisher._departures
+
+
+def test_exit_after_rejoin_is_added_to_trace_of_final_removal(recorder: TraceRecorder) -> None:
+    recorder.world(1, "n-0", "n-1")
+    recorder.world(2, "n-1")
+    recorder.world(3, "n-0", "n-1")
+    recorder.dies("n-0", 1)
+    recorder.world(4, "n-1")
+    assert recorder.spans == [("world4", "n-0", "exited with code 1")]
+    assert not recorder.publisher._departures

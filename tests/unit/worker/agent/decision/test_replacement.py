@@ -94,3 +94,12 @@ def test_replacement_waits_until_its_name_is_free() -> None:
     assert [a.worker for a in node.all(RequestExit)] == ["w0-1"]
     node.world(0, 1)
     assert [a.worker for a in node.all(RequestExit)] == ["w0-1", "w0-0"]
+
+
+def test_scale_down_removes_worker_together_with_its_replacement() -> None:
+    node = replaced(2)
+    node.targets(w0=1)
+    assert [a.worker for a in node.all(RequestExit)] == ["w0-0", "w0-2"]
+    node.exit(2, 0)
+    node.exit(0, 0)
+    assert [record.worker for record in node.state.wanted_records] == ["w0-1"]
