@@ -83,11 +83,11 @@ class BatchSettings:
         self._handle = handle
         self._declared_world_size = declared_world_size
         # The accumulation is an estimate until the first loader exists.
-        self._accumulation = _Override(trainer, _ACCUMULATION)
+        self._accumulation_override = _Override(trainer, _ACCUMULATION)
         # The batch limit is computed again for each new loader.
-        self._batch_limit = _Override(trainer, _LIMIT_TRAIN_BATCHES)
+        self._batch_limit_override = _Override(trainer, _LIMIT_TRAIN_BATCHES)
         # The validation interval is overridden only inside `creating_loader`.
-        self._validation_interval = _Override(trainer, _VAL_CHECK_INTERVAL)
+        self._validation_interval_override = _Override(trainer, _VAL_CHECK_INTERVAL)
         self._validation: ValidationSchedule | None = None  # None if Lightning's own is correct.
         self._expected_accumulation: int | None = None  # The value for the first loader.
         self._adaptation: _Adaptation | None = None  # None until the first loader exists.
@@ -105,12 +105,12 @@ class BatchSettings:
         steps, remainder = divmod(plan.global_batch_size, script.samples_per_batch)
         is_unadapted = script.accumulation_steps == plan.accumulation_steps
         if is_unadapted and not remainder and self._trainer.lightning_module.automatic_optimization:
-            self._accumulation.apply(steps)
+            self._accumulation_override.apply(steps)
 
     def restore(self) -> None:
         """Return all settings to the script's values."""
-        self._accumulation.restore()
-        self._batch_limit.restore()
+        self._accumulation_override.restore()
+        self._batch_limit_override.restore()
 
     @contextmanager
     def creating_loader(self) -> Iterator[None]:
@@ -118,7 +118,7 @@ class BatchSettings:
         try:
             yield
         finally:
-            self._validation_interval.restore()
+            self._validation_interval_override.restore()
 
     def adapt_to(self, loader: Any) -> None:
         """Convert the settings for a new training loader.
@@ -126,9 +126,9 @@ class BatchSettings:
         If they cannot be converted for the current world size, this call does not return: the rank
         reports the usable sizes, and its agent stops it.
         """
-        self._batch_limit.restore()
+        self._batch_limit_override.restore()
         if self._adaptation is None:
-            self._accumulation.restore()
+            self._accumulation_override.restore()
             units = self._choose_units(_batch_size(loader))
             self._adaptation = _Adaptation(self._trainer, self._handle, units, loader)
 
@@ -140,16 +140,16 @@ class BatchSettings:
             self._convert_batch_counts(adaptation, epoch)
         if self._expected_accumulation is None:
             self._expected_accumulation = accumulation
-            self._accumulation.apply(accumulation)
+            self._accumulation_override.apply(accumulation)
 
     def _convert_batch_counts(self, adaptation: _Adaptation, epoch: _PlannedEpoch) -> None:
         limit = adaptation.batch_limit(epoch)
         if limit is not None:
-            self._batch_limit.apply(limit)
+            self._batch_limit_override.apply(limit)
         self._validation = adaptation.validation_schedule(epoch)
         if self._validation is not None:
             # Lightning would reject an interval that exceeds the shorter epoch.
-            self._validation_interval.apply(1)
+            self._validation_interval_override.apply(1)
 
     def start_training(self) -> None:
         """Report the usable sizes again, now that the schedulers exist."""
@@ -227,7 +227,7 @@ class _Adaptation:
     def plan_epoch(self, loader: Any) -> _PlannedEpoch:
         """Return the epoch that a loader would have at the planned world size."""
         length = self._units.planned_length(loader)
-        batches = self._apply_batch_limit(length)
+        batches = self._limited_length(length)
         drops_last = skipping.can_redistribute(loader) and loader.drop_last
         return _PlannedEpoch(
             batches,
@@ -243,7 +243,7 @@ class _Adaptation:
 
     def validation_schedule(self, epoch: _PlannedEpoch) -> ValidationSchedule | None:
         """Return the converted schedule of the validation, or None to keep Lightning's."""
-        interval = self._validation_interval(epoch.batches)
+        interval = self._planned_validation_interval(epoch.batches)
         if interval is None:
             return None
         return ValidationSchedule(self._units, interval, epoch.batches)
@@ -314,7 +314,7 @@ class _Adaptation:
             )
         return None
 
-    def _apply_batch_limit(self, length: int | None) -> int | None:
+    def _limited_length(self, length: int | None) -> int | None:
         """Apply ``limit_train_batches``, a count or a fraction, to a planned epoch length."""
         limit = self._trainer.limit_train_batches
         if not isinstance(limit, int):
@@ -323,7 +323,7 @@ class _Adaptation:
             limit = self._units.to_planned(limit)
         return limit if length is None else min(length, limit)
 
-    def _validation_interval(self, planned_batches: int | None) -> int | None:
+    def _planned_validation_interval(self, planned_batches: int | None) -> int | None:
         """Return the interval in planned batches, or ``None`` if it needs no conversion."""
         if _compat.validates_by_time(self._trainer) or self._units.is_converted_by_script(
             _VAL_CHECK_INTERVAL
