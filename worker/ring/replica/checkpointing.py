@@ -20,7 +20,6 @@ import msgspec
 import xxhash
 
 from reknit._utils.errors import StateError
-from reknit.checkpoint.manifest import Manifest
 from reknit.checkpoint.naming import checkpoint_id, is_final_checkpoint, run_of
 from reknit.checkpoint.policy import metric_of
 from reknit.events import (
@@ -35,7 +34,6 @@ from reknit.worker.process.script_misuse import print_notice
 from reknit.worker.ring.collective.step_agreement import Committed, SaveActivity
 from reknit.worker.ring.protocol import events as ev
 from reknit.worker.ring.runtime.driver import RingDriver
-from reknit.worker.ring.runtime.ledger_queue import LedgerQueue
 from reknit.worker.state.checkpoints.committer import Committer, no_event_log
 from reknit.worker.state.checkpoints.pending import (
     CheckpointSpec,
@@ -53,6 +51,7 @@ from .digest import NO_DIGEST, OptimizerDigest, WeightsDigest
 from .file_assignment import FileAssignment, max_writers
 from .final_checkpoint import FinalCheckpoint
 from .flat_state import weights_are_finite
+from .ledger_coverage import verified_steps
 from .peer_copies import PeerCopies
 from .periodic_writes import PeriodicWrites
 from .snapshotter import Snapshotter
@@ -66,6 +65,16 @@ class _ScheduledCheckpoint:
     after: Committed  # The last step that the checkpoint includes.
     is_due: bool = True  # `start_checkpoint` has neither started nor skipped it yet.
     stall_seconds: float = 0.0  # The CPU time that the training thread has spent on it.
+
+    @property
+    def step(self) -> int:
+        """The step before which the state is copied."""
+        return self.after.step + 1
+
+    @property
+    def owners(self) -> list[str]:
+        """The workers that have computed the last step, from which the writers are chosen."""
+        return [owner.worker for owner in self.after.owners]
 
 
 def _export_nothing() -> bytes:
@@ -141,14 +150,16 @@ class Checkpointer:
         self._final = FinalCheckpoint(driver, self._committer)
         self._writes = PeriodicWrites(context.worker, self._committer, self._verifier)
         self._is_warmed_up = False
-        self._latest: _ScheduledCheckpoint | None = None
+        self._scheduled: _ScheduledCheckpoint | None = None
         # The latest metric of `--keep-best`, by step.
         self._evaluations: dict[int, dict[str, float]] = {}
 
     @property
     def checkpoint_step(self) -> int | None:
         """The step before which the latest periodic checkpoint is taken, if any."""
-        return None if self._latest is None else self._latest.after.step + 1
+        return None if self._scheduled is None else self._scheduled.step
+
+    # ---------------------------------------------------------------------------- Events and status
 
     def on_event(self, event: Event) -> None:
         """Handle an event of the job. This runs on the bus thread."""
@@ -163,19 +174,6 @@ class Checkpointer:
             case CheckpointFailed() if not is_final_checkpoint(event.checkpoint):
                 self._writes.record_peer_error(event.checkpoint, event.reason)
         self._final.on_event(event)
-
-    def schedule(self, committed: Committed) -> None:
-        """Schedule the checkpoint that the ring has decided to take after a step, if any.
-
-        If the decision shows that no member is still writing, the earlier checkpoints stop waiting
-        for further files. Otherwise they would keep waiting for a writer that has failed.
-        """
-        if committed.decision.saving.activity is not SaveActivity.WRITING:
-            for pending in self._committer.unfinished:
-                if pending.step < committed.step:
-                    self._committer.expect_no_more_reports(pending)
-        if committed.decision.checkpoint:
-            self._latest = _ScheduledCheckpoint(committed)
 
     def activity(self) -> SaveActivity:
         """Return the progress of this worker's checkpoints, for the control message."""
@@ -196,6 +194,118 @@ class Checkpointer:
         if self._driver.sink.offline:  # Otherwise the launcher reports the event.
             print_notice(notice)
 
+    # ------------------------------------------------------------------------- Periodic checkpoints
+
+    def schedule(self, committed: Committed) -> None:
+        """Schedule the checkpoint that the ring has decided to take after a step, if any.
+
+        If the decision shows that no member is still writing, the earlier checkpoints stop waiting
+        for further files. Otherwise they would keep waiting for a writer that has failed.
+        """
+        if committed.decision.saving.activity is not SaveActivity.WRITING:
+            for pending in self._committer.unfinished:
+                if pending.step < committed.step:
+                    self._committer.expect_no_more_reports(pending)
+        if committed.decision.checkpoint:
+            self._scheduled = _ScheduledCheckpoint(committed)
+
+    def record_evaluation(self, step: int, value: float) -> None:
+        """Record the metric of ``--keep-best`` for the state before ``step``."""
+        self._evaluations = {step: {metric_of(self._driver.context.keep_best): value}}
+
+    def save_evaluated(self, committed: Committed, *, next_step_started: bool) -> None:
+        """Take a checkpoint of the state that was just evaluated, which may be the best so far."""
+        step = committed.step + 1
+        if self._is_enabled and self.checkpoint_step != step:
+            self._scheduled = _ScheduledCheckpoint(committed)
+            if next_step_started:
+                self.start_checkpoint(step)
+        self.wait()  # The script can modify the weights before its micro-batch loop.
+
+    def start_checkpoint(self, step: int) -> None:
+        """Start to copy the state before ``step`` if a checkpoint is scheduled for it."""
+        needs_copies = self._is_enabled or self._driver.state.generation > 0
+        # The state has its final size after the first optimizer step.
+        if needs_copies and step > 0 and not self._is_warmed_up:
+            self._warm_up()
+
+        scheduled = self._scheduled
+        if scheduled is None or not scheduled.is_due:
+            return
+        scheduled.is_due = False
+        if scheduled.step == step and self._should_write(scheduled):
+            self._start_periodic_copy(scheduled)
+
+    def _warm_up(self) -> None:
+        """Measure the state, and fault in the memory for its copies before it is needed."""
+        self._is_warmed_up = True
+        # `SerializabilityCheck` reports an unserializable state, and training continues.
+        with contextlib.suppress(StateError):
+            if self._is_enabled:
+                writers = [owner.worker for owner in self._driver.state.owners] or [self._worker]
+                self._snapshotter.prepare(partial(self._assigned_bytes, writers))
+            else:
+                self._snapshotter.measure()
+
+    def _should_write(self, scheduled: _ScheduledCheckpoint) -> bool:
+        state = self._driver.state
+        if scheduled.step >= state.total:
+            return False  # `save_final` saves this state.
+        # A replacement that replays the step may have the name of an owner, but has not entered
+        # that step's generation.
+        return self._worker in scheduled.owners and state.generation >= scheduled.after.generation
+
+    def _start_periodic_copy(self, scheduled: _ScheduledCheckpoint) -> None:
+        committed = scheduled.after
+        step = scheduled.step
+        checkpoint = checkpoint_id(self._driver.context.run, committed.generation, step)
+        self._committer.cancel_superseded(
+            [pending for pending in self._committer.unfinished if pending.shares]
+        )
+        cpu_start = time.thread_time()
+        try:
+            future = self._copy(committed, scheduled.owners)
+        except StateError as error:
+            self._announce(
+                CheckpointFailed(
+                    checkpoint=checkpoint, reason=str(error), step=step, worker=self._worker
+                )
+            )
+            return
+        script = self._export_script()
+        scheduled.stall_seconds = time.thread_time() - cpu_start
+        # `wait` joins the copying thread, so it also waits for this callback.
+        future.add_done_callback(
+            lambda finished: self._write(finished, scheduled, checkpoint, script)
+        )
+
+    def _write(
+        self,
+        finished: Future[Snapshot],
+        scheduled: _ScheduledCheckpoint,
+        checkpoint: str,
+        script: bytes,
+    ) -> None:
+        """Start to write a copy while the step that verifies it is computed."""
+        if (error := finished.exception()) is not None:
+            self._announce(
+                CheckpointFailed(checkpoint=checkpoint, reason=str(error), worker=self._worker)
+            )
+            return
+
+        snapshot = finished.result()
+        assignment = self._assignment(scheduled.owners, snapshot.layout.total)
+        if self._worker in assignment.writers:
+            pending = self._make_pending(snapshot, scheduled.after, checkpoint, assignment, script)
+            self._writes.start(pending, snapshot.digests)
+
+    def add_stall(self, seconds: float) -> None:
+        """Add CPU time of the training thread to the cost of the latest checkpoint."""
+        if self._scheduled is not None:
+            self._scheduled.stall_seconds += seconds
+
+    # --------------------------------------------------------------- Snapshots and copies for peers
+
     def start_snapshot(self, step: int, previous: Committed) -> None:
         """Start an in-memory snapshot before ``step``, if one is due and no checkpoint is."""
         if step != self.checkpoint_step:
@@ -209,6 +319,8 @@ class Checkpointer:
         """Start to copy the state before ``step``, whose rolling hash is ``chain``, for peers."""
         self._peer_copies.start(step, chain)
 
+    # --------------------------------------------------------------------------- Copies in progress
+
     def guard_copies(self, step: int) -> None:
         """Prepare to detect changes to the state during its copies, or wait for them if needed."""
         is_copying = self._is_copying(step)
@@ -221,41 +333,42 @@ class Checkpointer:
         if self._is_copying(step):
             self._verifier.detect_changes(step)
 
-    def add_stall(self, seconds: float) -> None:
-        """Add CPU time of the training thread to the cost of the latest checkpoint."""
-        if self._latest is not None:
-            self._latest.stall_seconds += seconds
+    def _is_copying(self, step: int) -> bool:
+        return self.checkpoint_step == step or self.memory.is_pending(step)
 
-    def record_evaluation(self, step: int, value: float) -> None:
-        """Record the metric of ``--keep-best`` for the state before ``step``."""
-        self._evaluations = {step: {metric_of(self._driver.context.keep_best): value}}
+    def wait(self) -> None:
+        """Wait until all background copies are done, so that the weights can be modified."""
+        self._snapshotter.wait()
+        self.memory.wait()
 
-    def save_evaluated(self, committed: Committed, *, next_step_started: bool) -> None:
-        """Take a checkpoint of the state that was just evaluated, which may be the best so far."""
-        step = committed.step + 1
-        if self._is_enabled and self.checkpoint_step != step:
-            self._latest = _ScheduledCheckpoint(committed)
-            if next_step_started:
-                self.start_checkpoint(step)
-        self.wait()  # The script can modify the weights before its micro-batch loop.
+    def confirm(self, step: int, weights_digest: int, optimizer_digest: int) -> None:
+        """Verify the copies of the state before ``step`` against the workers' agreed digests."""
+        if self._verifier.was_changed(step):  # The digests then describe a different state.
+            weights_digest = NO_DIGEST
+            optimizer_digest = NO_DIGEST
 
-    def _unsaved_final_bytes(self) -> int | None:
-        """Return the size of the final state, or None if it needs no further checkpoint."""
-        state = self._driver.state
-        if not self._is_enabled or state.saved_step >= state.total:
-            return None
-        try:
-            return self._snapshotter.measure()
-        except StateError:
-            # `SerializabilityCheck` has warned that this run cannot have checkpoints.
-            return None
+        if self._scheduled is not None:
+            self._writes.verify(
+                step,
+                (weights_digest, optimizer_digest),
+                stall_seconds=self._scheduled.stall_seconds,
+                evaluation=self._evaluations.get(step),
+            )
+        self.memory.seal_async(step, partial(self._verifier.check_memory_snapshot, weights_digest))
 
-    def check_saved_by_peers(self) -> str | None:
-        """Return the result of `save_final` for a worker that leaves the writing to its peers."""
-        self.wait()
-        if self._unsaved_final_bytes() is None:
-            return None
-        return "the workers that were writing it did not confirm it"
+    def discard(self) -> None:
+        """Discard pending snapshots and fail their checkpoints, after loading a peer's state."""
+        self._snapshotter.wait()
+        self.memory.invalidate_if_writer()
+        self._evaluations = {}
+        self._writes.fail_unverified(f"the state of {self._worker} differed from that of its peers")
+
+    def close(self) -> None:
+        """Stop writing checkpoints."""
+        for pending in self._committer.unfinished:
+            self._committer.cancel(pending)
+
+    # ----------------------------------------------------------------------------- Final checkpoint
 
     def save_final(self, last: Committed) -> str | None:
         """Save the state after the run's last step, and wait until it is durable.
@@ -283,6 +396,24 @@ class Checkpointer:
         except StateError as error:
             return f"{self._worker}: {error}"
 
+    def check_saved_by_peers(self) -> str | None:
+        """Return the result of `save_final` for a worker that leaves the writing to its peers."""
+        self.wait()
+        if self._unsaved_final_bytes() is None:
+            return None
+        return "the workers that were writing it did not confirm it"
+
+    def _unsaved_final_bytes(self) -> int | None:
+        """Return the size of the final state, or None if it needs no further checkpoint."""
+        state = self._driver.state
+        if not self._is_enabled or state.saved_step >= state.total:
+            return None
+        try:
+            return self._snapshotter.measure()
+        except StateError:
+            # `SerializabilityCheck` has warned that this run cannot have checkpoints.
+            return None
+
     def _copy_final(
         self, last: Committed, checkpoint: str, writers: Sequence[str]
     ) -> PendingCheckpoint:
@@ -300,68 +431,7 @@ class Checkpointer:
         assignment = self._assignment(writers, snapshot.layout.total)
         return self._make_pending(snapshot, last, checkpoint, assignment, self._export_script())
 
-    def start_checkpoint(self, step: int) -> None:
-        """Start to copy the state before ``step`` if a checkpoint is scheduled for it."""
-        state = self._driver.state
-        needs_copies = self._is_enabled or state.generation > 0
-        # The state has its final size after the first optimizer step.
-        if needs_copies and step > 0 and not self._is_warmed_up:
-            self._warm_up()
-
-        scheduled = self._latest
-        if scheduled is None or not scheduled.is_due:
-            return
-        scheduled.is_due = False
-        committed = scheduled.after
-        if committed.step + 1 != step or step >= state.total:
-            return
-        owners = [owner.worker for owner in committed.owners]
-        # The workers that have computed the step write its checkpoint. A replacement that replays
-        # the step may have the name of such a worker, but has not entered that step's generation.
-        if self._worker not in owners or state.generation < committed.generation:
-            return
-
-        checkpoint = checkpoint_id(self._driver.context.run, committed.generation, step)
-        self._committer.cancel_superseded(
-            [pending for pending in self._committer.unfinished if pending.shares]
-        )
-        cpu_start = time.thread_time()
-        try:
-            future = self._copy(committed, owners)
-        except StateError as error:
-            self._announce(
-                CheckpointFailed(
-                    checkpoint=checkpoint, reason=str(error), step=step, worker=self._worker
-                )
-            )
-            return
-        script = self._export_script()
-        scheduled.stall_seconds = time.thread_time() - cpu_start
-        # `wait` joins the copying thread, so it also waits for this callback.
-        future.add_done_callback(
-            lambda finished: self._write(finished, committed, checkpoint, script)
-        )
-
-    def _warm_up(self) -> None:
-        """Measure the state, and fault in the memory for its copies before it is needed."""
-        self._is_warmed_up = True
-        # `SerializabilityCheck` reports an unserializable state, and training continues.
-        with contextlib.suppress(StateError):
-            if self._is_enabled:
-                writers = [owner.worker for owner in self._driver.state.owners] or [self._worker]
-                self._snapshotter.prepare(partial(self._assigned_bytes, writers))
-            else:
-                self._snapshotter.measure()
-
-    def wait(self) -> None:
-        """Wait until all background copies are done, so that the weights can be modified."""
-        self._snapshotter.wait()
-        self.memory.wait()
-
-    def close(self) -> None:
-        """Stop writing checkpoints."""
-        for pending in self._committer.unfinished:
-            self._committer.cancel(pending)
+    # ---------------------------------------------------------- This worker's share of a checkpoint
 
     def _copy(self, committed: Committed, writers: Sequence[str]) -> Future[Snapshot]:
         """Start to copy and hash this worker's share of the state after ``committed``."""
@@ -373,22 +443,12 @@ class Checkpointer:
             digest=self._verifier.make_hasher(),
         )
 
-    def _write(
-        self, finished: Future[Snapshot], committed: Committed, checkpoint: str, script: bytes
-    ) -> None:
-        """Start to write a copy while the step that verifies it is computed."""
-        if (error := finished.exception()) is not None:
-            self._announce(
-                CheckpointFailed(checkpoint=checkpoint, reason=str(error), worker=self._worker)
-            )
-            return
+    def _assignment(self, candidates: Sequence[str], total_bytes: int) -> FileAssignment:
+        """Return this worker's share, which determines both what it copies and what it writes."""
+        return FileAssignment(self._committer.writer, self._worker, candidates, total_bytes)
 
-        snapshot = finished.result()
-        owners = [owner.worker for owner in committed.owners]
-        assignment = self._assignment(owners, snapshot.layout.total)
-        if self._worker in assignment.writers:
-            pending = self._make_pending(snapshot, committed, checkpoint, assignment, script)
-            self._writes.start(pending, snapshot.digests)
+    def _assigned_bytes(self, candidates: Sequence[str], total_bytes: int) -> range:
+        return self._assignment(candidates, total_bytes).byte_range()
 
     def _make_pending(
         self,
@@ -427,64 +487,6 @@ class Checkpointer:
             ),
         )
 
-    def _is_copying(self, step: int) -> bool:
-        return self.checkpoint_step == step or self.memory.is_pending(step)
-
     def _is_finite(self, snapshot: Snapshot) -> bool:
         parameters = {name for name, _ in self._tracked.parameters()}
         return weights_are_finite(snapshot.layout, snapshot.memory, parameters, snapshot.offset)
-
-    def confirm(self, step: int, weights_digest: int, optimizer_digest: int) -> None:
-        """Verify the copies of the state before ``step`` against the workers' agreed digests."""
-        if self._verifier.was_changed(step):  # The digests then describe a different state.
-            weights_digest = NO_DIGEST
-            optimizer_digest = NO_DIGEST
-
-        if self._latest is not None:
-            self._writes.verify(
-                step,
-                (weights_digest, optimizer_digest),
-                stall_seconds=self._latest.stall_seconds,
-                evaluation=self._evaluations.get(step),
-            )
-        self.memory.seal_async(step, partial(self._verifier.check_memory_snapshot, weights_digest))
-
-    def discard(self) -> None:
-        """Discard pending snapshots and fail their checkpoints, after loading a peer's state."""
-        self._snapshotter.wait()
-        self.memory.invalidate_if_writer()
-        self._evaluations = {}
-        self._writes.fail_unverified(f"the state of {self._worker} differed from that of its peers")
-
-    def _assignment(self, candidates: Sequence[str], total_bytes: int) -> FileAssignment:
-        """Return this worker's share, which determines both what it copies and what it writes."""
-        return FileAssignment(self._committer.writer, self._worker, candidates, total_bytes)
-
-    def _assigned_bytes(self, candidates: Sequence[str], total_bytes: int) -> range:
-        return self._assignment(candidates, total_bytes).byte_range()
-
-
-def verified_steps(
-    step: int,
-    terms: RunConfiguration | None,
-    ledger: LedgerQueue,
-    preloaded_steps: int,
-    parent: Manifest | None,
-) -> int:
-    """Extend the verified steps of the previous checkpoint with the sample ledger's records.
-
-    Returns how many leading steps of a checkpoint at ``step`` the ledger accounts for. The count
-    grows only if there is no gap since ``parent``. It is 0 if the script has loaded a later state
-    itself (``preloaded_steps``), because those steps have no records.
-    """
-    first = 0
-    verified = 0
-    if parent is not None:
-        first = parent.step
-        verified = parent.verified_steps_for(terms)
-
-    if preloaded_steps > first:
-        return 0
-    if verified == first and ledger.covers(first, step):
-        return step
-    return min(verified, step)

@@ -246,7 +246,8 @@ def _device_bytes(tensor: torch.Tensor) -> torch.Tensor:
         plain = plain.resolve_conj().resolve_neg()
     order = _memory_order(plain)
     plain = plain.contiguous() if order is None else plain.permute(order)
-    return plain.view(-1).view(torch.uint8)
+    # `view(-1)` would keep any stride of a single element, which a view as bytes rejects.
+    return plain.as_strided((plain.numel(),), (1,)).view(torch.uint8)
 
 
 def _memory_order(tensor: torch.Tensor) -> list[int] | None:

@@ -33,8 +33,8 @@ from reknit.worker.state.snapshots.parts import Part
 from reknit.worker.state.snapshots.store import FilePair
 
 from . import saver_claim, snapshot_contents
-from .checkpointing import verified_steps
 from .flat_state import weights_are_finite
+from .ledger_coverage import verified_steps
 
 _SAVER_ID_BITS = 20
 _Announce = Callable[[CheckpointCommitted | CheckpointFailed], None]

@@ -10,6 +10,7 @@ Example::
 from __future__ import annotations
 
 import dataclasses
+import math
 from collections.abc import Iterator, Mapping
 from typing import Any
 
@@ -248,9 +249,14 @@ def differences(tracked: Tracked, layout: Layout) -> list[str]:
         saved_values = dict(_scalars(saved_state, name))
         for path, value in _scalars(state, name):
             saved = saved_values.get(path, value)
-            if type(saved) is type(value) and saved != value:
+            are_both_nan = _is_nan(saved) and _is_nan(value)
+            if type(saved) is type(value) and saved != value and not are_both_nan:
                 descriptions.append(f"{path} is {value} here and {saved} there")
     return descriptions
+
+
+def _is_nan(value: object) -> bool:
+    return isinstance(value, float) and math.isnan(value)
 
 
 def _scalars(value: Any, path: str) -> Iterator[tuple[str, bool | int | float | str]]:

@@ -69,19 +69,23 @@ class _Retries:
 
     def __init__(self) -> None:
         self.rotation = 0  # Rotates the order in which the members are contacted.
-        self.failures = 0  # The failed attempts since a stream last ended normally.
+        self._failures = 0  # The failed attempts since a stream last ended normally.
         self._gaps = 0
         self._restart_times: list[float] = []
 
     def record_success(self) -> None:
         """Record that a stream has ended normally."""
-        self.failures = 0
+        self._failures = 0
         self._gaps = 0
 
     def record_failure(self) -> None:
         """Count a failed attempt, and move on to the next member."""
-        self.failures += 1
+        self._failures += 1
         self.rotation += 1
+
+    def has_tried_all(self, num_sources: int) -> bool:
+        """Return whether the latest failure has completed a pass over all sources."""
+        return self._failures % num_sources == 0
 
     def record_gap(self, num_sources: int) -> bool:
         """Count a member that cannot resume the stream, and return whether to start over."""
@@ -268,11 +272,11 @@ class CatchUpClient:
         The client restarts with a new copy of the state if its backlog is too large, if its state
         is invalid, or if several members cannot continue the stream before this worker is admitted.
         """
-        while (task := self._next_task()) is not None:
+        while (task := self._wait_for_task_or_give_up()) is not None:
             try:
                 self._read_stream(task.sources[0], is_admitted=task.is_admitted)
             except _STREAM_ERRORS as error:
-                self._prepare_retry(task, error)
+                self._recover_from_error(task, error)
                 if self._state_invalid:
                     self._restart(
                         "the received state does not match the results from the catch-up source"
@@ -280,9 +284,9 @@ class CatchUpClient:
             else:
                 self._retries.record_success()
 
-    def _prepare_retry(self, task: _StreamTask, error: Exception) -> None:
+    def _recover_from_error(self, task: _StreamTask, error: Exception) -> None:
         """Record a failed attempt, and restart or pause if its error requires that."""
-        self._record_failure(task.sources[0], error)
+        self._log_error(task.sources[0], error)
         if isinstance(error, _BacklogExceeded):  # The source is not at fault.
             self._restart(str(error))
             return
@@ -290,15 +294,17 @@ class CatchUpClient:
         self._retries.record_failure()
         with self._condition:
             self._admission.record_failure(task.generation)
-        has_tried_all = self._retries.failures % len(task.sources) == 0
         if isinstance(error, _StreamGap):
             if not task.is_admitted and self._retries.record_gap(len(task.sources)):
                 self._restart(str(error))
-        elif has_tried_all and not self._state_invalid:
+        elif self._retries.has_tried_all(len(task.sources)) and not self._state_invalid:
             self._pause(_RETRY_DELAY)
 
-    def _next_task(self) -> _StreamTask | None:
-        """Wait until this worker needs results from a peer. Return None if the client stops."""
+    def _wait_for_task_or_give_up(self) -> _StreamTask | None:
+        """Wait until this worker needs results from a peer. Return None if the client stops.
+
+        If no member can complete the stream after the admission, this makes `wait_for_end` fail.
+        """
         with self._condition:
             while True:
                 match self._admission.phase:
@@ -431,6 +437,6 @@ class CatchUpClient:
         self._state_invalid = True
         self._connection.abort()
 
-    def _record_failure(self, source: Member, error: Exception) -> None:
+    def _log_error(self, source: Member, error: Exception) -> None:
         self.failures = [*self.failures, f"{source.worker}: {error}"][-MAX_FAILURES_KEPT:]
         _log.debug("catch-up stream ended", source=source.worker, reason=str(error))

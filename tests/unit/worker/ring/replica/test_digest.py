@@ -70,6 +70,13 @@ def test_equal_weights_have_equal_digests() -> None:
     assert a.compute() == a.compute() == b.compute() != 0
 
 
+def test_digest_ignores_the_stride_of_a_single_element() -> None:
+    column = torch.tensor([[1.0, 2.0, 3.0]])[:, 1]
+    assert column.stride() == (3,)
+    expected = WeightsDigest([("weight", torch.tensor([2.0]))]).compute()
+    assert WeightsDigest([("weight", column)]).compute() == expected
+
+
 def test_digest_covers_every_element() -> None:
     model = MixedTensors()
     weights = digest_of(Tracked(model=model))

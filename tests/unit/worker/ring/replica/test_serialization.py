@@ -11,7 +11,7 @@ from torch import nn
 from reknit._utils.errors import StateError, WireError
 from reknit.checkpoint.formats.non_tensor_codec import parse_dtype
 from reknit.checkpoint.tensor_layout import ITEM_BYTES, Layout
-from reknit.worker.ring.replica.serialization import capture, load
+from reknit.worker.ring.replica.serialization import capture, differences, load
 from reknit.worker.ring.replica.tracked import Tracked
 from support.worker.flat_state import copy_out, describe
 from support.worker.sent_state import flat, send, small, train, two_groups
@@ -323,3 +323,9 @@ def test_parameters_and_buffers_have_an_entry_each() -> None:
     names = [name for name, _ in (*tracked.parameters(), *tracked.buffers())]
     assert sorted(names) == sorted(entry.path for entry in describe(tracked).entries)
     assert tracked.signature() == describe(tracked).signature
+
+
+def test_differences_omit_a_value_that_is_nan_in_both_states() -> None:
+    layout = describe(Tracked(model=small(0), best=float("nan"), rate=0.1))
+    tracked = Tracked(model=small(0), best=float("nan"), rate=0.2)
+    assert differences(tracked, layout) == ["rate is 0.2 here and 0.1 there"]
