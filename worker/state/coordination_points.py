@@ -12,7 +12,6 @@ from reknit._utils.errors import UsageError
 
 from . import schedule
 from .ddp.reduction_servers import RankServers
-from .declared.items import Items
 from .epoch_restriction import EpochRestriction
 from .final_save import FinalSave
 from .keep_best import KeepBest
@@ -52,7 +51,6 @@ class CoordinationPoints:
         final_save: Waits for the saves in progress before the ranks exit.
         snapshot_procedure: Takes a snapshot, and starts its checkpoint.
         stop: Runs the actions before and after the last snapshot of a stop.
-        get_items: Returns the objects of the ``State``, which change with each training.
         get_servers: Returns the connections to the gradient reduction servers, if the job has any.
 
     Attributes:
@@ -74,7 +72,6 @@ class CoordinationPoints:
         final_save: FinalSave,
         snapshot_procedure: SnapshotProcedure,
         stop: StopSequence,
-        get_items: Callable[[], Items],
         get_servers: Callable[[], RankServers | None],
     ) -> None:
         self._steps = steps
@@ -88,7 +85,6 @@ class CoordinationPoints:
         self._final_save = final_save
         self._snapshot_procedure = snapshot_procedure
         self._stop = stop
-        self._get_items = get_items
         self._get_servers = get_servers
         self._planner = SavePlanner(snapshotter, guard)
         self.next_step = 0
@@ -197,7 +193,6 @@ class CoordinationPoints:
         evaluation = self._keep_best.take() if measured.evaluated else {}
         with self._steps.counter.saving():
             self._snapshot_procedure.take_snapshot(
-                self._get_items(),
                 lambda: self._live_state.capture_and_validate(locate),
                 checkpoint=checkpoint,
                 evaluation=evaluation,

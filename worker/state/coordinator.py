@@ -82,24 +82,30 @@ class Coordinator:
         self._points = components.points
         self._collector = components.collector
         self._results = components.results
-        self._trainings = components.trainings
-        self._keep_best = components.keep_best
-        self._milestones = components.milestones
+        self._trainings = components.core.trainings
+        self._keep_best = components.core.keep_best
+        self._milestones = components.core.milestones
+        self._steps = components.core.steps
+        self._attached = components.core.attached
+        self._resume_check = components.checks.resume_check
+        self._step_recorder = components.checks.step_recorder
+        self._stop_handshake = components.stopping.stop_handshake
+        self._final_save = components.stopping.final_save
         self._hooks = hooks
         self._has_started = False
         rank_exit.add_handler(self._before_exit)
 
         # The loops and Trainers drive these themselves, at points that only they can identify.
-        self.group = components.group
-        self.optimizer_steps = components.optimizer_steps
+        self.group = components.core.group
+        self.optimizer_steps = components.core.optimizer_steps
         self.bucket_orders = components.bucket_orders
-        self.batch_planner = components.batch_planner
-        self.guard = components.guard
-        self.epoch_restriction = components.epoch_restriction
+        self.batch_planner = components.storage.batch_planner
+        self.guard = components.checks.guard
+        self.epoch_restriction = components.stopping.epoch_restriction
 
     @property
     def _phase(self) -> _Phase:
-        if self._components.stop_handshake.has_stopped:
+        if self._stop_handshake.has_stopped:
             return _Phase.STOPPED
         if not self._has_started:
             return _Phase.BEFORE_FIRST_TRAINING
@@ -122,7 +128,7 @@ class Coordinator:
 
     def protecting_workers(self, loader: object) -> AbstractContextManager[None]:
         """Make the ``DataLoader`` workers that start in this context ignore a deferred SIGTERM."""
-        return self._components.stop_handshake.sigterm.protecting_workers(loader)
+        return self._stop_handshake.sigterm.protecting_workers(loader)
 
     def set_resize_window(self, window: Callable[[], ResizeWindow]) -> None:
         """Register the function that returns when this rank's open loops allow a resize."""
@@ -133,8 +139,7 @@ class Coordinator:
 
         Collective.
         """
-        components = self._components
-        components.switch_items(items)
+        self._components.set_items(items)
         previous_phase = self._phase
         if previous_phase is _Phase.STOPPED:
             return None
@@ -142,7 +147,7 @@ class Coordinator:
         if previous_phase is _Phase.BEFORE_FIRST_TRAINING:
             # The constructor is too early for this, because a Trainer has not wrapped its model
             # yet.
-            components.connect_servers(self._hooks)
+            self._components.connect_servers(self._hooks)
         else:
             self._advance_to_next_training(options)
         self._has_started = True
@@ -152,7 +157,7 @@ class Coordinator:
         may_have_saved_state = previous_phase is not _Phase.TRAINING
         saved = None
         if may_have_saved_state:
-            saved = components.starter.start(items)
+            saved = self._components.starter.start(items)
             if saved is None:  # The loops have no position to return to.
                 self.restored()
         prepared_schedulers.restrict_world_size(items, saved, self.group)
@@ -165,15 +170,15 @@ class Coordinator:
         # The held state must be saved under the number of the previous training.
         self._results.save_held()
         self._trainings.start_next(options.max_trainings)
-        self._components.losses.start_training(self.step)
+        self._components.checks.losses.start_training(self.step)
 
     def _reset_for_training(self, items: Items, options: Options) -> None:
         """Reset the per-training state. The search for a saved state depends on the result."""
         self._trainings.labels.start(label_candidates(items))
         self.guard.start_training(items)
-        self._components.snapshotter.start_training(options.snapshot_every)
+        self._components.storage.snapshotter.start_training(options.snapshot_every)
         self._points.start_training()
-        self._components.steps.reset_timer()
+        self._steps.reset_timer()
 
     def hold_final_state(self, locate: Locate, *, on_all_ranks: bool) -> None:
         """Copy the state of a training that ends without a checkpoint.
@@ -183,14 +188,14 @@ class Coordinator:
 
         Collective, if ``on_all_ranks``.
         """
-        is_exiting = self._components.inbox.is_terminating or sys.is_finalizing()
+        is_exiting = self._components.stopping.inbox.is_terminating or sys.is_finalizing()
         if is_exiting or self._phase in (_Phase.SKIPPING, _Phase.STOPPED):
             return
         self._results.hold(locate, on_all_ranks=on_all_ranks)
 
     def end_training(self) -> None:
         """Release the items, so that the script can free their memory."""
-        self._components.switch_items(Items({}))
+        self._components.set_items(Items({}))
         self.guard.end_training()
 
     def prepare_trainer(self) -> bool:
@@ -208,7 +213,7 @@ class Coordinator:
                 self.group.renew()
         else:
             number = 1
-            has_saved_state = self._components.search.has_candidates()
+            has_saved_state = self._components.storage.search.has_candidates()
         self.batch_planner.prepare(number, has_saved_state=has_saved_state)
         return has_saved_state
 
@@ -229,46 +234,46 @@ class Coordinator:
             reason: A clause without a final period that describes the difference and its likely
                 cause.
         """
-        self._components.resume_check.report_difference(reason)
+        self._resume_check.report_difference(reason)
 
     def note_change(self, condition: Condition) -> None:
         """Record for the verdict that the user has changed a condition that affects the steps."""
-        self._components.resume_check.note_change(condition)
+        self._resume_check.note_change(condition)
 
     def note_caveat(self, caveat: str) -> None:
         """Record for the verdict a possible effect of this resume that the digests cannot show."""
-        self._components.resume_check.note_caveat(caveat)
+        self._resume_check.note_caveat(caveat)
 
     def note_data_order_checked(self) -> None:
         """Record for the verdict that this rank has skipped the samples that it had consumed."""
-        self._components.resume_check.note_data_order_checked()
+        self._resume_check.note_data_order_checked()
 
     def set_looping(self, *, looping: bool) -> None:
         """Notify the agent whether the script is in ``state.loop()``, where it can save."""
         if looping and self._phase is not _Phase.STOPPED:
-            self._components.stop_handshake.enter_loop()
+            self._stop_handshake.enter_loop()
             return
         # Polling raises RuntimeError after a device failure. This code also runs while Python
         # closes the loop's generator, which cannot raise into the script, and the agent must be
         # notified.
         with suppress(RuntimeError):
-            self._components.steps.poll_device()
-        self._components.stop_handshake.leave_loop()
+            self._steps.poll_device()
+        self._stop_handshake.leave_loop()
 
     @property
     def step(self) -> int:
         """The number of steps that the host has launched, including those before a restart."""
-        return self._components.steps.launched
+        return self._steps.launched
 
     @property
     def skipped_steps(self) -> StepRanges:
         """The steps that ``state.loop()`` skips. They are equal on all ranks."""
-        return self._components.attached.history.skipped_steps
+        return self._attached.history.skipped_steps
 
     @property
     def allows_dataset_change(self) -> bool:
         """Whether the run was started with ``--allow-dataset-change``."""
-        return self._components.attached.allow_dataset_change
+        return self._attached.allow_dataset_change
 
     @property
     def has_workload(self) -> bool:
@@ -310,14 +315,13 @@ class Coordinator:
 
     def iteration_starts(self, item: object) -> None:
         """Record the item that a loop is about to yield. The innermost loop yields the batch."""
-        components = self._components
         step = self.step
-        components.step_recorder.end_idle_period(step)
-        self.optimizer_steps.observe(components.items, step)
-        is_first = self.optimizer_steps.is_first_accumulation(components.items, step)
-        components.steps.report_accumulation(is_first=is_first)
-        if not components.stop_handshake.has_stopped:
-            components.step_recorder.record_batch(step + 1, item)
+        self._step_recorder.end_idle_period(step)
+        self.optimizer_steps.observe(self._components.items, step)
+        is_first = self.optimizer_steps.is_first_accumulation(self._components.items, step)
+        self._steps.report_accumulation(is_first=is_first)
+        if not self._stop_handshake.has_stopped:
+            self._step_recorder.record_batch(step + 1, item)
 
     def step_completed(
         self, locate: Locate, *, irregular: bool, resumable: bool, is_later_epoch: bool
@@ -334,35 +338,32 @@ class Coordinator:
                 postponed.
             is_later_epoch: Whether the step's loop has run before, as far as the loops show that.
         """
-        components = self._components
-        if components.stop_handshake.has_stopped:
+        if self._stop_handshake.has_stopped:
             return
 
         step = self._count_step(irregular=irregular)
         # The resume check compares the digests, so they are recorded first.
-        digests = components.step_recorder.record_step(step)
+        digests = self._step_recorder.record_step(step)
         self._verify_step(step, is_later_epoch=is_later_epoch)
         # Saving is last, because the verification can schedule a resume test or restart the ranks.
         self._coordinate_if_due(locate, step, digests, irregular=irregular, resumable=resumable)
 
     def _count_step(self, *, irregular: bool) -> int:
         """Advance the step counter, and return the number of the launched step."""
-        components = self._components
-        components.final_save.mark_needed()
+        self._final_save.mark_needed()
         if irregular:
-            components.steps.use_device(components.items.device())
-        components.steps.advance()
+            self._steps.use_device(self._components.items.device())
+        self._steps.advance()
         step = self.step
         self.guard.step_completed(step)
         if irregular:
-            components.steps.wait_for_device()
+            self._steps.wait_for_device()
         return step
 
     def _verify_step(self, step: int, *, is_later_epoch: bool) -> None:
         """Advance the resume check, and conclude it after its last step. Collective."""
-        components = self._components
-        components.resume_check.step_completed(step, is_later_epoch=is_later_epoch)
-        if step == components.resume_check.last_step:
+        self._resume_check.step_completed(step, is_later_epoch=is_later_epoch)
+        if step == self._resume_check.last_step:
             self._points.conclude_resume_check()
 
     def _coordinate_if_due(
@@ -379,17 +380,16 @@ class Coordinator:
         The ranks decide this without communicating, so each condition must be equal on all ranks.
         Only ``evaluated`` depends on the script, and :meth:`_measure_after_step` checks it.
         """
-        components = self._components
         evaluated = resumable and self._keep_best.is_pending
-        confirms_digests = components.step_recorder.needs_confirmation(step)
-        is_scheduled = step >= self._points.next_step or components.resume_check.is_test_due(step)
+        confirms_digests = self._step_recorder.needs_confirmation(step)
+        is_scheduled = step >= self._points.next_step or self._resume_check.is_test_due(step)
         if not (irregular or evaluated or confirms_digests or is_scheduled):
             return
 
         measured = self._measure_after_step(resumable=resumable, evaluated=evaluated)
         # The all-reduce has proved that all ranks completed the step, so its digests are valid.
         if confirms_digests and digests is not None:
-            components.step_recorder.store_confirmed(step, digests)
+            self._step_recorder.store_confirmed(step, digests)
         self._points.coordinate(locate, measured)
 
     def _measure_after_step(self, *, resumable: bool, evaluated: bool) -> Measurements:
@@ -439,27 +439,25 @@ class Coordinator:
         """
         if self._phase is _Phase.STOPPED:
             return
-        if self._components.resume_check.awaits_verdict:
+        if self._resume_check.awaits_verdict:
             self._points.conclude_resume_check()
-        self._components.final_save.wait()
+        self._final_save.wait()
 
     def _before_exit(self, exit_code: int) -> None:
         """Wait for unfinished commits, and report what a successful script has left undone."""
-        components = self._components
         if exit_code != 0:
-            components.checkpoints.wait_before_exit(exit_code)
+            self._components.storage.checkpoints.wait_before_exit(exit_code)
             return
 
         if self._phase is not _Phase.STOPPED:
             self.guard.end_replay()
         self._report_unfinished_work()
-        components.checkpoints.wait_before_exit(exit_code)
-        components.losses.flush()
+        self._components.storage.checkpoints.wait_before_exit(exit_code)
+        self._components.checks.losses.flush()
 
     def _report_unfinished_work(self) -> None:
         """Report unsaved steps to the user, and an omitted training to the agent."""
-        components = self._components
-        if components.final_save.is_needed:
+        if self._final_save.is_needed:
             self.group.report(
                 "the training loop was left early, so reknit's latest checkpoint may be older "
                 "than the final weights"
@@ -472,4 +470,4 @@ class Coordinator:
                 "since the restart may contain the weights of another training"
             )
             with suppress(OSError):  # The agent may already have exited.
-                agent_channel.send(components.agent, agent_channel.ResultChanged(error))
+                agent_channel.send(self._components.core.agent, agent_channel.ResultChanged(error))

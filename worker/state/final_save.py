@@ -5,11 +5,13 @@ from __future__ import annotations
 import math
 import socket
 import time
+from collections.abc import Callable
 
 from reknit.job.run.grace import pending_checkpoint_timeout
 from reknit.worker.process import agent_channel
 from reknit.worker.process.step_counter import StepCounter
 
+from . import schedule
 from .agent_inbox import AgentInbox
 from .checkpoints.rank_checkpoints import Checkpoints
 from .group import Group
@@ -22,8 +24,8 @@ class FinalSave:
 
     The caller calls :meth:`start`, takes the snapshot, waits for its checkpoint (for example with
     :meth:`wait`), and calls :meth:`end`. The class does not enforce this order, because two methods
-    are also valid alone: :meth:`wait` completes the saves in progress, and ``end(is_saved=False)``
-    withdraws any announced save before a rollback.
+    are also valid alone: :meth:`wait` completes the saves in progress, and :meth:`prepare_rollback`
+    withdraws any announced save.
 
     Args:
         group: The ranks.
@@ -112,6 +114,22 @@ class FinalSave:
         """
         snapshot = self._memory.latest if is_saved else None
         agent_channel.send(self._agent, agent_channel.FinalSaveEnded(snapshot))
+
+    def prepare_rollback(self, discard_suspect_steps: Callable[[], None]) -> None:
+        """Secure the latest good state, and discard the digests of the suspect steps after it.
+
+        This ends with a barrier, so that no rank is killed before all ranks have finished.
+
+        Args:
+            discard_suspect_steps: Discards their records, after the wait for the checkpoints.
+        """
+        self._memory.discard_digests()
+        with self._counter.saving():
+            self._memory.wait_for_replication()
+            self._checkpoints.wait(schedule.Wait.UNTIL_STALLED)
+            discard_suspect_steps()
+        self.end(is_saved=False)
+        self._group.exit_barrier()
 
     def _pending_timeout(self, measured: Measurements) -> float:
         """Return the seconds of the grace period that an earlier checkpoint may still use.

@@ -34,7 +34,7 @@ _COLLECTIVE_AFTER_BREAK = (
 class LiveState:
     """Serializes the items of the current training together with the position of its loops.
 
-    :meth:`use` sets the items for each training. :meth:`capture_and_validate` serves a regular
+    :meth:`set_items` starts each training. :meth:`capture_and_validate` serves a regular
     snapshot, and returns references to the live tensors. :meth:`copy` serves a loop that was left
     early, as by ``break``. That state is saved later, when the script may have changed the tensors.
 
@@ -49,6 +49,7 @@ class LiveState:
             is printed only once for each run.
 
     Attributes:
+        items: The items of the current training.
         is_accumulating: Whether any rank had unapplied gradients at the latest coordination point.
     """
 
@@ -68,12 +69,12 @@ class LiveState:
         self._labels = labels
         self._optimizer_steps = optimizer_steps
         self._reports_stale_gradients = is_new_run and group.rank == 0
-        self._items = Items({})
+        self.items = Items({})
         self.is_accumulating = False
 
-    def use(self, items: Items) -> None:
+    def set_items(self, items: Items) -> None:
         """Continue with the items of another training."""
-        self._items = items
+        self.items = items
 
     def record_accumulation(self, *, on_any_rank: bool) -> None:
         """Record at a coordination point whether gradients are still to be applied."""
@@ -127,20 +128,20 @@ class LiveState:
         """Warn on rank 0 about trained parameters that are missing from a captured state."""
         if self._group.rank != 0:
             return
-        if warning := describe_unsaved(self._items, captured):
+        if warning := describe_unsaved(self.items, captured):
             self._group.report(warning)
 
     def _capture(self, locate: Locate) -> RankState:
         """Update the labels, and serialize the items without copying their tensors."""
         position, loop_values = locate()
-        self._labels.discard_changed(label_candidates(self._items))
-        captured = capture(self._items, {**self._items.values, LOOP_STATE_KEY: loop_values})
+        self._labels.discard_changed(label_candidates(self.items))
+        captured = capture(self.items, {**self.items.values, LOOP_STATE_KEY: loop_values})
         return RankState(captured, position)
 
     def _report_stale_gradients(self, captured: CapturedState) -> None:
         if not self._reports_stale_gradients or self.is_accumulating:
             return
-        applied = self._optimizer_steps.applied_gradients(self._items)
+        applied = self._optimizer_steps.applied_gradients(self.items)
         if message := describe_stale(applied, captured):
             self._reports_stale_gradients = False
             self._group.report(message)

@@ -32,9 +32,8 @@ class MeasurementCollector:
         readers: Read the measurements of the other components.
         bucket_orders: Prepares DDP's gradient buckets for a snapshot.
         checkpoints: Is notified that an earlier loop's checkpoint is no longer the job's result.
-        live_state: Receives whether any rank is accumulating gradients.
+        live_state: Provides the items, and receives whether any rank is accumulating gradients.
         losses: Receives which rank reports the loss spikes.
-        get_items: Returns the objects that the script has declared for the current training.
     """
 
     def __init__(
@@ -47,7 +46,6 @@ class MeasurementCollector:
         checkpoints: Checkpoints,
         live_state: LiveState,
         losses: LossWatcher,
-        get_items: Callable[[], Items],
     ) -> None:
         self._group = group
         self._steps = steps
@@ -56,7 +54,6 @@ class MeasurementCollector:
         self._checkpoints = checkpoints
         self._live_state = live_state
         self._losses = losses
-        self._get_items = get_items
         self._resize_window: Callable[[], ResizeWindow] = lambda: ResizeWindow.ALWAYS
 
     def set_resize_window(self, window: Callable[[], ResizeWindow]) -> None:
@@ -73,7 +70,7 @@ class MeasurementCollector:
         awaits_buckets = self._bucket_orders.rebuild_or_postpone()
         return self.poll_and_measure(
             postpone=awaits_buckets or not resumable,
-            has_unreduced_gradients=self._get_items().has_unreduced_gradients(),
+            has_unreduced_gradients=self._live_state.items.has_unreduced_gradients(),
         )
 
     def measure_at_end(self) -> Measurements:
@@ -101,7 +98,7 @@ class MeasurementCollector:
             has_unreduced_gradients: Whether Accelerate, DeepSpeed or FSDP2 is in the middle of a
                 gradient accumulation, which also postpones the snapshot.
         """
-        items = self._get_items()
+        items = self._live_state.items
         self._limit_queued_steps(items)
 
         self._readers.requests.exchange_messages()

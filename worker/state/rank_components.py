@@ -1,13 +1,17 @@
-"""Creates and connects the objects with which one rank saves and restores its state."""
+"""Creates and connects the objects with which one rank saves and restores its state.
+
+The objects form layers, each of which receives the earlier layers that it uses. Add a new component
+to the first layer in which its arguments exist.
+"""
 
 from __future__ import annotations
 
 import socket
+from collections.abc import Callable
 
 from reknit.config.child_process_env import WORKER, WorkerContext, from_env
 from reknit.worker.process import agent_channel
 
-from . import schedule
 from .agent_inbox import AgentInbox
 from .batch_planner import BatchPlanner
 from .batch_watcher import BatchWatcher
@@ -44,38 +48,21 @@ from .verification.resume_check import ResumeCheck
 from .verification.step_recorder import StepRecorder
 
 
-class RankComponents:
-    """The long-lived objects that ``Coordinator`` operates.
+class CoreLayer:
+    """The process group, the counters, and the agent's description of the run.
 
-    The constructor is collective. It creates the objects in layers, each of which uses only the
-    earlier ones: the counters, the storage, the checks, the stop handling, the objects that start a
-    training and take its snapshots, and finally those that run the coordination points.
-
-    All ranks must keep this order, because several components communicate in their constructors.
-    Add a new component to the first layer in which its arguments exist.
-
-    Only ``items``, ``batches`` and ``servers`` are ever replaced. A component that needs one of
-    them must either receive a getter, or be updated in :meth:`switch_items`.
-
-    Args:
-        agent: The socket to the agent.
-        is_trainer: Whether a Trainer runs the script's first training.
+    The constructor is collective: it creates the group, and applies the history requests.
     """
 
-    def __init__(self, agent: socket.socket, *, is_trainer: bool) -> None:
+    def __init__(
+        self, agent: socket.socket, on_step_completed: Callable[[int], None], *, is_trainer: bool
+    ) -> None:
         self.agent = agent
         self.context = from_env(WORKER, WorkerContext)
-        # The items of the current training, which are empty between trainings.
-        self.items = Items({})
-        # The reduction servers, if the job has any and `connect_servers` has been called.
-        self.servers: RankServers | None = None
         self.group = Group()
-        # The callback uses later layers, which is safe because no step runs during construction.
-        self.steps = StepTracker(self._on_step_completed)
+        self.steps = StepTracker(on_step_completed)
         self.trainings = Trainings(self.group, self.context)
         self.optimizer_steps = OptimizerSteps()
-        self.batches = BatchWatcher(self.items, self.optimizer_steps, self.group)
-        self.bucket_orders = BucketOrders(self.items, self.group.report)
         self.keep_best = KeepBest(self.context.keep_best, self.group)
 
         reply = agent_channel.attach(agent, self.steps.counter.descriptor)
@@ -85,29 +72,6 @@ class RankComponents:
         self.attached = requests.apply()
         self.milestones.set_reached(self.attached.reached_step)
 
-        self._init_storage()
-        self._init_checks()
-        self._init_stopping()
-        self._init_start_and_snapshots()
-        self._init_coordination()
-
-    def switch_items(self, items: Items) -> None:
-        """Continue with the items of another training. This is not collective.
-
-        It replaces ``batches``, so callers must not retain that object across trainings.
-        """
-        self.items = items
-        self.optimizer_steps.search_again()
-        self.batches = BatchWatcher(items, self.optimizer_steps, self.group)
-        self.resume_check.set_items(items)
-        self.step_recorder.set_items(items)
-        self.live_state.use(items)
-        self.bucket_orders.use(items)
-
-    def connect_servers(self, hooks: OrderedHooks) -> None:
-        """Connect the hooks to the job's reduction servers, if it has any."""
-        self.servers = connect_servers(hooks, self.context, self.group, self.agent, self.attached)
-
     def _create_milestones(self, reply: agent_channel.Attached) -> Milestones:
         """Create the reporter of the restart's phases, and report the end of the setup."""
         reporter = self.agent if self.group.rank == 0 else None
@@ -115,210 +79,270 @@ class RankComponents:
         milestones.setup_completed()
         return milestones
 
-    def _init_storage(self) -> None:
-        """Create the components that write and find snapshots and checkpoints."""
-        attached = self.attached
-        self.memory = ReplicatedSnapshots(self.group, self.agent, attached, self.context)
+
+class StorageLayer:
+    """The components that write and find snapshots and checkpoints.
+
+    The constructor is collective, because that of ``ReplicatedSnapshots`` is.
+    """
+
+    def __init__(self, core: CoreLayer) -> None:
+        attached = core.attached
+        self.memory = ReplicatedSnapshots(core.group, core.agent, attached, core.context)
         peers = agent_channel.Peers(attached.generation, self.memory.addresses)
-        agent_channel.send(self.agent, peers)
+        agent_channel.send(core.agent, peers)
 
         self.checkpoints = Checkpoints(
-            self.group,
-            self.agent,
-            self.context,
+            core.group,
+            core.agent,
+            core.context,
             attached.event_log,
             announced=attached.latest_checkpoint,
         )
         self.snapshotter = RankSnapshotter(
-            self.group, attached, self.memory, self.checkpoints, self.steps.counter
+            core.group, attached, self.memory, self.checkpoints, core.steps.counter
         )
         announced_step = None
         if attached.latest_checkpoint is not None:
             _generation, announced_step = attached.latest_checkpoint
         self.search = StateSearch(
-            self.group,
-            self.context,
+            core.group,
+            core.context,
             self.memory,
             self.checkpoints.finder,
-            self.trainings,
+            core.trainings,
             announced_step=announced_step,
         )
-        self.batch_planner = BatchPlanner(self.group, self.search.find_header)
+        self.batch_planner = BatchPlanner(core.group, self.search.find_header)
 
-    def _init_checks(self) -> None:
-        """Create the components that detect loss spikes, inexact resumes and numerical faults."""
-        attached = self.attached
+
+class StoppingLayer:
+    """The components that save the state before a stop, a resize or a rollback."""
+
+    def __init__(self, core: CoreLayer, storage: StorageLayer) -> None:
+        self.inbox = AgentInbox(core.agent, storage.checkpoints)
+        self.epoch_restriction = EpochRestriction(core.group, core.agent, self.inbox)
+        self.stop_handshake = StopHandshake(core.agent, self.inbox, grace=core.context.grace)
+        self.final_save = FinalSave(
+            core.group,
+            core.agent,
+            inbox=self.inbox,
+            memory=storage.memory,
+            checkpoints=storage.checkpoints,
+            counter=core.steps.counter,
+        )
+
+
+class ChecksLayer:
+    """The components that detect loss spikes, inexact resumes and numerical faults."""
+
+    def __init__(self, core: CoreLayer, storage: StorageLayer, stopping: StoppingLayer) -> None:
+        attached = core.attached
         self.losses = LossWatcher(
-            self.agent,
-            self.context.run,
-            rank=self.group.rank,
-            size=self.group.size,
-            find_checkpoint=self.checkpoints.finder.latest_step_up_to,
+            core.agent,
+            core.context.run,
+            rank=core.group.rank,
+            size=core.group.size,
+            find_checkpoint=storage.checkpoints.finder.latest_step_up_to,
         )
         self.losses.subscribe()
-        self.resume_check = ResumeCheck(self.items, self.group, self.agent, attached, self.context)
+        self.resume_check = ResumeCheck(Items({}), core.group, core.agent, attached, core.context)
         self.step_recorder = StepRecorder(
-            self.resume_check, self.memory, self.steps.queue, rank=self.group.rank
+            self.resume_check, storage.memory, core.steps.queue, rank=core.group.rank
         )
-        self.guard = NumericalGuard(
-            self.group,
-            self.agent,
+
+        def discard_suspect_steps() -> None:
+            self.step_recorder.discard_after(self.guard.good_step)
+
+        self.guard: NumericalGuard = NumericalGuard(
+            core.group,
+            core.agent,
             attached,
-            confirm_reads=self.steps.check_collectives,
-            # This uses `final_save` of the next layer, but runs only once a training has started.
-            before_rollback=self._prepare_rollback,
+            confirm_reads=core.steps.check_collectives,
+            before_rollback=lambda: stopping.final_save.prepare_rollback(discard_suspect_steps),
         )
         self.live_state = LiveState(
-            self.group,
-            self.steps,
+            core.group,
+            core.steps,
             self.guard,
-            labels=self.trainings.labels,
-            optimizer_steps=self.optimizer_steps,
+            labels=core.trainings.labels,
+            optimizer_steps=core.optimizer_steps,
             is_new_run=attached.reached_step == 0,
         )
 
-    def _init_stopping(self) -> None:
-        """Create the components that save the state before a stop or a resize."""
-        self.inbox = AgentInbox(self.agent, self.checkpoints)
-        self.epoch_restriction = EpochRestriction(self.group, self.agent, self.inbox)
-        self.stop_handshake = StopHandshake(self.agent, self.inbox, grace=self.context.grace)
-        self.final_save = FinalSave(
-            self.group,
-            self.agent,
-            inbox=self.inbox,
-            memory=self.memory,
-            checkpoints=self.checkpoints,
-            counter=self.steps.counter,
-        )
+    def set_items(self, items: Items) -> None:
+        """Continue with the items of another training."""
+        self.resume_check.set_items(items)
+        self.step_recorder.set_items(items)
+        self.live_state.set_items(items)
 
-    def _init_start_and_snapshots(self) -> None:
-        """Create the components that start a training and assemble its snapshots."""
-        self.starter = TrainingStarter(
-            context=self.context,
-            group=self.group,
-            steps=self.steps,
-            trainings=self.trainings,
-            search=self.search,
-            memory=self.memory,
-            snapshotter=self.snapshotter,
-            losses=self.losses,
-            resume_check=self.resume_check,
-            step_recorder=self.step_recorder,
-            guard=self.guard,
-            milestones=self.milestones,
-            optimizer_steps=self.optimizer_steps,
-        )
-        self.snapshot_procedure = SnapshotProcedure(
-            group=self.group,
-            steps=self.steps,
-            trainings=self.trainings,
-            snapshotter=self.snapshotter,
-            losses=self.losses,
-            resume_check=self.resume_check,
-            step_recorder=self.step_recorder,
-            guard=self.guard,
-            checkpoints=self.checkpoints,
-            live_state=self.live_state,
-            inbox=self.inbox,
-            keep_best=self.keep_best,
-            batch_planner=self.batch_planner,
-        )
 
-    def _init_coordination(self) -> None:
-        """Create the components that run the coordination points and save a training's result.
+class RankComponents:
+    """The layers, and the procedures across them that ``Coordinator`` runs.
 
-        They receive getters for the attributes that are replaced when a training starts.
+    The constructor is collective. Only ``items``, ``batches`` and ``servers`` are ever replaced.
+    Each component that keeps the items has a ``set_items`` method, which :meth:`set_items` calls.
+    Components access the other two through getters.
+
+    Args:
+        agent: The socket to the agent.
+        is_trainer: Whether a Trainer runs the script's first training.
+    """
+
+    def __init__(self, agent: socket.socket, *, is_trainer: bool) -> None:
+        # The callback uses `storage`, which is safe because no step runs during construction.
+        self.core = CoreLayer(agent, self._on_step_completed, is_trainer=is_trainer)
+        self.storage = StorageLayer(self.core)
+        self.stopping = StoppingLayer(self.core, self.storage)
+        self.checks = ChecksLayer(self.core, self.storage, self.stopping)
+
+        # The items of the current training, which are empty between trainings.
+        self.items = Items({})
+        # The reduction servers, if the job has any and `connect_servers` has been called.
+        self.servers: RankServers | None = None
+        self.batches = BatchWatcher(self.items, self.core.optimizer_steps, self.core.group)
+        self.bucket_orders = BucketOrders(self.items, self.core.group.report)
+
+        self.starter = self._create_starter()
+        procedure = self._create_snapshot_procedure()
+        self.points = self._create_points(procedure)
+        self.collector = self._create_collector()
+        self.results = self._create_result_saver(procedure, self.points, self.collector)
+
+    def set_items(self, items: Items) -> None:
+        """Continue with the items of another training. This is not collective.
+
+        It replaces ``batches``, so callers must not retain that object across trainings.
         """
-        stop = StopSequence(
-            group=self.group,
-            snapshotter=self.snapshotter,
-            step_recorder=self.step_recorder,
-            final_save=self.final_save,
-            stop_handshake=self.stop_handshake,
+        self.items = items
+        self.core.optimizer_steps.search_again()
+        self.batches = BatchWatcher(items, self.core.optimizer_steps, self.core.group)
+        self.checks.set_items(items)
+        self.bucket_orders.set_items(items)
+
+    def connect_servers(self, hooks: OrderedHooks) -> None:
+        """Connect the hooks to the job's reduction servers, if it has any."""
+        core = self.core
+        self.servers = connect_servers(hooks, core.context, core.group, core.agent, core.attached)
+
+    def _create_starter(self) -> TrainingStarter:
+        return TrainingStarter(
+            context=self.core.context,
+            group=self.core.group,
+            steps=self.core.steps,
+            trainings=self.core.trainings,
+            search=self.storage.search,
+            memory=self.storage.memory,
+            snapshotter=self.storage.snapshotter,
+            losses=self.checks.losses,
+            resume_check=self.checks.resume_check,
+            step_recorder=self.checks.step_recorder,
+            guard=self.checks.guard,
+            milestones=self.core.milestones,
+            optimizer_steps=self.core.optimizer_steps,
         )
-        self.points = CoordinationPoints(
-            steps=self.steps,
-            keep_best=self.keep_best,
-            snapshotter=self.snapshotter,
-            resume_check=self.resume_check,
-            step_recorder=self.step_recorder,
-            guard=self.guard,
-            live_state=self.live_state,
-            epoch_restriction=self.epoch_restriction,
-            final_save=self.final_save,
-            snapshot_procedure=self.snapshot_procedure,
+
+    def _create_snapshot_procedure(self) -> SnapshotProcedure:
+        return SnapshotProcedure(
+            group=self.core.group,
+            steps=self.core.steps,
+            trainings=self.core.trainings,
+            snapshotter=self.storage.snapshotter,
+            losses=self.checks.losses,
+            resume_check=self.checks.resume_check,
+            step_recorder=self.checks.step_recorder,
+            guard=self.checks.guard,
+            checkpoints=self.storage.checkpoints,
+            live_state=self.checks.live_state,
+            inbox=self.stopping.inbox,
+            keep_best=self.core.keep_best,
+            batch_planner=self.storage.batch_planner,
+        )
+
+    def _create_points(self, procedure: SnapshotProcedure) -> CoordinationPoints:
+        stop = StopSequence(
+            group=self.core.group,
+            snapshotter=self.storage.snapshotter,
+            step_recorder=self.checks.step_recorder,
+            final_save=self.stopping.final_save,
+            stop_handshake=self.stopping.stop_handshake,
+        )
+        return CoordinationPoints(
+            steps=self.core.steps,
+            keep_best=self.core.keep_best,
+            snapshotter=self.storage.snapshotter,
+            resume_check=self.checks.resume_check,
+            step_recorder=self.checks.step_recorder,
+            guard=self.checks.guard,
+            live_state=self.checks.live_state,
+            epoch_restriction=self.stopping.epoch_restriction,
+            final_save=self.stopping.final_save,
+            snapshot_procedure=procedure,
             stop=stop,
-            get_items=lambda: self.items,
             get_servers=lambda: self.servers,
         )
-        self.collector = MeasurementCollector(
-            group=self.group,
-            steps=self.steps,
+
+    def _create_collector(self) -> MeasurementCollector:
+        return MeasurementCollector(
+            group=self.core.group,
+            steps=self.core.steps,
             readers=self._create_readers(),
             bucket_orders=self.bucket_orders,
-            checkpoints=self.checkpoints,
-            live_state=self.live_state,
-            losses=self.losses,
-            get_items=lambda: self.items,
+            checkpoints=self.storage.checkpoints,
+            live_state=self.checks.live_state,
+            losses=self.checks.losses,
         )
-        self.results = ResultSaver(
-            group=self.group,
-            steps=self.steps,
-            trainings=self.trainings,
-            keep_best=self.keep_best,
-            memory=self.memory,
-            checkpoints=self.checkpoints,
-            snapshotter=self.snapshotter,
-            resume_check=self.resume_check,
-            guard=self.guard,
-            live_state=self.live_state,
-            final_save=self.final_save,
-            snapshot_procedure=self.snapshot_procedure,
-            context=self.context,
-            collector=self.collector,
-            points=self.points,
-            get_items=lambda: self.items,
+
+    def _create_result_saver(
+        self,
+        procedure: SnapshotProcedure,
+        points: CoordinationPoints,
+        collector: MeasurementCollector,
+    ) -> ResultSaver:
+        return ResultSaver(
+            group=self.core.group,
+            steps=self.core.steps,
+            trainings=self.core.trainings,
+            keep_best=self.core.keep_best,
+            memory=self.storage.memory,
+            checkpoints=self.storage.checkpoints,
+            snapshotter=self.storage.snapshotter,
+            resume_check=self.checks.resume_check,
+            guard=self.checks.guard,
+            live_state=self.checks.live_state,
+            final_save=self.stopping.final_save,
+            snapshot_procedure=procedure,
+            checkpoint_dir=self.core.context.checkpoint_dir,
+            collector=collector,
+            points=points,
         )
 
     def _create_readers(self) -> Readers:
         return Readers(
             saves=SaveReader(
-                snapshotter=self.snapshotter,
-                memory=self.memory,
-                checkpoints=self.checkpoints,
-                keep_best=self.keep_best,
-                has_node_range=self.context.min_nodes < self.context.max_nodes,
+                snapshotter=self.storage.snapshotter,
+                memory=self.storage.memory,
+                checkpoints=self.storage.checkpoints,
+                keep_best=self.core.keep_best,
+                has_node_range=self.core.context.min_nodes < self.core.context.max_nodes,
             ),
             requests=RequestReader(
-                inbox=self.inbox,
-                stop_handshake=self.stop_handshake,
+                inbox=self.stopping.inbox,
+                stop_handshake=self.stopping.stop_handshake,
                 get_servers=lambda: self.servers,
             ),
             checks=CheckReader(
-                resume_check=self.resume_check,
-                step_recorder=self.step_recorder,
-                guard=self.guard,
-                losses=self.losses,
+                resume_check=self.checks.resume_check,
+                step_recorder=self.checks.step_recorder,
+                guard=self.checks.guard,
+                losses=self.checks.losses,
             ),
             accumulation=AccumulationReader(
-                optimizer_steps=self.optimizer_steps, get_batches=lambda: self.batches
+                optimizer_steps=self.core.optimizer_steps, get_batches=lambda: self.batches
             ),
         )
 
     def _on_step_completed(self, step: int) -> None:
         """Record a step that the device has completed, so that a restart knows how far it got."""
-        self.milestones.step_completed(step)
-        self.memory.record(step, digests=None)
-
-    def _prepare_rollback(self) -> None:
-        """Secure the latest good state, and discard the digests of the suspect steps after it.
-
-        This ends with a barrier, so that no rank is killed before all ranks have finished.
-        """
-        self.memory.discard_digests()
-        with self.steps.counter.saving():
-            self.memory.wait_for_replication()
-            self.checkpoints.wait(schedule.Wait.UNTIL_STALLED)
-            self.step_recorder.discard_after(self.guard.good_step)
-        self.final_save.end(is_saved=False)
-        self.group.exit_barrier()
+        self.core.milestones.step_completed(step)
+        self.storage.memory.record(step, digests=None)

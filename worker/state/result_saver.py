@@ -5,12 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from reknit._utils.errors import CheckpointError
-from reknit.config.child_process_env import WorkerContext
 
 from .checkpoints.job_result import ResultOutcome
 from .checkpoints.rank_checkpoints import Checkpoints
 from .coordination_points import CoordinationPoints
-from .declared.items import Items
 from .final_save import FinalSave
 from .group import Group
 from .keep_best import KeepBest
@@ -56,10 +54,9 @@ class ResultSaver:
         live_state: Reads or copies the script's state.
         final_save: Notifies the agent of the start and the outcome of the save.
         snapshot_procedure: Takes the snapshot, and starts its checkpoint.
-        context: Names the checkpoint directory in errors.
+        checkpoint_dir: The directory that errors name.
         collector: Provides measurements that are equal on all ranks.
         points: Publishes the verdict of ``resume_check``.
-        get_items: Returns the objects that the script has declared.
     """
 
     def __init__(
@@ -77,10 +74,9 @@ class ResultSaver:
         live_state: LiveState,
         final_save: FinalSave,
         snapshot_procedure: SnapshotProcedure,
-        context: WorkerContext,
+        checkpoint_dir: str,
         collector: MeasurementCollector,
         points: CoordinationPoints,
-        get_items: Callable[[], Items],
     ) -> None:
         self._group = group
         self._steps = steps
@@ -94,10 +90,9 @@ class ResultSaver:
         self._live_state = live_state
         self._final_save = final_save
         self._snapshot_procedure = snapshot_procedure
-        self._context = context
+        self._checkpoint_dir = checkpoint_dir
         self._collector = collector
         self._points = points
-        self._get_items = get_items
 
     def save(self, locate: Locate, *, resumable: bool) -> None:
         """Save the live state. If the storage stalls, the write continues in the background.
@@ -163,7 +158,7 @@ class ResultSaver:
             raise CheckpointError(
                 f"failed to save the final state of training {self._trainings.number}, which "
                 "cannot remain in memory",
-                hint=(f"check that {self._context.checkpoint_dir} is available and has free space"),
+                hint=(f"check that {self._checkpoint_dir} is available and has free space"),
             )
 
     def _conclude_resume_check_if_due(self, measured: Measurements) -> None:
@@ -187,7 +182,6 @@ class ResultSaver:
         self._final_save.start(measured, checkpoint_step=self._snapshotter.last_checkpoint.step)
         with self._steps.counter.saving():
             self._snapshot_procedure.take_snapshot(
-                self._get_items(),
                 read,
                 checkpoint=True,
                 evaluation=evaluation,

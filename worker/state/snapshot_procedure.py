@@ -13,7 +13,6 @@ from . import restorable_sizes, schedule
 from .agent_inbox import AgentInbox
 from .batch_planner import BatchPlanner
 from .checkpoints.rank_checkpoints import Checkpoints
-from .declared.items import Items
 from .group import Group
 from .keep_best import KeepBest
 from .live_state import LiveState
@@ -62,7 +61,7 @@ class SnapshotProcedure:
         step_recorder: Hashes the steps after a snapshot, so that a resume can be verified.
         guard: Rolls back to the latest stored snapshot after a numerical fault.
         checkpoints: Queues the snapshots that are being written to storage.
-        live_state: Knows whether gradients are unapplied, and warns about unsaved parameters.
+        live_state: Provides the items and their accumulation, and warns about unsaved parameters.
         inbox: Knows whether this node is leaving the job.
         keep_best: Names the metric of ``--keep-best``.
         batch_planner: Provides the header's batch settings of each Trainer.
@@ -84,7 +83,6 @@ class SnapshotProcedure:
 
     def take_snapshot(
         self,
-        items: Items,
         read: Callable[[], RankState],
         *,
         checkpoint: bool,
@@ -94,7 +92,6 @@ class SnapshotProcedure:
         """Take a snapshot. This is collective, and does not wait for the new checkpoint.
 
         Args:
-            items: The items of the current training.
             read: Returns this rank's state. It is called once, and its duration counts toward the
                 cost of the snapshot. The tensors must not change until this method returns.
             checkpoint: Whether to also write the snapshot to storage.
@@ -114,7 +111,7 @@ class SnapshotProcedure:
         # The check must follow the read, and precede `store`, which replaces a good snapshot.
         self.steps.check_collectives()
         # The agent must know the usable world sizes before a restart can find this snapshot.
-        restorable_sizes.report_snapshot(contents, items, self.group)
+        restorable_sizes.report_snapshot(contents, self.live_state.items, self.group)
 
         self.snapshotter.store(
             contents,

@@ -95,7 +95,7 @@ class BucketOrders:
         self._postponed_for: weakref.WeakSet[nn.Module] = weakref.WeakSet()
         self._is_available = True
 
-    def use(self, items: Items) -> None:
+    def set_items(self, items: Items) -> None:
         """Continue with the items of another training."""
         self._items = items
 
