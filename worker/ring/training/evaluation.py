@@ -227,8 +227,8 @@ class _Evaluation:
             "finished it"
         )
         assert self._loop.job.bus is not None
-        assert self._loop.index is not None
-        _exit_after_hang(self._loop.job.bus, self._loop.driver, self._loop.index, reason)
+        assert self._loop.round_index is not None
+        _exit_after_hang(self._loop.job.bus, self._loop.driver, self._loop.round_index, reason)
 
     def _is_scored(self, batch_index: int) -> bool:
         with self._exchange.locked_table(self._key) as table:

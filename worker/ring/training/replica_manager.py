@@ -11,6 +11,7 @@ from typing import NoReturn
 from reknit._utils import msgpack_codec
 from reknit._utils.errors import RefusedByJob, StateError
 from reknit.checkpoint.tensor_layout import Layout
+from reknit.worker.process.accelerator import Downloads
 from reknit.worker.ring.data.batches import Batches
 from reknit.worker.ring.gradients.accumulation import GradientSum
 from reknit.worker.ring.gradients.flat_buffer import FlatPacker, StepSummary
@@ -253,6 +254,10 @@ class ReplicaManager:
         """Copy the state before ``step`` for the joining workers that have requested it."""
         self._flat.restore_buffers()
         self._checkpointer.copy_for_joining_workers(step, self.chain)
+
+    def start_digests(self, downloads: Downloads) -> None:
+        """Start hashing the weights. Wait for ``downloads`` before :meth:`report_digests`."""
+        self.digests.start(downloads)
 
     def report_digests(self, step: int) -> None:
         """Pass the digest of the weights to the ring, and at a checkpoint also the optimizers'."""

@@ -180,7 +180,7 @@ class Ring:
         max_norm: float,
         norm_type: float = 2.0,
         *,
-        parameters: Iterable[torch.nn.Parameter] | None = None,
+        parameters: torch.Tensor | Iterable[torch.Tensor] | None = None,
         error_if_nonfinite: bool = False,
     ) -> float:
         """Clip the step's gradients in place, like :func:`torch.nn.utils.clip_grad_norm_`.

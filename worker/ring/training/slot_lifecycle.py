@@ -110,6 +110,10 @@ class SlotLifecycle:
         self._abandoned_slot = None
         self.samples = samples
 
+    def clear_samples(self) -> None:
+        """Stop attributing exceptions to the samples of an evaluation."""
+        self.samples = ()
+
     def leave_slot(self) -> None:
         """Record that the script is no longer computing a micro-batch."""
         self.current = None

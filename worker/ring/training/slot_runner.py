@@ -12,6 +12,7 @@ from collections.abc import Generator, Sequence
 from functools import partial
 from typing import Any
 
+from reknit.worker.process.accelerator import Downloads
 from reknit.worker.ring.data.batches import Batches
 from reknit.worker.ring.gradients.overlap import BackwardOverlap
 from reknit.worker.ring.protocol import events as ev
@@ -47,6 +48,11 @@ class SlotRunner:
     overlap: BackwardOverlap
     timeline: StepTimeline
     hooks: Sequence[StepHook]
+
+    @property
+    def downloads(self) -> Downloads:
+        """The copies from the device that `submit_sums` waits for."""
+        return self.sums.downloads
 
     def compute(self, step: Step, index: int, slot: int, *, orphan: bool) -> Generator[Any]:
         """Compute one micro-batch, and add its gradient to this worker's sums.
@@ -106,6 +112,14 @@ class SlotRunner:
         # then still incomplete.
         if had_sums and self.lifecycle.current is None:
             self.overlap.submitted()
+
+    def submit_empty(self, index: int, slot: int) -> None:
+        """Pass a slot to the ring thread without computing it."""
+        self.sums.submit_empty(index, slot)
+
+    def close(self) -> None:
+        """Stop overlapping the backward pass with the all-reduce."""
+        self.overlap.close()
 
     def _yield_with_overlap(self, index: int, slot: int, batch: Any) -> Generator[Any]:
         """Yield a micro-batch, whose backward pass may overlap with the all-reduce."""

@@ -11,14 +11,14 @@ The ring thread decides what this worker does next, and passes that decision as 
 goes as follows:
 
 1. Get the next task. If the task is to restore a saved state or to load a peer's, do that first
-   (``_next_task``).
+   (``_run_state_tasks``).
 2. For each of this worker's slots, yield a micro-batch, on which the script runs forward and
    backward (``SlotRunner.compute``).
 3. Add the slot's gradients to those of the previous slots, on the model's device. After the last
    slot, wait for the device, and hand the sums over to the ring thread
    (``SlotRunner.submit_sums``).
-4. Wait for the all-reduce (``_next_task`` again). If a peer fails meanwhile, its slots arrive as
-   further tasks.
+4. Wait for the all-reduce (``_run_state_tasks`` again). If a peer fails meanwhile, its slots arrive
+   as further tasks.
 5. Write the mean gradient to ``.grad`` (``_apply_result``), which ends the inner loop.
 6. The script steps its optimizer, and can evaluate or save. Then it requests the next step.
 
@@ -52,7 +52,7 @@ from reknit.events import WorkerFailed
 from reknit.worker.process import sigterm
 from reknit.worker.process.failure import Left, failure
 from reknit.worker.ring.gradients.accumulation import Accumulation
-from reknit.worker.ring.gradients.flat_buffer import FlatPacker
+from reknit.worker.ring.gradients.flat_buffer import FlatPacker, StepSummary
 from reknit.worker.ring.protocol import events as ev
 from reknit.worker.ring.protocol.tasks import (
     Apply,
@@ -99,7 +99,8 @@ class StepLoop:
     Attributes:
         current: The step that the script received last, or None before the first and after the last
             step.
-        index: The step that this worker is computing, or None before the first step.
+        round_index: The round that this worker is computing or will start next, or None before the
+            loop. Unlike ``current.index``, it advances when the script ends a complete step.
         left_early: Whether the script has left the loop through ``break`` or an exception.
     """
 
@@ -121,15 +122,14 @@ class StepLoop:
         self.batches = slots.batches
         self.timeline = slots.timeline
         self.hooks = slots.hooks
-        self.downloads = slots.sums.downloads
+        self.downloads = slots.downloads
+        self._lifecycle = slots.lifecycle
         self._flat = flat
         self._accumulation = accumulation
         self._meter = meter
 
         self.current: Step | None = None
-        # The step that this worker is computing or will start next, or None before the loop. Unlike
-        # `current.index`, it follows each task, and advances when the script ends a complete step.
-        self.index: int | None = None
+        self.round_index: int | None = None
         self.left_early = False
         self._stage: Stage | None = None
         self._exit = RunExit(driver, job, replica)
@@ -146,19 +146,19 @@ class StepLoop:
 
     def steps(self) -> Iterator[Step]:
         """Yield the steps of the run. See :meth:`Ring.steps`."""
-        first = self._next_task(in_step=False)
-        assert isinstance(first, Begin), f"a run must start with {first}"
-        self.index = first.step
+        first = self._run_state_tasks(in_step=False)
+        assert isinstance(first, Begin), f"a run must start with Begin, not {first}"
+        self.round_index = first.step
         self.driver.handle_event(ev.LoopEntered(first.step))
 
-        while self.index < self.driver.state.total:
+        while self.round_index < self.driver.state.total:
             sigterm.reinstall_handler()
-            self.replica.begin_step(self.index)
+            self.replica.begin_step(self.round_index)
             # A joining worker can start after some rounds of an accumulated step.
-            first_round = self.index - self._accumulation.rounds_done
+            first_round = self.round_index - self._accumulation.rounds_done
             self.batches.begin(first_round)
             for hook in self.hooks:
-                hook.before_step(self.index)
+                hook.before_step(self.round_index)
 
             step = Step(self, first_round)
             self.current = step
@@ -171,20 +171,20 @@ class StepLoop:
 
             step.check_finished()
             self._accumulation.lr_scaler.check_and_reset()
-            self.slots.lifecycle.reset_failure_context()
+            self._lifecycle.reset_failure_context()
             for hook in self.hooks:
                 hook.after_step(step.index)
-            self.index = step.index + 1
+            self.round_index = step.index + 1
 
         self.current = None
-        self._exit.begin_finishing(self.index)
+        self._exit.begin_finishing(self.round_index)
         self._finish_after_last_step()
 
     # The inner loop.
 
     def micro_batches(self, step: Step) -> Generator[Any]:
         """Yield this worker's micro-batches until the step's gradient is in ``.grad``."""
-        self.slots.lifecycle.check_thread()
+        self._lifecycle.check_thread()
         if step is not self.current:
             raise UsageError(
                 f"cannot iterate over the micro-batches of step {step.index}, because that step "
@@ -192,18 +192,18 @@ class StepLoop:
                 hint="iterate over them before requesting the next step",
             )
         if step.complete:
-            self.index = step.index
+            self.round_index = step.index
             yield from further_pass(step, self.slots, self._flat)
             return
 
         self._before_micro_batches(step)
         while not step.complete:
-            match self._next_task(in_step=True):
+            match self._run_state_tasks(in_step=True):
                 case Compute(index, slot, orphan):
-                    self.index = index
+                    self.round_index = index
                     yield from self.slots.compute(step, index, slot, orphan=orphan)
                 case Audit(index, slot):
-                    self.index = index
+                    self.round_index = index
                     yield from self.slots.compute_redundantly(step, index, slot)
                 case Apply(index, result):
                     self._apply_result(step, index, result)
@@ -211,15 +211,20 @@ class StepLoop:
                     if index != step.index:
                         # The script has skipped the steps in between.
                         self.driver.handle_event(ev.LoopEntered(index))
-                    step.index = index
+                    self._move_to_round(step, index)
                 case Done():
                     raise self._exit.finish_with_peers()
                 case never:
                     assert_never(never)
 
+    def _move_to_round(self, step: Step, index: int) -> None:
+        """Continue an incomplete step at a different round. Only this changes ``step.index``."""
+        self.round_index = index
+        step.index = index
+
     def _before_micro_batches(self, step: Step) -> None:
         if self._accumulation.rounds_done:
-            step.index = self.replica.position
+            self._move_to_round(step, self.replica.position)
         for hook in self.hooks:
             hook.before_micro_batches(step.index)
         if self._received_state is not None and self._received_state.step == step.index:
@@ -231,10 +236,10 @@ class StepLoop:
         self.replica.before_micro_batches(step.index)
         self.timeline.mark("step.script")
 
-    def _next_task(self, *, in_step: bool) -> Compute | Audit | Apply | Begin | Done:
+    def _run_state_tasks(self, *, in_step: bool) -> Compute | Audit | Apply | Begin | Done:
         """Handle tasks that only concern the state, and return the next task for the script."""
         while True:
-            match self._wait_for_task():
+            match self._submit_and_take_task():
                 case Restore():
                     self.replica.restore_saved_state()
                 case Load(copy):
@@ -260,7 +265,7 @@ class StepLoop:
                 case never:
                     assert_never(never)
 
-    def _wait_for_task(self) -> Task:
+    def _submit_and_take_task(self) -> Task:
         """Return the next task.
 
         Unless more slots follow, first pass the sums of the computed slots to the ring.
@@ -269,16 +274,16 @@ class StepLoop:
         if task is None:
             self.slots.submit_sums()
             task = self.driver.next_task()
-        self._prepare_for(task)
+        self._finish_device_work_before(task)
         return task
 
-    def _prepare_for(self, task: Task) -> None:
+    def _finish_device_work_before(self, task: Task) -> None:
         """Complete the work on the device that must precede a task."""
         if isinstance(task, Compute):
             return  # The slot is added to the same sums.
         if isinstance(task, Verify):
             # The digest and the sums share one wait for the device.
-            self.replica.digests.start(self.downloads)
+            self.replica.start_digests(self.downloads)
         if isinstance(task, Copy | Verify) and self.driver.has_free_slot():
             # More slots follow. They could not be added to a submitted sum, and would need further
             # buffers.
@@ -293,6 +298,18 @@ class StepLoop:
 
     def _apply_result(self, step: Step, index: int, result: Result) -> None:
         """Write an all-reduce result to ``.grad``. The last round also completes the step."""
+        summary = self._apply_round(index, result)
+        if result.commit.decision.accumulates:
+            self._begin_next_round(step, index + 1)
+        else:
+            self._complete_step(step, summary, result.commit.generation)
+
+    def _apply_round(self, index: int, result: Result) -> StepSummary:
+        """Add a committed round to the data position, the gradients and the statistics.
+
+        The data advances first, because a stream's sample count depends on the decision.
+        ``start_round`` must precede ``replica.apply``, which adds to the accumulated gradients.
+        """
         committed = result.commit
         decision = result.commit.decision
         accumulation = self._accumulation
@@ -315,21 +332,23 @@ class StepLoop:
         self._has_applied = True
         for hook in self.hooks:
             hook.after_apply(committed, summary)
+        return summary
 
-        if decision.accumulates:
-            self.index = index + 1
-            step.index = self.index
-            self.replica.begin_step(self.index)
-            self.replica.before_micro_batches(self.index)
-            return
+    def _begin_next_round(self, step: Step, index: int) -> None:
+        """Continue an accumulation, without leaving the script's micro-batch loop."""
+        self._move_to_round(step, index)
+        self.replica.begin_step(index)
+        self.replica.before_micro_batches(index)
 
-        total = accumulation.end()
+    def _complete_step(self, step: Step, summary: StepSummary, generation: int) -> None:
+        """Store the totals of all rounds in ``step``, and then pass it to the hooks."""
+        total = self._accumulation.end()
         step.set_result(summary, total.metrics, total.nonfinite)
         step.mark_complete(
             rounds=total.rounds,
             batch=total.samples,
             noise=total.noise_samples,
-            generation=committed.generation,
+            generation=generation,
         )
         self._stage = "after"
         for hook in self.hooks:
@@ -343,7 +362,7 @@ class StepLoop:
 
         Raise ``Interrupted`` if the run was stopped early.
         """
-        while not isinstance(task := self._next_task(in_step=False), Done):
+        while not isinstance(task := self._run_state_tasks(in_step=False), Done):
             # This worker was evicted and has rejoined in the meantime, so it has loaded the final
             # state.
             assert isinstance(task, Begin), f"{task} after the last step"
@@ -372,29 +391,29 @@ class StepLoop:
 
         if leave_reason is not None:
             self.job.request_leave(leave_reason)
-        if self.slots.lifecycle.current is not None:
+        if self._lifecycle.current is not None:
             driver.partial_slot.invalidate(
                 "the script has left the loop in the middle of a micro-batch"
             )
             self._flat.restore_buffers()
-            self.slots.lifecycle.leave_slot()
+            self._lifecycle.leave_slot()
 
-        self.index = self.current.index
+        self.round_index = self.current.index
         if self.current.complete:
-            self.index += 1
+            self.round_index += 1
         driver.handle_event(ev.LoopLeft())
-        self._exit.begin_finishing(self.index)
+        self._exit.begin_finishing(self.round_index)
         try:
             # A step with these empty slots is never committed. It only signals to the peers that
             # this script has left.
-            while isinstance(task := self._next_task(in_step=False), Compute):
-                self.slots.sums.submit_empty(task.step, task.slot)
+            while isinstance(task := self._run_state_tasks(in_step=False), Compute):
+                self.slots.submit_empty(task.step, task.slot)
         except Left:
             return
         if isinstance(task, Done):
             self._exit.finish()
         else:
-            self._exit.leave_running_job(last_step=self.index - 1)
+            self._exit.leave_running_job(last_step=self.round_index - 1)
 
     def describe_failure(self, error: BaseException) -> WorkerFailed:
         """Return the event for an exception, with the step and the slot in which it occurred."""
@@ -402,9 +421,9 @@ class StepLoop:
             error,
             worker=self.driver.worker,
             incarnation=self.driver.state.incarnation,
-            step=self.index,
-            slot=self.slots.lifecycle.failed_slot,
-            samples=self.slots.lifecycle.samples,
+            step=self.round_index,
+            slot=self._lifecycle.failed_slot,
+            samples=self._lifecycle.samples,
         )
 
     def discard_diverged_state(self) -> None:
@@ -419,14 +438,14 @@ class StepLoop:
             hook.close()
         self._accumulation.lr_scaler.close()
         self.timeline.close()
-        self.slots.overlap.close()
+        self.slots.close()
         self.replica.close()
 
     # Work between micro-batch loops: clipping and evaluation.
 
     def parameters_with_gradients(
-        self, parameters: Iterable[torch.nn.Parameter] | None
-    ) -> list[torch.nn.Parameter]:
+        self, parameters: torch.Tensor | Iterable[torch.Tensor] | None
+    ) -> list[torch.Tensor]:
         """Return those of ``parameters``, by default all trained ones, that have a gradient."""
         is_in_step = self.current is not None and not self.current.complete
         if is_in_step or not self._has_applied:
@@ -436,6 +455,8 @@ class StepLoop:
             )
         if parameters is None:
             parameters = self._flat.parameters_in_model_order
+        elif isinstance(parameters, torch.Tensor):  # Iterating would yield its rows.
+            parameters = [parameters]
         return [parameter for parameter in parameters if parameter.grad is not None]
 
     def position(self) -> ScriptPosition:
@@ -443,10 +464,10 @@ class StepLoop:
 
         Raise ``UsageError`` before the first step or in a micro-batch.
         """
-        if self.slots.lifecycle.current is not None:
+        if self._lifecycle.current is not None:
             raise UsageError(
                 "ring.evaluate was called inside the loop over the micro-batches of step "
-                f"{self.index}",
+                f"{self.round_index}",
                 hint=(
                     "call it between two steps or after the last one, because workers have "
                     "different numbers of micro-batches"
@@ -466,12 +487,12 @@ class StepLoop:
     def report_busy(self, samples: tuple[int, ...] = ()) -> None:
         """Make heartbeats and failure reports show that this worker is evaluating ``samples``."""
         self.raise_if_ended()
-        self.slots.lifecycle.reset_failure_context(samples)
+        self._lifecycle.reset_failure_context(samples)
         self.driver.set_phase("evaluate")
 
     def report_back_in_script(self) -> None:
         """Make heartbeats show that the script's code runs again after :meth:`report_busy`."""
-        self.slots.lifecycle.samples = ()
+        self._lifecycle.clear_samples()
         if self.stage == "end":
             self.driver.set_phase("finish")
         else:

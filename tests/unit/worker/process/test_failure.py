@@ -26,10 +26,8 @@ class FakeLoop:
         self.driver = types.SimpleNamespace(
             worker="w", state=types.SimpleNamespace(incarnation=77, stopping=False)
         )
-        self.index = 4
-        self.slots = types.SimpleNamespace(
-            lifecycle=types.SimpleNamespace(failed_slot=1, samples=(8, 9))
-        )
+        self.round_index = 4
+        self._lifecycle = types.SimpleNamespace(failed_slot=1, samples=(8, 9))
         self._calls = calls
 
     def leave_loop(self, _reason: str) -> None:

@@ -53,3 +53,13 @@ def test_error_if_nonfinite_leaves_gradients_unchanged() -> None:
             with pytest.raises(NotFinite, match=r"norm of order 2 is (nan|inf)"):
                 ring.clip_grad_norm_(1.0, error_if_nonfinite=True)
             torch.testing.assert_close([p.grad for p in model.parameters()], before, equal_nan=True)
+
+
+def test_clipping_accepts_single_tensor() -> None:
+    model = nn.Linear(4, 1, bias=False)
+    with reknit.join(reknit.State(model=model)) as ring:
+        for step in ring.steps(torch.ones(1, 4), micro_batch=1, slots=1):
+            for x in step:
+                step.backward(model(x).mean())
+            assert ring.clip_grad_norm_(0.5, parameters=model.weight) == pytest.approx(2.0)
+            assert norm_of(model) == pytest.approx(0.5, rel=1e-5)

@@ -5,12 +5,14 @@ digested.
 from __future__ import annotations
 
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import torch
 
 import reknit
 from reknit.worker.ring.protocol import events as ev
+from reknit.worker.ring.protocol.tasks import Begin
 from reknit.worker.ring.training.hooks import StepHook
 
 POINTS = [name for name in vars(StepHook) if not name.startswith("_")]
@@ -53,3 +55,15 @@ def test_slot_is_compared_only_when_its_batch_was_digested_before_the_script_had
             patch.setattr(loop.driver, "is_audited", lambda *_: True)
             step.skip()
     assert [event.batch != 0 for event in sent] == [True] * selected_at_start
+
+
+def test_failure_names_the_new_step_after_a_state_sync(monkeypatch: pytest.MonkeyPatch) -> None:
+    state = reknit.State(model=torch.nn.Linear(1, 1))
+    with reknit.join(state) as ring, monkeypatch.context() as patch:
+        step = next(ring.steps(torch.ones(8, 1), micro_batch=1, slots=1))
+        loop: Any = ring._session.loop
+        patch.setattr(loop.driver, "handle_event", Mock())
+        patch.setattr(loop, "_run_state_tasks", Mock(side_effect=[Begin(5), ValueError("boom")]))
+        with pytest.raises(ValueError, match="boom") as raised:
+            list(step)
+        assert loop.describe_failure(raised.value).step == 5
