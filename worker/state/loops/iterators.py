@@ -11,9 +11,8 @@ module reads the items. They are the same object, with two exceptions:
 
 from __future__ import annotations
 
-import dataclasses
 import functools
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
@@ -25,11 +24,12 @@ from reknit.worker.state.declared.random_state import RandomState
 from reknit.worker.state.saved import SavedState
 
 from . import accelerate_loaders, skipping
-from .accelerate_loaders import NO_RNG_STATE, AccelerateIterator, PrefetchState
+from .accelerate_loaders import AccelerateIterator
 from .frames import Frame, OpenLoop
-from .loader_iterator import LoaderIterator, LoaderState, fresh_state, is_first_epoch
+from .loader_iterator import LoaderIterator, LoaderState
 from .position_transfer import PositionTransfer
 from .resume import LoopResume
+from .saved_iterator import SavedIterator, has_other_batches, select_saved_iterator
 from .worker_loaders import WorkerLoaders
 
 END = object()
@@ -50,15 +50,6 @@ _SAMPLER_DIFFERS = (
 )
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class _SavedIterator:
-    """The saved state of an iterator. All fields are ``None`` for a loop that does not resume."""
-
-    position: Any = None  # The `state_dict()` of an iterable that has one.
-    workers: LoaderState | None = None  # The RNG states of a loader's worker processes.
-    prefetching: PrefetchState | None = None  # Accelerate's wrapper, which is one batch ahead.
-
-
 class LoopIterators:
     """Creates the iterators of loops, and skips their consumed items as cheaply as possible.
 
@@ -76,10 +67,6 @@ class LoopIterators:
         transfer: Converts a position that was saved at another world size.
         warn: Called with an iterable and the reason why it may not resume exactly.
         restore_random: Restores the global generators, if a resume is still in progress.
-
-    Attributes:
-        worker_loaders: Tracks persistent workers between epochs. :meth:`restore_idle_workers`
-            replaces it, so callers must not keep a reference.
     """
 
     def __init__(
@@ -94,7 +81,7 @@ class LoopIterators:
         self._transfer = transfer
         self._warn = warn
         self._restore_random = restore_random
-        self.worker_loaders = WorkerLoaders({}, warn)
+        self._worker_loaders = WorkerLoaders({}, warn)
 
     def restore_idle_workers(self, resume: LoopResume) -> None:
         """Keep the saved states of persistent workers until a loop uses their loader.
@@ -103,7 +90,11 @@ class LoopIterators:
         samples, so their states are dropped.
         """
         idle = {} if resume.saved.resized else resume.values["idle_loaders"]
-        self.worker_loaders = WorkerLoaders(idle, self._warn)
+        self._worker_loaders = WorkerLoaders(idle, self._warn)
+
+    def drain_and_save_idle_workers(self, active: Collection[object]) -> dict[str, LoaderState]:
+        """Wait for persistent workers that no ``active`` iterator uses, and return their states."""
+        return self._worker_loaders.drain_and_save_idle_workers(active)
 
     def check_iterable(self, loop: OpenLoop) -> None:
         """Warn if the iterable of a loop would resume inexactly or slowly."""
@@ -120,7 +111,7 @@ class LoopIterators:
     def start(self, loop: OpenLoop) -> None:
         """Give a loop an iterator that starts at the first item."""
         source = accelerate_loaders.source(loop.iterable)
-        self._set_iterators(loop, source, _SavedIterator())
+        self._set_iterators(loop, source, SavedIterator())
 
     def resume(self, loop: OpenLoop, depth: int, resume: LoopResume) -> object:
         """Give a loop an iterator that continues at the saved position.
@@ -155,7 +146,7 @@ class LoopIterators:
             # may have extended the run, for example from `range(10)` to `range(20)`.
             return source
 
-        saved_iterator = self._select_saved_iterator(loop, depth, resume)
+        saved_iterator = select_saved_iterator(loop, depth, resume, self._transfer)
         with _comparing_skipped_items(loop, resume) if checks_data else nullcontext():
             self._set_iterators(loop, source, saved_iterator)
         return source
@@ -198,21 +189,6 @@ class LoopIterators:
             self._transfer.convert(loop, saved_frame, saved)
         return source
 
-    def _select_saved_iterator(
-        self, loop: OpenLoop, depth: int, resume: LoopResume
-    ) -> _SavedIterator:
-        """Return the saved state that is valid at the converted position. This is collective."""
-        position = None
-        if resume.is_innermost(depth):  # Only the innermost loop saves its iterable's position.
-            position = self._transfer.position_to_load(
-                loop, resume.frames[depth], resume.values, resized=resume.saved.resized
-            )
-        return _SavedIterator(
-            position=position,
-            workers=_saved_workers(loop, depth, resume),
-            prefetching=_saved_prefetching(loop, depth, resume),
-        )
-
     def _redistribute(
         self, loop: OpenLoop, source: Any, saved_frame: Frame, saved: SavedState
     ) -> Any:
@@ -232,7 +208,7 @@ class LoopIterators:
             return accelerate_loaders.rest_of_epoch(source, frame.samples_before)
         return skipping.rest_of_epoch(source, frame.samples_before)
 
-    def _set_iterators(self, loop: OpenLoop, source: Any, saved: _SavedIterator) -> None:
+    def _set_iterators(self, loop: OpenLoop, source: Any, saved: SavedIterator) -> None:
         """Assign the iterators of ``loop``, advanced past the iterations that have started."""
         count = loop.frame.started
         if accelerate_loaders.is_prepared(loop.iterable):
@@ -241,7 +217,7 @@ class LoopIterators:
             loop.iterator, loop.loader_iterator = self._open_source(loop, source, saved, count)
 
     def _set_accelerate_iterators(
-        self, loop: OpenLoop, source: Any, saved: _SavedIterator, count: int
+        self, loop: OpenLoop, source: Any, saved: SavedIterator, count: int
     ) -> None:
         """Iterate through Accelerate's wrapper, but supply the iterator from which it reads.
 
@@ -257,7 +233,7 @@ class LoopIterators:
                 return self._open_dispatched(loop, inner_loader)
             # A source that skips nothing must yield its first batch, for example for a replay.
             # The saved state would move it past that batch.
-            state = saved if skipped else _SavedIterator()
+            state = saved if skipped else SavedIterator()
             with self._coordinator.protecting_workers(source):
                 iterator, loop.loader_iterator = self._open_source(loop, source, state, skipped)
             return iterator
@@ -276,7 +252,7 @@ class LoopIterators:
             return loop.order.digest.observe_items(iter(inner_loader))
 
     def _open_source(
-        self, loop: OpenLoop, source: Any, saved: _SavedIterator, count: int
+        self, loop: OpenLoop, source: Any, saved: SavedIterator, count: int
     ) -> tuple[Iterator[Any], LoaderIterator | None]:
         """Open ``source`` after ``count`` items, with the cheapest strategy that applies.
 
@@ -289,7 +265,7 @@ class LoopIterators:
             return self._open_by_loading(loop, source, count, batches=None), None
 
         # This is `None` unless the source is a loader whose workers' RNG states can be saved.
-        batches = self.worker_loaders.start_epoch(
+        batches = self._worker_loaders.start_epoch(
             source, saved.workers, loop.order.digest.observe_indices
         )
         if batches is not None and saved.workers is not None:
@@ -360,48 +336,6 @@ def _check_lengths_on_all_ranks(loop: OpenLoop, resume: LoopResume) -> None:
 def _comparing_skipped_items(loop: OpenLoop, resume: LoopResume) -> AbstractContextManager[None]:
     """Return a context that compares the innermost loop's skipped items with the consumed ones."""
     saved_frame = resume.frames[-1]
-    if _has_other_batches(loop, saved_frame, resume.saved):
+    if has_other_batches(loop, saved_frame, resume.saved):
         return nullcontext()
     return loop.order.comparing(resume.values["orders"][-1], saved_frame.started)
-
-
-def _has_other_samples(loop: OpenLoop, saved: SavedState) -> bool:
-    return saved.resized or loop.order.has_dataset_length_changed
-
-
-def _has_other_batches(loop: OpenLoop, saved_frame: Frame, saved: SavedState) -> bool:
-    """Return whether the batches have changed. Converting the position does not affect this."""
-    return (
-        _has_other_samples(loop, saved)
-        or loop.frame.samples_per_step != saved_frame.samples_per_step
-    )
-
-
-def _saved_prefetching(loop: OpenLoop, depth: int, resume: LoopResume) -> PrefetchState | None:
-    state: PrefetchState | None = resume.values["prefetching"][depth]
-    if state is not None and _has_other_samples(loop, resume.saved):
-        # The prefetched batch is now a different one, so no RNG state is restored for it.
-        return PrefetchState(epoch=state["epoch"], before_fetch=NO_RNG_STATE, exhausted=False)
-    return state
-
-
-def _saved_workers(loop: OpenLoop, depth: int, resume: LoopResume) -> LoaderState | None:
-    """Return the state from which a loader's workers resume, or ``None`` if they must replay."""
-    loader = loop.iterable
-    if not skipping.has_workers(loader):
-        return None
-
-    state: LoaderState | None = resume.values["loaders"][depth]
-    has_other_workers = state is not None and not _matches_workers(state, loader)
-    # If the saved RNG states no longer apply, a replay would not be exact either. Newly seeded
-    # workers at least avoid loading the consumed batches.
-    if has_other_workers or _has_other_batches(loop, resume.frames[depth], resume.saved):
-        return fresh_state(loader, loop.frame.started)
-    return state
-
-
-def _matches_workers(state: LoaderState, loader: DataLoader[Any]) -> bool:
-    # Only persistent workers can have been seeded in an earlier epoch.
-    if not is_first_epoch(state) and not loader.persistent_workers:
-        return False
-    return len(state["workers"]) == loader.num_workers

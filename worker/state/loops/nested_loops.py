@@ -214,9 +214,7 @@ class Loops:
         ordinal = self._stack.next_ordinal
         # A resume restores the generators here, so the frame must record them afterwards.
         order = self._prepare_order(iterable, depth, ordinal)
-        frame = self._create_frame(iterable, ordinal)
-        if wrapped is not None:
-            frame.samples_per_step = wrapped.samples_per_step
+        frame = self._create_frame(iterable, wrapped, ordinal)
         loop = OpenLoop(iterable, frame, order, replay=replay, resizable=resizable, wrapped=wrapped)
 
         self._stack.push(loop)
@@ -470,14 +468,17 @@ class Loops:
             order.digest.keep_indices()
         return order
 
-    def _create_frame(self, iterable: Any, ordinal: int) -> Frame:
-        return Frame(
+    def _create_frame(self, iterable: Any, wrapped: WrappedLoader | None, ordinal: int) -> Frame:
+        frame = Frame(
             ordinal=ordinal,
             at_start=random_state.capture(self._device),
             fingerprint=skipping.fingerprint(iterable),
             continues_stream=iterable in self._unfinished_streams,
             samples_per_step=accelerate_loaders.samples_per_step(iterable) or NOT_REDISTRIBUTABLE,
         )
+        if wrapped is not None:
+            frame.samples_per_step = wrapped.samples_per_step
+        return frame
 
     def _capture_moment(self) -> Moment:
         """Return the RNG state and the small items, from which a resume repeats outer code."""
