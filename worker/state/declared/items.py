@@ -81,7 +81,10 @@ def _zero_redundancy_accessors(optimizer: Any) -> Accessors:
         return {"partition": optimizer.optim.state_dict(), "param_groups": options}
 
     def load(state: dict[str, Any]) -> None:
-        optimizer.optim.load_state_dict(state["partition"])
+        local = optimizer.optim
+        # The state of a partition always follows its parameters to their device.
+        parameters = set(optimizers.parameters_of(local))
+        optimizers.load(local, local.load_state_dict, state["partition"], moved=parameters)
         for group, options in zip(optimizer.param_groups, state["param_groups"], strict=True):
             group.update(options)
 

@@ -156,13 +156,19 @@ def load(
     load_state_dict(state_dict)
     for number, parameter in numbered_parameters(optimizer, state_dict):
         state = optimizer.state.get(parameter, {})
-        saved = state_dict["state"].get(number, {})
+        saved = _saved_entries(state_dict, number)
         keep_on_host = parameter not in moved
         for key in saved:
             if (number, key) in withheld:  # Replace the empty tensor that the optimizer has loaded.
                 saved[key] = withheld.pop((number, key))
                 state[key] = saved[key]
             _correct_entry(state, saved, key, parameter, keep_on_host=keep_on_host)
+
+
+def _saved_entries(state_dict: Mapping[str, Any], number: int) -> dict[str, Any]:
+    """Return a parameter's saved state, or no entries if it has another type, such as a tuple."""
+    saved = state_dict["state"].get(number)
+    return saved if isinstance(saved, dict) else {}
 
 
 def _correct_entry(
@@ -203,7 +209,7 @@ def _withhold_from_conversion(
     for number, parameter in numbered_parameters(optimizer, state_dict):
         if parameter.is_cpu or parameter in moved:
             continue
-        saved = state_dict["state"].get(number, {})
+        saved = _saved_entries(state_dict, number)
         for key, value in saved.items():
             # A scalar such as `step` is cheap to copy, and the optimizer may read it while loading.
             if not isinstance(value, torch.Tensor) or value.numel() <= 1:

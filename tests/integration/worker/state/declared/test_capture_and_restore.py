@@ -18,6 +18,7 @@ import torch.distributed as dist
 from torch import nn
 from torch.distributed.checkpoint import state_dict as dcp
 from torch.distributed.fsdp import FullyShardedDataParallel, fully_shard
+from torch.distributed.optim import ZeroRedundancyOptimizer
 from torchdata.stateful_dataloader import StatefulDataLoader
 
 import reknit
@@ -477,3 +478,34 @@ def test_buffers_that_load_state_dict_cannot_restore(world_size: int) -> None:
     torch.testing.assert_close(target.state_dict(), source.state_dict(), rtol=0, atol=0)
     assert target.scale is scale
     assert scale.tolist() == ([5.0, 5.0] if world_size == 1 else [1.0, 1.0])
+
+
+def test_optimizer_state_that_is_not_a_dict_is_restored() -> None:
+    def create() -> dict[str, Any]:
+        model = nn.Linear(3, 2)
+        return {"model": model, "optimizer": torch.optim.Optimizer(model.parameters(), {})}
+
+    source, target = create(), create()
+    momentum = torch.rand(2, 3)
+    source["optimizer"].state[source["model"].weight] = momentum
+    transfer(source, target)
+    assert torch.equal(target["optimizer"].state[target["model"].weight], momentum)
+
+
+def test_zero_redundancy_optimizer_keeps_dtype_and_memory_format_of_its_state() -> None:
+    def create() -> dict[str, Any]:
+        model = nn.Conv2d(2, 2, 2, dtype=torch.bfloat16)
+        model.weight.data = model.weight.data.contiguous(memory_format=torch.channels_last)
+        optimizer = ZeroRedundancyOptimizer(model.parameters(), torch.optim.SGD, lr=0.1)
+        return {"model": model, "optimizer": optimizer}
+
+    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+    try:
+        source, target = create(), create()
+        momentum = torch.rand_like(source["model"].weight, dtype=torch.float32)
+        source["optimizer"].optim.state[source["model"].weight]["momentum_buffer"] = momentum
+        transfer(source, target)
+    finally:
+        dist.destroy_process_group()
+    restored = target["optimizer"].optim.state[target["model"].weight]["momentum_buffer"]
+    torch.testing.assert_close(restored, momentum, rtol=0, atol=0, check_stride=True)
