@@ -77,10 +77,12 @@ class NumericalGuard:
         self._reporter = FaultReporter(agent, before_rollback)
         self._confirm_reads = confirm_reads
         self._only_alerts = attached.on_numerical_fault == "alert"
-        self._compares_replicas = attached.numerical_checks.compare_replicas
         fault = attached.numerical_checks.replay
         self.replay = None if fault is None else FaultReplay(fault)
-        self._training = TrainingChecks(Items({}), group)  # Empty until `start_training`.
+        # These checks have no items until `start_training`.
+        self._training = TrainingChecks(
+            Items({}), group, compares_replicas=attached.numerical_checks.compare_replicas
+        )
 
         self.good_step = 0
         # Whether `roll_back_if_non_finite` has run since `good_step` last changed.
@@ -94,7 +96,7 @@ class NumericalGuard:
 
     def start_training(self, items: Items) -> None:
         """Continue with the items of another training."""
-        self._training = TrainingChecks(items, self._group)
+        self._training = self._training.for_next_training(items)
         if self.replay is not None:
             self.replay.start_tracing(items)
 
@@ -126,7 +128,7 @@ class NumericalGuard:
 
     def step_starts(self) -> None:
         """Prepare the checks of a step, after any saved state has been restored."""
-        self._training.ensure_baseline(with_replicas=self._compares_replicas)
+        self._training.ensure_baseline()
         if self.replay is not None and self.replay.tracer is not None:
             self.replay.tracer.watch()
 
@@ -146,11 +148,10 @@ class NumericalGuard:
         if self.replay is None:
             return
         if self.replay.fault.kind == "replicas-differ":
-            self._training.ensure_baseline(with_replicas=self._compares_replicas)
-            self._training.replicas.read(self._training.items, cached_checksums={})
+            self._training.read_replicas(cached_checksums={})
             self._roll_back_if_replicas_differ(step)
         else:
-            self._roll_back_if_any_suspect(step, self._find_suspect())
+            self._roll_back_if_any_suspect(step, self._training.find_suspect())
 
     def end_replay_if_passed(self, step: int) -> None:
         """End a replay if ``step``, which has passed the checks, is at least that of the fault."""
@@ -180,7 +181,7 @@ class NumericalGuard:
     def roll_back_if_non_finite(self, step: int) -> None:
         """Check for non-finite values between two snapshots."""
         self._has_checked_since_snapshot = True
-        self._roll_back_if_any_suspect(step, self._find_suspect())
+        self._roll_back_if_any_suspect(step, self._training.find_suspect())
 
     def scan_tensors(self, cached_checksums: Mapping[Any, int]) -> None:
         """Examine this rank's tensors, and store the findings. This does not communicate.
@@ -188,14 +189,14 @@ class NumericalGuard:
         Args:
             cached_checksums: Any current checksums that the caller has, by ``capture.identity``.
         """
-        self._suspect_tensor = self._find_suspect()
-        if self._compares_replicas:
-            self._training.replicas.read(self._training.items, cached_checksums)
+        self._suspect_tensor = self._training.find_suspect()
+        if self._training.compares_replicas:
+            self._training.read_replicas(cached_checksums)
 
     def roll_back_if_faulty(self, step: int) -> None:
         """End the attempt if the latest :meth:`scan_tensors` has found a fault on any rank."""
         self._is_finite = self._roll_back_if_any_suspect(step, self._suspect_tensor)
-        if self._compares_replicas:
+        if self._training.compares_replicas:
             self._roll_back_if_replicas_differ(step)
 
     def roll_back_if_locally_faulty(self, step: int) -> None:
@@ -216,10 +217,6 @@ class NumericalGuard:
     @property
     def _tracer(self) -> OriginTracer | None:
         return None if self.replay is None else self.replay.tracer
-
-    def _find_suspect(self) -> str | None:
-        self._training.ensure_baseline(with_replicas=self._compares_replicas)
-        return self._training.find_suspect()
 
     def _steps_to_skip(self, step: int) -> tuple[int, int] | None:
         """Return the range to suggest for ``--skip-steps``, if a replay has found the step."""
@@ -279,7 +276,7 @@ class NumericalGuard:
         if self._only_alerts:
             self._reporter.alert_once(fault)
         elif has_recurred and fault.kind == "replicas-differ":
-            self._compares_replicas = False
+            self._training.compares_replicas = False
             self._close_replay("recurred", fault)
         else:
             outcome: FaultOutcome = "recurred" if has_recurred else "detected"
