@@ -111,7 +111,8 @@ class DeferredSigterm:
         The loader would otherwise raise an exception in the rank before it has saved.
         """
         # Accelerate's wrappers override `__class__` to pass `isinstance`, so check the real type.
-        if not issubclass(type(loader), DataLoader):
+        # Other wrappers inherit from DataLoader without calling its constructor.
+        if not issubclass(type(loader), DataLoader) or not hasattr(loader, "worker_init_fn"):
             yield
             return
         assert isinstance(loader, DataLoader)  # For the type checker.

@@ -16,7 +16,7 @@ import itertools
 import time
 import types
 from collections.abc import Callable, Iterable, Iterator, Sequence, Sized
-from typing import Any
+from typing import Any, TypeGuard
 
 import numpy as np
 import torch
@@ -87,9 +87,14 @@ def saves_position(iterable: object) -> bool:
     return has_state_dict(iterable) and getattr(iterable, "use_stateful_dataloader", True)
 
 
+def _is_initialized_loader(iterable: object) -> TypeGuard[DataLoader[Any]]:
+    # Some wrappers inherit from DataLoader without calling its constructor.
+    return isinstance(iterable, DataLoader) and hasattr(iterable, "persistent_workers")
+
+
 def has_workers(iterable: object) -> bool:
     """Return whether an iterable is a loader with worker processes."""
-    return isinstance(iterable, DataLoader) and bool(iterable.num_workers)
+    return _is_initialized_loader(iterable) and bool(iterable.num_workers)
 
 
 def is_plain_indexed_loader(iterable: object) -> bool:
@@ -99,14 +104,14 @@ def is_plain_indexed_loader(iterable: object) -> bool:
 
 def is_indexed(iterable: object) -> bool:
     """Return whether an iterable is a sequence or a loader over a map-style dataset."""
-    if isinstance(iterable, DataLoader):
+    if _is_initialized_loader(iterable):
         return not isinstance(iterable.dataset, IterableDataset)
     return isinstance(iterable, Sequence)
 
 
 def is_replayed_stream(iterable: object) -> bool:
     """Return whether an iterable is a stream that must produce all consumed items to resume."""
-    source = iterable.dataset if isinstance(iterable, DataLoader) else iterable
+    source = iterable.dataset if _is_initialized_loader(iterable) else iterable
     is_stream = isinstance(source, IterableDataset | types.GeneratorType)
     return is_stream and not saves_position(iterable)
 

@@ -28,7 +28,6 @@ import collections
 import dataclasses
 import itertools
 import math
-import mmap
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
@@ -47,6 +46,8 @@ _BUCKETS_PER_KIND = 32
 _CHECKS = 256
 # Small tensors, such as batch norm statistics, often differ. They get their own buckets.
 _SMALL_BYTES = 16 * 1024
+# All holders must divide a segment identically, even if their kernels have different page sizes.
+_PAGE_BYTES = 4096
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -206,8 +207,8 @@ def _own_range(segment_bytes: int, holders: Holders) -> tuple[int, int]:
 
     Slices start at page boundaries. Four ranks divide 4.5 pages into 2, 2, 0.5 and 0 pages.
     """
-    pages_per_rank = math.ceil(segment_bytes / (holders.rank_count * mmap.PAGESIZE))
-    bytes_per_rank = pages_per_rank * mmap.PAGESIZE
+    pages_per_rank = math.ceil(segment_bytes / (holders.rank_count * _PAGE_BYTES))
+    bytes_per_rank = pages_per_rank * _PAGE_BYTES
     start = min(bytes_per_rank * holders.position, segment_bytes)
     return start, min(bytes_per_rank, segment_bytes - start)
 

@@ -429,3 +429,15 @@ def test_shared_loader_causes_a_notice_before_any_restart(
     attempt.start_training()
     attempt.epoch(first if is_shared else seeded())
     assert bool(notices) == is_shared
+
+
+def test_loader_subclass_without_base_constructor_is_treated_as_wrapper() -> None:
+    class Prefetcher(DataLoader):
+        def __init__(self) -> None:
+            self.inner = seeded()
+
+    wrapper = Prefetcher()
+    with Attempt().protecting_workers(wrapper):
+        assert skipping.resume_warning(wrapper, replay=False) is None
+        assert not skipping.is_indexed(wrapper)
+        assert not skipping.is_replayed_stream(wrapper)

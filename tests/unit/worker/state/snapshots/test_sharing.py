@@ -7,6 +7,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 import numpy as np
+import pytest
 import xxhash
 from hypothesis import given
 from hypothesis import strategies as st
@@ -49,6 +50,14 @@ def test_replicated_state_is_divided_evenly_even_if_one_tensor_dominates() -> No
     )
     assert sum(part.size for part in parts) == sum(sizes)
     assert max(part.size for part in parts) <= 1.01 * sum(sizes) / 64
+
+
+def test_slices_do_not_depend_on_local_page_size(monkeypatch: pytest.MonkeyPatch) -> None:
+    ranks = [[describe("model.weight", 100_000, 1)]] * 2
+    monkeypatch.setattr("mmap.PAGESIZE", 4096)
+    with_small_pages = divide(ranks)
+    monkeypatch.setattr("mmap.PAGESIZE", 65536)
+    assert divide(ranks) == with_small_pages
 
 
 def test_tensor_that_differs_duplicates_only_its_bucket() -> None:
