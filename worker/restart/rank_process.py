@@ -22,7 +22,6 @@ import socket
 import sys
 import tempfile
 import time
-import traceback
 from collections.abc import Mapping
 from contextlib import suppress
 from multiprocessing.connection import Connection
@@ -33,23 +32,18 @@ import msgspec
 
 from reknit._compat import flight_recorder
 from reknit._utils import process_title
-from reknit._utils.errors import StateError, UsageError
 from reknit._utils.non_utf8_text import for_os
 from reknit._utils.prctl import die_with_parent
 from reknit.config.child_process_env import WORKER, WorkerContext, from_env
-from reknit.events import RankError
 from reknit.worker.process import agent_channel, rank_exit, script_runner
-from reknit.worker.process.failure import is_communication_error
 from reknit.worker.process.initial_seed import seed_generators
 from reknit.worker.process.preloading import recorder
 from reknit.worker.process.preloading.standby import stand_by
 from reknit.worker.process.script_runner import WorkerSpec
 
-from . import hang_detection
+from . import hang_detection, rank_error
 from .progress_reporter import ProgressReporter
 
-_MAX_TRACEBACK_CHARACTERS = 16_000
-_MAX_SUMMARY_CHARACTERS = 500
 _THREAD_TIMEOUT = 1.0
 
 
@@ -82,36 +76,52 @@ def main(
     _open_output_streams()
     flight_recorder.enable_flight_recorder()
 
-    # A standby imports packages with the variables of the rank that it is expected to become. If it
-    # is assigned another rank, it must start again from this state.
-    fresh = _Interpreter(dict(os.environ), list(sys.path))
-    inherited = recorder.loaded_shared_modules()
-    standby = None
+    recording = None
+    if imports_channel is not None:
+        recording = _Recording(imports_channel, recorder.loaded_shared_modules())
+
     if imports_channel is not None and spec.standby is not None:
-        standby = _run_standby(spec, context, agent, imports_channel)
-        os.environ[WORKER] = standby.context
+        start = _become_rank_from_standby(spec, context, agent, imports_channel)
+    else:
+        start = _wait_for_start(agent)
+        _apply_assignment(spec, start)
+        os.environ.update(_assigned_variables(start))
+    _start(spec, start, agent, recording, no_python=no_python)
+
+
+def _become_rank_from_standby(
+    spec: WorkerSpec, context: WorkerContext, agent: socket.socket, imports_channel: socket.socket
+) -> agent_channel.Start:
+    """Import the script's packages, wait for a rank, and return the ``Start`` message.
+
+    If the imports are invalid for that rank, this executes a new interpreter and does not return.
+    """
+    fresh = _Interpreter(dict(os.environ), list(sys.path))
+    standby = _run_standby(spec, context, agent, imports_channel)
+    os.environ[WORKER] = standby.context
 
     start = _wait_for_start(agent)
+    _apply_assignment(spec, start)
+    assigned = _assigned_variables(start)
+    if not standby.can_become(assigned):
+        environment = {**fresh.environment, WORKER: standby.context, **assigned}
+        _reexec_interpreter(
+            _Interpreter(environment, fresh.path), spec, start, agent, imports_channel
+        )
+    os.environ.update(standby.missing_variables(assigned))
+    return start
+
+
+def _apply_assignment(spec: WorkerSpec, start: agent_channel.Start) -> None:
+    """Bind this process to the rank's CPUs, and create the rank's log directory."""
     bound_cpus = () if spec.standby is None else spec.standby.cpus
     if start.cpus and start.cpus != bound_cpus:
         os.sched_setaffinity(0, start.cpus)
     _create_log_directory(start.environment)
 
-    assigned = {name: for_os(value) for name, value in start.environment.items()}
-    if standby is None:
-        os.environ.update(assigned)
-    elif standby.can_become(assigned):
-        os.environ.update(standby.missing_variables(assigned))
-    else:
-        assert imports_channel is not None
-        environment = {**fresh.environment, WORKER: standby.context, **assigned}
-        _reexec_interpreter(
-            _Interpreter(environment, fresh.path), spec, start, agent, imports_channel
-        )
 
-    recording = None if imports_channel is None else _Recording(imports_channel, inherited)
-    # A standby was seeded before its imports, which may draw random numbers.
-    _start(spec, start, agent, recording, no_python=no_python, needs_seeding=spec.standby is None)
+def _assigned_variables(start: agent_channel.Start) -> dict[str, str]:
+    return {name: for_os(value) for name, value in start.environment.items()}
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -290,7 +300,7 @@ def continue_after_exec(arguments: int, agent: int, imports_channel: int) -> NoR
     flight_recorder.enable_flight_recorder()
     recording = _Recording(socket.socket(fileno=imports_channel))
     channel = socket.socket(fileno=agent)
-    _start(spec, handover.start, channel, recording, no_python=False, needs_seeding=True)
+    _start(spec, handover.start, channel, recording, no_python=False)
 
 
 def _start(
@@ -300,7 +310,6 @@ def _start(
     recording: _Recording | None,
     *,
     no_python: bool,
-    needs_seeding: bool,
 ) -> NoReturn:
     """Run the script here, or execute the program of ``--no-python`` or ``PYTHON_EXEC``."""
     args = _arguments(spec, start.local_rank)
@@ -318,7 +327,7 @@ def _start(
         _execute([python, *python_args])
     sys.orig_argv = [sys.executable, *python_args]
     pid = os.getpid()
-    code = _run_script(spec, args, start, agent, recording, needs_seeding=needs_seeding)
+    code = _run_script(spec, args, start, agent, recording)
     if os.getpid() == pid:  # The handlers do not apply to a child that the script has forked.
         rank_exit.run_handlers(code)
     _exit_interpreter(code)
@@ -338,8 +347,6 @@ def _run_script(
     start: agent_channel.Start,
     agent: socket.socket,
     recording: _Recording | None,
-    *,
-    needs_seeding: bool,
 ) -> int:
     """Run the script, report its progress and exception to the agent, and return its exit code."""
     pid = os.getpid()
@@ -349,7 +356,8 @@ def _run_script(
     collectives = hang_detection.FlightRecorder(agent, on_unavailable)
     reporter = ProgressReporter(agent, collectives, start.stall_after, recorder.finish)
     agent_channel.set_agent(agent)
-    if needs_seeding:
+    # A standby was seeded before its imports, which may draw random numbers.
+    if spec.standby is None:
         seed_generators(from_env(WORKER, WorkerContext))
     if recording is not None:
         directory = script_runner.script_directory(spec.script, module=spec.module)
@@ -361,7 +369,7 @@ def _run_script(
         reporter.stop()
         if error is not None and not isinstance(error, SystemExit):
             with suppress(OSError):
-                agent_channel.send(agent, agent_channel.Raised(describe(error)))
+                agent_channel.send(agent, agent_channel.Raised(rank_error.describe(error)))
     if isinstance(error, KeyboardInterrupt) and rank_exit.is_stop_signal_expected():
         # The traceback would only show where `State` waited. The script's excepthook still runs.
         error.__traceback__ = None
@@ -402,33 +410,6 @@ def _count_running_threads() -> int:
             if fields.startswith(b"R"):
                 count += 1
     return count
-
-
-def describe(error: BaseException) -> RankError:
-    """Describe an exception, so that the membership service can find the root cause."""
-    kind = type(error)
-    name = kind.__qualname__
-    if kind.__module__ not in {"builtins", "__main__"}:
-        name = f"{kind.__module__}.{name}"
-
-    _, _, message = traceback.format_exception_only(error)[0].partition(": ")
-    first_line, _, _ = message.strip().partition("\n")
-    summary = name
-    if first_line:
-        summary += f": {first_line[:_MAX_SUMMARY_CHARACTERS]}"
-
-    origin = name
-    if frames := traceback.extract_tb(error.__traceback__):
-        origin += f" at {Path(frames[-1].filename).name}:{frames[-1].lineno}"
-
-    quit_debugger = getattr(sys.modules.get("bdb"), "BdbQuit", ())
-    return RankError(
-        summary=summary,
-        traceback="".join(traceback.format_exception(error))[-_MAX_TRACEBACK_CHARACTERS:],
-        origin=origin,
-        communication=is_communication_error(error),
-        fatal=isinstance(error, (UsageError, StateError, quit_debugger)),
-    )
 
 
 def _restore_default_signal_handlers() -> None:

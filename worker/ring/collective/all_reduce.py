@@ -391,6 +391,69 @@ class _ControlExchange:
         self.decision = decision
 
 
+class _IncomingFrames:
+    """Tracks and validates the order of the frames that a worker receives in one all-reduce.
+
+    Each chunk arrives as up to three frames, in this order: `OPEN_BLOCK` has the sum of a block of
+    slots that earlier workers have left incomplete, `REDUCE` has the partial sum, and `FINAL` has
+    the result.
+    """
+
+    def __init__(self, work: Reduction, first_chunk: int) -> None:
+        self._work = work
+        # The index of the next chunk to receive, for each kind of frame that this worker accepts.
+        # Position 0 receives no partial sums, and position L no final chunks. Kinds that are
+        # missing here are rejected.
+        self._next_chunk_by_kind: dict[Kind, int] = {}
+        if not work.route.is_first:
+            self._next_chunk_by_kind[Kind.REDUCE] = first_chunk
+        if work.receives_open_block:
+            self._next_chunk_by_kind[Kind.OPEN_BLOCK] = first_chunk
+        if not work.route.is_last:
+            self._next_chunk_by_kind[Kind.FINAL] = first_chunk
+
+    @property
+    def has_started(self) -> bool:
+        """Whether any kind of frame has advanced beyond chunk 0."""
+        return any(self._next_chunk_by_kind.values())
+
+    def next_chunk(self, kind: Kind) -> int:
+        """Return the index of the next chunk to arrive, for a kind that this worker accepts."""
+        return self._next_chunk_by_kind[kind]
+
+    def expect_own_decision(self) -> None:
+        """Allow the control message to return to the only active worker."""
+        self._next_chunk_by_kind[Kind.FINAL] = len(self._work.buffers.chunks)
+
+    def accept(self, header: Header) -> None:
+        """Count a frame as received. Raises `LinkBroken` unless it may arrive next."""
+        number = self._next_chunk_by_kind.get(header.kind)
+        covered = self._work.slots if header.kind is Kind.FINAL else self._work.route.slots_before
+        size = None  # The control message has no fixed size.
+        if number is not None and header.piece < len(self._work.buffers.chunks):
+            size = self._work.buffers.chunks[header.piece].nbytes
+
+        is_next = (header.step, header.piece, header.coverage) == (self._work.step, number, covered)
+        if not (is_next and self._accepts_payload(header, size)):
+            raise LinkBroken(
+                "previous",
+                f"protocol error: received {header}, expected step {self._work.step}, chunk "
+                f"{number}, coverage {covered}, {size} bytes",
+            )
+        self._next_chunk_by_kind[header.kind] += 1
+
+    def _accepts_payload(self, header: Header, size: int | None) -> bool:
+        """Return whether a frame's payload is valid. `size` is None for the control message."""
+        if size is None:
+            return header.kind is not Kind.OPEN_BLOCK
+        # A chunk of the open block must precede the same chunk of the partial sum.
+        next_open_block = self._next_chunk_by_kind.get(Kind.OPEN_BLOCK)
+        lacks_open_block = next_open_block is not None and next_open_block <= header.piece
+        if header.kind is Kind.REDUCE and lacks_open_block:
+            return False
+        return header.length == size
+
+
 class _Action(enum.Enum):
     """What a `_ChunkExchange` does next."""
 
@@ -401,10 +464,6 @@ class _Action(enum.Enum):
 
 class _ChunkExchange:
     """Receives, adds and forwards the chunks of one all-reduce, and then its control message.
-
-    Each chunk arrives as up to three frames, in this order: `OPEN_BLOCK` has the sum of a block of
-    slots that earlier workers have left incomplete, `REDUCE` has the partial sum, and `FINAL` has
-    the result.
 
     Args:
         digest: The rolling hash, which is extended with each chunk of the result.
@@ -422,16 +481,7 @@ class _ChunkExchange:
         self._digest = digest
         self._chunks_reduced = first_chunk  # The index of the next chunk to add.
         self._has_sent_control_message = False
-        # The index of the next chunk to receive, for each kind of frame that this worker accepts.
-        # Position 0 receives no partial sums, and position L no final chunks. Kinds that are
-        # missing here are rejected.
-        self._next_chunk_by_kind: dict[Kind, int] = {}
-        if not self._route.is_first:
-            self._next_chunk_by_kind[Kind.REDUCE] = first_chunk
-        if self._work.receives_open_block:
-            self._next_chunk_by_kind[Kind.OPEN_BLOCK] = first_chunk
-        if not self._route.is_last:
-            self._next_chunk_by_kind[Kind.FINAL] = first_chunk
+        self._frames = _IncomingFrames(work, first_chunk)
 
     def run(self) -> tuple[StepDecision, int]:
         """Return the step's decision and the new rolling hash."""
@@ -440,7 +490,7 @@ class _ChunkExchange:
             if action is _Action.RECEIVE_FRAME:
                 self._receive_frame()
             elif action is _Action.ADD_CHUNK:
-                self._add(None, sums)
+                self._add_and_send(sums)
             else:
                 self._send_control_message()
         return self._control.decision, self._digest.intdigest()
@@ -458,7 +508,7 @@ class _ChunkExchange:
         """Return whether the next chunk or the control message lacks only this worker's part."""
         if self._has_sent_control_message:
             return False
-        return self._route.is_first or self._chunks_reduced < self._next_chunk_by_kind[Kind.REDUCE]
+        return self._route.is_first or self._chunks_reduced < self._frames.next_chunk(Kind.REDUCE)
 
     def _wait_for_action(self) -> tuple[_Action, Sequence[SlotSum]]:
         """Return the next action, with this worker's sums if it is `ADD_CHUNK`.
@@ -470,9 +520,9 @@ class _ChunkExchange:
             return _Action.RECEIVE_FRAME, ()
 
         route = self._route
-        next_chunks = self._next_chunk_by_kind
-        expects_sums = not route.is_first and next_chunks[Kind.REDUCE] <= self._control_index
-        expects_results = not route.is_last and next_chunks[Kind.FINAL] < self._chunks_reduced
+        next_chunk = self._frames.next_chunk
+        expects_sums = not route.is_first and next_chunk(Kind.REDUCE) <= self._control_index
+        expects_results = not route.is_last and next_chunk(Kind.FINAL) < self._chunks_reduced
         expects_frames = expects_sums or expects_results
         while True:
             if expects_results and route.is_first and self._is_congested():
@@ -522,8 +572,7 @@ class _ChunkExchange:
             self._receive_shape(header)
             return
 
-        self._check(header)
-        self._next_chunk_by_kind[header.kind] += 1
+        self._frames.accept(header)
         is_control = header.piece == self._control_index
         if header.kind is Kind.OPEN_BLOCK:
             self._previous.receive_into(
@@ -544,7 +593,7 @@ class _ChunkExchange:
         """Adopt and forward the first worker's shape, which must precede all chunks."""
         assert self._previous is not None
         payload = self._previous.receive_payload(header)
-        has_started = any(self._next_chunk_by_kind.values()) or self._chunks_reduced > 0
+        has_started = self._frames.has_started or self._chunks_reduced > 0
         if header.step != self._work.step or self._route.is_first or has_started:
             raise LinkBroken(
                 "previous", f"protocol error: unexpected {header} during step {self._work.step}"
@@ -561,9 +610,9 @@ class _ChunkExchange:
         if sums is None:
             self._receive(self._work.buffers.chunks[number])
         else:
-            self._add(self._previous, sums)
+            self._add_and_send(sums, link=self._previous)
 
-    def _add(self, link: Link | None, sums: Sequence[SlotSum]) -> None:
+    def _add_and_send(self, sums: Sequence[SlotSum], *, link: Link | None = None) -> None:
         """Add this worker's gradients to the next chunk's partial sum, and send it.
 
         The partial sum is read from `link` if that is given, and otherwise from the result buffer.
@@ -645,9 +694,9 @@ class _ChunkExchange:
         self._control.contribute(self._digest.intdigest())
         # The only active worker waits for the message to return.
         if self._route.has_single_owner and self._previous is not None:
-            self._next_chunk_by_kind[Kind.FINAL] = self._control_index
+            self._frames.expect_own_decision()
             header = self._previous.receive_header()
-            self._check(header)
+            self._frames.accept(header)
             self._previous.receive_payload(header)
         self._has_sent_control_message = True
 
@@ -687,33 +736,6 @@ class _ChunkExchange:
         remaining_chunks = len(self._work.buffers.chunks) - chunk
         remaining_bytes = self._work.buffers.chunks[-1].end - self._work.buffers.chunks[chunk].start
         return remaining_chunks <= len(self._work.shape.sections) and remaining_bytes < _TAIL_BYTES
-
-    def _check(self, header: Header) -> None:
-        """Raise `LinkBroken` unless a header belongs to a frame that may arrive next."""
-        number = self._next_chunk_by_kind.get(header.kind)
-        covered = self._work.slots if header.kind is Kind.FINAL else self._route.slots_before
-        size = None  # The control message has no fixed size.
-        if number is not None and header.piece < len(self._work.buffers.chunks):
-            size = self._work.buffers.chunks[header.piece].nbytes
-
-        is_next = (header.step, header.piece, header.coverage) == (self._work.step, number, covered)
-        if not (is_next and self._accepts_payload(header, size)):
-            raise LinkBroken(
-                "previous",
-                f"protocol error: received {header}, expected step {self._work.step}, chunk "
-                f"{number}, coverage {covered}, {size} bytes",
-            )
-
-    def _accepts_payload(self, header: Header, size: int | None) -> bool:
-        """Return whether a frame's payload is valid. `size` is None for the control message."""
-        if size is None:
-            return header.kind is not Kind.OPEN_BLOCK
-        # A chunk of the open block must precede the same chunk of the partial sum.
-        next_open_block = self._next_chunk_by_kind.get(Kind.OPEN_BLOCK)
-        lacks_open_block = next_open_block is not None and next_open_block <= header.piece
-        if header.kind is Kind.REDUCE and lacks_open_block:
-            return False
-        return header.length == size
 
 
 def _hash_transfers(

@@ -24,7 +24,7 @@ from __future__ import annotations
 import enum
 import functools
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 import msgspec
@@ -68,9 +68,17 @@ class _Mode(enum.Enum):
 
 
 class _Agreement(NamedTuple):
+    """The result of `_negotiate`, which is valid for one ring."""
+
+    # The incoming link, or None without peers. A rebuilt ring has new `Link` objects, so a
+    # different link shows that the workers must agree again.
+    link: Link | None
     mode: _Mode
-    memories: dict[str, Buffer]  # In the mode `SHARED_MEMORY`, the buffers of all workers by name.
+    memories: Mapping[str, Buffer]  # With `SHARED_MEMORY`, the buffers of all workers by name.
     is_layout_known: bool = False  # All workers have the same layout.
+
+
+_NO_AGREEMENT = _Agreement(None, _Mode.NOT_NEGOTIATED, {})
 
 
 class _Offer(msgspec.Struct, frozen=True, array_like=True):
@@ -96,12 +104,9 @@ class SlicedTransport:
     def __init__(self, buffers: SharedBuffers | None) -> None:
         self._buffers = buffers
         self._cpus = usable_cores()
-        # The incoming link when `_agreement` was made, or None without peers. A rebuilt ring has
-        # new `Link` objects, so a different link shows that the workers must agree again.
-        self._link: Link | None = None
-        self._agreement = _Agreement(_Mode.NOT_NEGOTIATED, {})
+        self._agreement = _NO_AGREEMENT
         # The previous ring's mappings. Unmapping is slow, so it waits until the second step.
-        self._retired_memories: dict[str, Buffer] = {}
+        self._retired_memories: Mapping[str, Buffer] = {}
 
     @property
     def needs_complete_slots(self) -> bool:
@@ -110,15 +115,20 @@ class SlicedTransport:
 
     def reduce(self, work: Reduction) -> tuple[StepDecision, int]:
         """All-reduce one step, and return the step's decision and the new rolling hash."""
-        if work.previous is self._link:
+        if work.previous is self._agreement.link:
             self._retired_memories = {}
         else:
-            self._adopt_ring(work)
+            # This step ends a recovery, so it must not wait until a dead worker's memory is freed.
+            self._retired_memories = self._agreement.memories
+            self._agreement = _negotiate(work, self._buffers, mapped=self._retired_memories)
+            if self._agreement.is_layout_known:
+                work.announce_shape = False
+
         if self._agreement.mode is not _Mode.SHARED_MEMORY or work.route.has_single_owner:
             return work.run()
 
         assert work.previous is not None
-        offer = self._offer(work)
+        offer = self._wait_for_own_offer(work)
         # Spinning needs a dedicated CPU. The training thread of a worker without slots may be
         # catching up.
         spins = bool(offer.sums) and work.route.size <= self._cpus
@@ -136,53 +146,10 @@ class SlicedTransport:
 
         If all workers do so, the next all-reduce maps them again.
         """
-        self._link = None
-        self._agreement = _Agreement(_Mode.NOT_NEGOTIATED, {})
+        self._agreement = _NO_AGREEMENT
         self._retired_memories = {}
 
-    def _adopt_ring(self, work: Reduction) -> None:
-        """Agree with the workers of a new ring on how to add the gradients."""
-        # This step ends a recovery, so it must not wait until a dead worker's memory is freed.
-        self._link = work.previous
-        self._retired_memories = self._agreement.memories
-        self._agreement = self._agree(work)
-        if self._agreement.is_layout_known:
-            work.announce_shape = False
-
-    def _agree(self, work: Reduction) -> _Agreement:
-        """Map the buffers of all workers, and choose shared memory if all have succeeded."""
-        if work.previous is None:
-            return _Agreement(_Mode.NOT_NEGOTIATED, {})
-        gather = functools.partial(
-            all_gather, work.route.position, work.route.size, work.previous, work.following
-        )
-
-        address = None
-        if self._buffers is not None and work.previous.uses_shared_memory(MIN_PAYLOAD):
-            address = msgspec.to_builtins(self._buffers.address)
-        addresses = gather(address)
-        if None in addresses:
-            return _Agreement(_Mode.RING_LINKS, {})
-
-        memories = self._map_reachable(msgspec.convert(addresses, list[Address]))
-        has_mapped_all = len(memories) == len(addresses)
-        layouts = gather(xxhash.xxh3_128_digest(work.shape.encode()) if has_mapped_all else None)
-        has_any_worker_failed = None in layouts
-        if has_any_worker_failed:
-            return _Agreement(_Mode.RING_LINKS, {})
-        return _Agreement(_Mode.SHARED_MEMORY, memories, is_layout_known=len(set(layouts)) == 1)
-
-    def _map_reachable(self, addresses: Sequence[Address]) -> dict[str, Buffer]:
-        memories = {}
-        for address in addresses:
-            memory = self._agreement.memories.get(address.name)
-            if memory is None:
-                memory = map_peer(address)
-            if memory is not None:
-                memories[address.name] = memory
-        return memories
-
-    def _offer(self, work: Reduction) -> _Offer:
+    def _wait_for_own_offer(self, work: Reduction) -> _Offer:
         """Wait for this worker's sums, and describe where its peers can read them."""
         buffers = self._buffers
         assert buffers is not None
@@ -223,6 +190,43 @@ class SlicedTransport:
 
         chain_after = digest.intdigest()
         return _exchange_decision(work, requests, chain_after), chain_after
+
+
+def _negotiate(work: Reduction, buffers: SharedBuffers | None, mapped: Mapping[str, Buffer]) -> _Agreement:
+    """Map the buffers of all workers, and choose shared memory if all have succeeded.
+
+    This is a collective. It reuses the mappings in `mapped`.
+    """
+    if work.previous is None:
+        return _NO_AGREEMENT
+    gather = functools.partial(
+        all_gather, work.route.position, work.route.size, work.previous, work.following
+    )
+
+    address = None
+    if buffers is not None and work.previous.uses_shared_memory(MIN_PAYLOAD):
+        address = msgspec.to_builtins(buffers.address)
+    addresses = gather(address)
+    if None in addresses:
+        return _Agreement(work.previous, _Mode.RING_LINKS, {})
+
+    memories = _map_reachable(msgspec.convert(addresses, list[Address]), mapped)
+    has_mapped_all = len(memories) == len(addresses)
+    layouts = gather(xxhash.xxh3_128_digest(work.shape.encode()) if has_mapped_all else None)
+    has_any_worker_failed = None in layouts
+    if has_any_worker_failed:
+        return _Agreement(work.previous, _Mode.RING_LINKS, {})
+    return _Agreement(work.previous, _Mode.SHARED_MEMORY, memories, is_layout_known=len(set(layouts)) == 1)
+
+def _map_reachable(addresses: Sequence[Address], mapped: Mapping[str, Buffer]) -> dict[str, Buffer]:
+    memories = {}
+    for address in addresses:
+        memory = mapped.get(address.name)
+        if memory is None:
+            memory = map_peer(address)
+        if memory is not None:
+            memories[address.name] = memory
+    return memories
 
 
 def _exchange_requests(work: Reduction) -> list[StepRequests]:

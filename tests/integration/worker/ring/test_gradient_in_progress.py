@@ -13,7 +13,7 @@ import pytest
 from reknit.events import RingBroken
 from reknit.network.links.frames import Kind
 from reknit.worker.reduction.flat_layout import Shape
-from reknit.worker.ring.collective.all_reduce import _ChunkExchange
+from reknit.worker.ring.collective.all_reduce import _IncomingFrames
 from reknit.worker.ring.protocol import events as ev
 from support.ring.rings import FLOATS, FakeWorker, Rings, wait_until
 
@@ -111,14 +111,14 @@ class EarlyWorker(FakeWorker):
 def received(monkeypatch) -> list[tuple[str, int, Kind, int]]:
     """Record each received frame as (worker, step, kind, chunk index)."""
     found: list[tuple[str, int, Kind, int]] = []
-    check = _ChunkExchange._check
+    accept = _IncomingFrames.accept
 
     def checked(self, header):
-        check(self, header)
+        accept(self, header)
         name = threading.current_thread().name
         found.append((name, self._work.step, header.kind, header.piece))
 
-    monkeypatch.setattr(_ChunkExchange, "_check", checked)
+    monkeypatch.setattr(_IncomingFrames, "accept", checked)
     return found
 
 

@@ -1,0 +1,17 @@
+"""Tests the description of a script's exception."""
+
+import pytest
+
+from reknit.worker.restart.rank_error import describe
+
+
+@pytest.mark.parametrize(
+    ("error", "summary"),
+    [
+        (SyntaxError("bad token", ("model.py", 1, 7, "def f(: pass")), "SyntaxError: bad token"),
+        (ValueError("first: line\nsecond line"), "ValueError: first: line"),
+        (ValueError(), "ValueError"),
+    ],
+)
+def test_summary_includes_first_line_of_message(error: Exception, summary: str) -> None:
+    assert describe(error).summary == summary
