@@ -232,7 +232,7 @@ def evaluate(
     if exact_gradients:
         return _compare(attempts, voters)
 
-    verdict = _compare(map(_without_gradient_value, attempts), voters)
+    verdict = _compare([_without_gradient_value(attempt) for attempt in attempts], voters)
     distinct = {(attempt.slot, attempt.gradient) for attempt in attempts}
     digests_per_slot = collections.Counter(slot for slot, _ in distinct)
     differing = [slot for slot, count in digests_per_slot.items() if count > 1]
@@ -250,7 +250,7 @@ def _without_gradient_value(attempt: AuditAttempt) -> AuditAttempt:
     return msgspec.structs.replace(attempt, gradient=1)
 
 
-def _compare(attempts: Iterable[AuditAttempt], voters: Sequence[str]) -> AuditVerdict:
+def _compare(attempts: Sequence[AuditAttempt], voters: Sequence[str]) -> AuditVerdict:
     """Return the verdict for attempts that are expected to be bitwise identical.
 
     Sample orders are compared first, because a different order explains any other difference. A
@@ -274,8 +274,13 @@ def _compare(attempts: Iterable[AuditAttempt], voters: Sequence[str]) -> AuditVe
     # Prefer a slot for which all voters have made enough attempts.
     for slot in contested:
         counts = collections.Counter(attempt.worker for attempt in by_slot[slot])
-        if all(counts[worker] >= RECOMPUTE_ATTEMPTS for worker in voters):
-            return _judge(slot, by_slot[slot], voters)
+        if any(counts[worker] < RECOMPUTE_ATTEMPTS for worker in voters):
+            continue
+        if any(worker not in voters for worker in counts):
+            # A worker that has lost its slots during this step still reports its attempts. It does
+            # not repeat them and adds no gradient, so it can neither vote nor be blamed.
+            return _compare([attempt for attempt in attempts if attempt.worker in voters], voters)
+        return _judge(slot, by_slot[slot], voters)
     return AuditVerdict(Cause.CONTESTED, contested[0])
 
 

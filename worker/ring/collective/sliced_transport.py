@@ -192,7 +192,9 @@ class SlicedTransport:
         return _exchange_decision(work, requests, chain_after), chain_after
 
 
-def _negotiate(work: Reduction, buffers: SharedBuffers | None, mapped: Mapping[str, Buffer]) -> _Agreement:
+def _negotiate(
+    work: Reduction, buffers: SharedBuffers | None, mapped: Mapping[str, Buffer]
+) -> _Agreement:
     """Map the buffers of all workers, and choose shared memory if all have succeeded.
 
     This is a collective. It reuses the mappings in `mapped`.
@@ -216,7 +218,10 @@ def _negotiate(work: Reduction, buffers: SharedBuffers | None, mapped: Mapping[s
     has_any_worker_failed = None in layouts
     if has_any_worker_failed:
         return _Agreement(work.previous, _Mode.RING_LINKS, {})
-    return _Agreement(work.previous, _Mode.SHARED_MEMORY, memories, is_layout_known=len(set(layouts)) == 1)
+    return _Agreement(
+        work.previous, _Mode.SHARED_MEMORY, memories, is_layout_known=len(set(layouts)) == 1
+    )
+
 
 def _map_reachable(addresses: Sequence[Address], mapped: Mapping[str, Buffer]) -> dict[str, Buffer]:
     memories = {}

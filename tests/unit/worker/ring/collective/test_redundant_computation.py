@@ -314,3 +314,10 @@ def test_inexact_kernels_keep_the_credit_for_reproduced_references() -> None:
     verdict = evaluate([AuditAttempt(0, "a", 1, 1), joining], ("a", "b"), exact_gradients=False)
     assert verdict.cause is redundant_computation.Cause.INEXACT_KERNELS
     assert verdict.state_copy_step == 100
+
+
+def test_worker_that_lost_its_slots_does_not_vote() -> None:
+    voters = ("a", "c")
+    assert evaluate(attempts(a="x1", b="x2", c="x1"), voters).cause == "contested"
+    assert evaluate(attempts(a="x1 x1 x1", b="x2", c="x1 x1 x1"), voters).commits
+    assert evaluate(attempts(a="x1 x1 x1", b="x2", c="x2 x2 x2"), voters).cause == "unknown"
