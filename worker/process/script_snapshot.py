@@ -24,7 +24,7 @@ from importlib.abc import MetaPathFinder
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from pathlib import Path
 from types import CodeType, ModuleType
-from typing import IO
+from typing import IO, Any
 
 import xxhash
 
@@ -94,7 +94,8 @@ def save(file: Path, sources: Mapping[str, bytes]) -> None:
         )
         with suppress(FileExistsError):
             os.link(draft, file)
-    draft.unlink(missing_ok=True)
+    with suppress(OSError):
+        draft.unlink()
 
 
 def save_loaded(file: Path) -> dict[str, str]:
@@ -155,6 +156,22 @@ def _opener(
     return open_code
 
 
+def _find_on_disk(
+    name: str, path: Sequence[str] | None, target: ModuleType | None
+) -> ModuleSpec | None:
+    """Search ``sys.path``, and then use the later finders, which serve editable installations."""
+    spec = PathFinder.find_spec(name, path, target)
+    finders: list[Any] = list(sys.meta_path)
+    if spec is not None or PathFinder not in finders:
+        return spec
+    for finder in finders[finders.index(PathFinder) + 1 :]:
+        if hasattr(finder, "find_spec") and not isinstance(finder, _Finder):
+            spec = finder.find_spec(name, path, target)
+            if spec is not None:
+                break
+    return spec
+
+
 class _Finder(MetaPathFinder):
     """An import finder that loads modules from the source snapshot if their files have changed."""
 
@@ -165,7 +182,7 @@ class _Finder(MetaPathFinder):
         self, name: str, path: Sequence[str] | None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
         """Return a spec that loads the module from the snapshot, if its file has changed."""
-        spec = PathFinder.find_spec(name, path, target)
+        spec = _find_on_disk(name, path, target)
         if spec is not None and spec.origin:
             files = [spec.origin]
         else:

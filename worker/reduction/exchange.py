@@ -94,7 +94,7 @@ class _WorkerGroup:
 class ServerTransfer:
     """The chunks of one buffer on their way through the reduction servers.
 
-    `ServerExchange.start` creates the transfer, and calls `begin` for each server. The caller then
+    `_OfferAgreement` creates the transfer, and calls `begin` for each server. The caller then
     calls `upload` for each chunk in order and, if `role.downloads` is set, `wait` for each chunk.
 
     Attributes:
@@ -162,29 +162,75 @@ class ServerTransfer:
             seconds. A timeout closes the connection, so that a late sum cannot change the result.
         """
         assert self.role.downloads
-        connection, _, preceding_sums, _ = self._positions[chunk]
-        connection.wake_after(preceding_sums + 1)
-
-        def is_settled() -> bool:
-            return connection.received > preceding_sums or connection.closed.is_set()
-
-        if not self._monitor.wait_until(is_settled, timeout):
-            connection.close()
-        if connection.received <= preceding_sums:
-            self.failed.add(self._servers[chunk])
-        return connection.received > preceding_sums
+        position = self._positions[chunk]
+        if position.connection.wait_for_sums(position.preceding_sums + 1, self._monitor, timeout):
+            return True
+        self.failed.add(self._servers[chunk])
+        return False
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class _OfferAgreement:
-    """The result of one exchange of offers within a group of workers."""
+    """The offers and the common servers of a group of workers, from which transfers start."""
 
+    group: _WorkerGroup
     slots: range  # This worker's slots.
     workload: ReductionWorkload
     offers: Sequence[WorkerOffer]
     # This worker's connections to the servers that all workers can use.
     connections: Mapping[str, ServerConnection]
-    shares: Mapping[str, float]  # See `ServerExchange.shares`.
+
+    def start_transfer(
+        self,
+        chunks: Sequence[BufferChunk],
+        shares: Mapping[str, float],
+        roles: Sequence[TransferRole],
+        block_size: int,
+        result: Buffer,
+        *,
+        measured: Mapping[str, ProbeResult],
+        probe: bool = False,
+    ) -> ServerTransfer:
+        """Assign the chunks to the servers, and start a round on each server that has any."""
+        self.group.num_transfers += 1
+        role = roles[self.group.peers.rank]
+        servers = plan.assign(len(chunks), shares)
+        transfer = ServerTransfer(
+            chunks, servers, role, self.group.num_transfers, self.group.monitor
+        )
+        if not (role.uploads or role.downloads):
+            return transfer
+
+        for server in shares:
+            share = transfer.chunks_of({server})
+            if not share:
+                continue
+
+            terms, receivers = self._participants(server, roles)
+            round_spec = Round(
+                number=self.group.num_transfers,
+                block_size=block_size,
+                terms=tuple(terms),
+                receivers=tuple(receivers),
+                chunks=tuple((chunk.dtype, chunk.nbytes) for chunk in share),
+                probe=probe,
+            )
+            window = plan.window(max(chunk.nbytes for chunk in share), measured.get(server))
+            transfer.begin(self.connections[server], round_spec, share, result, window)
+        return transfer
+
+    def _participants(
+        self, server: str, roles: Sequence[TransferRole]
+    ) -> tuple[list[Term], list[int]]:
+        """Return the terms that a server adds, and the connections that receive its sums."""
+        terms = []
+        receivers = []
+        for offer, role in zip(self.offers, roles, strict=True):
+            connection_id = offer.servers[server].id
+            terms += [Term(connection_id, slots.start, slots.stop) for slots in role.uploads]
+            if role.downloads:
+                receivers.append(connection_id)
+        return terms, receivers
 
 
 class _Bandwidths:
@@ -192,20 +238,23 @@ class _Bandwidths:
 
     A probe is collective. After `merge`, all workers have the same results, so they omit the same
     probes.
-
-    Args:
-        start_probe: Starts a transfer of chunks through one server, into the given buffer.
     """
 
-    def __init__(
-        self, start_probe: Callable[[str, Sequence[BufferChunk], Buffer], ServerTransfer]
-    ) -> None:
-        self._start_probe = start_probe
-        self.results = plan.ProbeResults(links=None, servers={})
+    def __init__(self) -> None:
+        self._results = plan.ProbeResults(links=None, servers={})
+
+    @property
+    def servers(self) -> Mapping[str, ProbeResult]:
+        """The result for each server that has been measured."""
+        return self._results.servers
+
+    def encode(self) -> dict[str, ProbeResult]:
+        """Return the results for `WorkerOffer.measured`."""
+        return self._results.encode()
 
     def merge(self, offers: Sequence[WorkerOffer]) -> None:
         """Adopt the results of all workers that are still valid."""
-        self.results = plan.ProbeResults.decode(plan.merge_measurements(offers))
+        self._results = plan.ProbeResults.decode(plan.merge_measurements(offers))
 
     def measure_links(self, peers: PeerCollectives, offers: Sequence[WorkerOffer]) -> float:
         """Return the bytes per second of the slowest link between the workers."""
@@ -214,40 +263,52 @@ class _Bandwidths:
             peers.rotate(size)
             return True
 
-        if self.results.links is None:
+        if self._results.links is None:
             rate = bandwidth_probe.measure(probe, peers.all_gather)
             assert rate is not None  # A broken link raises an exception instead.
-            self.results.links = ProbeResult(rate, plan.count_nodes(offers), host="")
-        return self.results.links.rate
+            self._results.links = ProbeResult(rate, plan.count_nodes(offers), host="")
+        return self._results.links.rate
 
     def measure_server(
-        self, name: str, peers: PeerCollectives, offers: Sequence[WorkerOffer]
+        self, name: str, peers: PeerCollectives, agreement: _OfferAgreement
     ) -> float | None:
         """Return the bytes per second of a server, or None if its probe fails."""
-        servers = self.results.servers
+        servers = self._results.servers
         if name in servers:
             return servers[name].rate
 
         # An anonymous mapping returns its memory to the OS, which a ring worker's heap does not.
         # All probe sizes reuse it, so that fewer page faults distort the measurement.
         zeros = np.frombuffer(anonymous(max(bandwidth_probe.PROBE_BYTES)), np.uint8)
-        probe = functools.partial(self._probe_server, name, zeros)
+        probe = functools.partial(self._probe_server, agreement, name, zeros)
         rate = bandwidth_probe.measure(probe, peers.all_gather)
         if rate is None:
             return None
         # The server receives the data of all nodes.
+        offers = agreement.offers
         nodes = plan.count_nodes(offers)
         servers[name] = ProbeResult(nodes * rate, nodes, offers[0].servers[name].host)
         return servers[name].rate
 
-    def _probe_server(self, server: str, zeros: Buffer, size: int) -> bool:
+    def _probe_server(
+        self, agreement: _OfferAgreement, server: str, zeros: Buffer, size: int
+    ) -> bool:
         """Add the first `size` bytes of `zeros` through a server.
 
         The sums overwrite the uploaded buffer, which is safe because both contain only zeros.
         """
         shape = Shape((Section("f4", 0, size),))
         chunks = shape.chunks(plan.chunk_size(size, [None]))
-        transfer = self._start_probe(server, chunks, zeros)
+        roles = plan.probe_roles(agreement.offers)
+        transfer = agreement.start_transfer(
+            chunks,
+            {server: 1.0},
+            roles,
+            block_size=1,
+            result=zeros,
+            measured=self.servers,
+            probe=True,
+        )
         for chunk in chunks:
             transfer.upload(chunk, [zeros[chunk.start : chunk.end] for _ in transfer.role.uploads])
         if not transfer.role.downloads:
@@ -277,14 +338,15 @@ class ServerExchange:
         self._report = report
         self._automatic = context.reduction == "auto"
         self._current_group: _WorkerGroup | None = None  # Set by `use`.
-        # Set by `agree`, and reset by `use`.
+        # Both are set by `agree`, and reset by `use`.
         self._current_agreement: _OfferAgreement | None = None
+        self._shares: Mapping[str, float] = {}
         # Whether an agreement is due regardless of the connections.
         self._needs_agreement = not self._automatic
-        self._bandwidths = _Bandwidths(self._start_probe)
+        self._bandwidths = _Bandwidths()
         # The selected and the available servers in the latest report.
         self._reported_servers: tuple[frozenset[str], frozenset[str]] | None = None
-        # True from the start of a transfer until the next `agree`, `confirm` or `cancel`.
+        # True during server probes, and from `start` until the next `agree`, `confirm` or `cancel`.
         self._in_flight = False
 
     def use(self, peers: PeerCollectives, monitor: LinkMonitor) -> None:
@@ -299,6 +361,7 @@ class ServerExchange:
         # The new group must agree again, unless there were no servers to agree on.
         if self.has_servers:
             self._needs_agreement = True
+        self._shares = {}
         self._current_agreement = None
 
     @property
@@ -318,12 +381,12 @@ class ServerExchange:
     @property
     def shares(self) -> Mapping[str, float]:
         """The fraction of the chunks that each selected server adds."""
-        return {} if self._current_agreement is None else self._current_agreement.shares
+        return self._shares
 
     @property
     def has_selected_servers(self) -> bool:
         """Whether servers add the chunks. Otherwise the workers add them."""
-        return self._current_agreement is not None and bool(self._current_agreement.shares)
+        return bool(self._shares)
 
     @property
     def slots(self) -> range:
@@ -369,7 +432,7 @@ class ServerExchange:
             first=slots.start,
             end=slots.stop,
             servers=servers,
-            measured=self._bandwidths.results.encode(),
+            measured=self._bandwidths.encode(),
             failed=frozenset(failed),
         )
         offers = self._group.peers.all_gather(offer, WorkerOffer)
@@ -383,13 +446,13 @@ class ServerExchange:
             connection.close()
 
         common = {name: connections[name] for name in plan.common_servers(offers)}
-        # The probes that determine the shares already need the agreed connections.
-        self._current_agreement = _OfferAgreement(slots, workload, offers, common, shares={})
+        agreement = _OfferAgreement(self._group, slots, workload, offers, common)
+        self._shares = {}  # No server remains selected if a probe raises an exception.
+        self._current_agreement = agreement
         self._needs_agreement = False
         self._bandwidths.merge(offers)
-        choice = self._choose(list(common))
-        self._in_flight = False  # The probes have ended.
-        self._current_agreement = dataclasses.replace(self._agreement, shares=choice.shares)
+        choice = self._probe_and_choose(agreement)
+        self._shares = choice.shares
         self._publish(choice, frozenset(common))
         return failed_anywhere
 
@@ -407,7 +470,7 @@ class ServerExchange:
 
     def split(self, shape: Shape) -> list[BufferChunk]:
         """Return the chunks of a buffer's gradient sections. `shares` must not be empty."""
-        rates = [self._bandwidths.results.servers[server].rate for server in self.shares]
+        rates = [self._bandwidths.servers[server].rate for server in self.shares]
         size = plan.chunk_size(shape.gradient_bytes, rates)
         return [chunk for chunk in shape.chunks(size) if chunk.end <= shape.gradient_bytes]
 
@@ -418,8 +481,12 @@ class ServerExchange:
 
         All workers must pass the same chunks.
         """
-        roles = plan.roles(self._agreement.offers, blocks, in_ring=self._agreement.workload.in_ring)
-        return self._start(chunks, self.shares, roles, blocks.size, result)
+        agreement = self._agreement
+        roles = plan.roles(agreement.offers, blocks, in_ring=agreement.workload.in_ring)
+        self._in_flight = True
+        return agreement.start_transfer(
+            chunks, self._shares, roles, blocks.size, result, measured=self._bandwidths.servers
+        )
 
     def cancel(self) -> None:
         """Abort all transfers. When this returns, none of them writes to its result any more."""
@@ -433,84 +500,26 @@ class ServerExchange:
         if self._current_group is not None:
             self._current_group.monitor.close()
 
-    def _start_probe(
-        self, server: str, chunks: Sequence[BufferChunk], result: Buffer
-    ) -> ServerTransfer:
-        roles = plan.probe_roles(self._agreement.offers)
-        return self._start(chunks, {server: 1.0}, roles, block_size=1, result=result, probe=True)
-
-    def _start(
-        self,
-        chunks: Sequence[BufferChunk],
-        shares: Mapping[str, float],
-        roles: Sequence[TransferRole],
-        block_size: int,
-        result: Buffer,
-        *,
-        probe: bool = False,
-    ) -> ServerTransfer:
-        """Assign the chunks to the servers, and start a round on each server that has any."""
-        self._group.num_transfers += 1
-        self._in_flight = True
-        role = roles[self._group.peers.rank]
-        servers = plan.assign(len(chunks), shares)
-        transfer = ServerTransfer(
-            chunks, servers, role, self._group.num_transfers, self._group.monitor
-        )
-        if not (role.uploads or role.downloads):
-            return transfer
-
-        for server in shares:
-            share = transfer.chunks_of({server})
-            if not share:
-                continue
-
-            terms, receivers = self._participants(server, roles)
-            round_spec = Round(
-                number=self._group.num_transfers,
-                block_size=block_size,
-                terms=tuple(terms),
-                receivers=tuple(receivers),
-                chunks=tuple((chunk.dtype, chunk.nbytes) for chunk in share),
-                probe=probe,
-            )
-            window = plan.window(
-                max(chunk.nbytes for chunk in share), self._bandwidths.results.servers.get(server)
-            )
-            transfer.begin(self._agreed_connections[server], round_spec, share, result, window)
-        return transfer
-
-    def _participants(
-        self, server: str, roles: Sequence[TransferRole]
-    ) -> tuple[list[Term], list[int]]:
-        """Return the terms that a server adds, and the connections that receive its sums."""
-        terms = []
-        receivers = []
-        for offer, role in zip(self._agreement.offers, roles, strict=True):
-            connection_id = offer.servers[server].id
-            terms += [Term(connection_id, slots.start, slots.stop) for slots in role.uploads]
-            if role.downloads:
-                receivers.append(connection_id)
-        return terms, receivers
-
     # ----------------------------------------------------------------------------------- The choice
 
-    def _choose(self, servers: Sequence[str]) -> ServerChoice:
+    def _probe_and_choose(self, agreement: _OfferAgreement) -> ServerChoice:
         """Choose among the common servers. This is collective, because it may probe them."""
-        offers = self._agreement.offers
+        offers = agreement.offers
         peers = self._group.peers
-        candidates = plan.candidates(offers, servers, automatic=self._automatic)
+        candidates = plan.candidates(offers, list(agreement.connections), automatic=self._automatic)
         if candidates.obstacle is not None:
             return ServerChoice({}, candidates.obstacle)
 
         link_rate = self._bandwidths.measure_links(peers, offers) if self._automatic else None
+        self._in_flight = True  # After an exception, `cancel` must abort the probe.
         rates = {
-            name: self._bandwidths.measure_server(name, peers, offers)
+            name: self._bandwidths.measure_server(name, peers, agreement)
             for name in candidates.servers
         }
+        self._in_flight = False
         if link_rate is None:
             return plan.choose_all(offers, rates)
-        return plan.choose(offers, self._agreement.workload, rates, link_rate=link_rate)
+        return plan.choose(offers, agreement.workload, rates, link_rate=link_rate)
 
     def _publish(self, choice: ServerChoice, available: frozenset[str]) -> None:
         """Report the choice from rank 0, if the selected or available servers have changed."""
@@ -520,9 +529,9 @@ class ServerExchange:
             return
 
         bandwidth = {
-            name: self._bandwidths.results.servers[name].rate
+            name: self._bandwidths.servers[name].rate
             for name in sorted(available)
-            if name in self._bandwidths.results.servers
+            if name in self._bandwidths.servers
         }
         self._report(
             ReductionSelected(

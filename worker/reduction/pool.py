@@ -29,6 +29,8 @@ from reknit.network.links.peer_connection import Broken
 from reknit.network.reduction import frame_io
 from reknit.network.reduction.rounds import PURPOSE, Round
 
+from .link_monitor import LinkMonitor
+
 # Seconds without any data after which a server is considered frozen or unreachable.
 SILENCE_TIMEOUT = 2.0
 # Seconds between attempts to connect. The pause doubles after each failure.
@@ -109,9 +111,15 @@ class ServerConnection:
             after = 0
         self._outgoing.put(_Frame(Kind.REDUCE, round_number, chunk, term, after))
 
-    def wake_after(self, sums: int) -> None:
-        """Omit the wakeups until this many sums have arrived in total, or the connection ends."""
-        self._wake_at_sum_count = sums
+    def wait_for_sums(self, count: int, monitor: LinkMonitor, timeout: float | None) -> bool:
+        """Wait until `count` sums have arrived in total, or return False if the connection ends.
+
+        A timeout closes the connection, so that a late sum cannot change the result.
+        """
+        self._wake_at_sum_count = count
+        if not monitor.wait_until(lambda: self.received >= count or self.closed.is_set(), timeout):
+            self.close()
+        return self.received >= count
 
     def close(self) -> None:
         """End the connection, and wait until it no longer writes to any buffer."""
@@ -281,19 +289,7 @@ class ServerPool:
         self, offer: ReductionServerJoined, is_withdrawn: Callable[[], bool]
     ) -> bool:
         """Open a connection, serve it until it ends, and return whether it delivered any sum."""
-        context = self._context
-        peer = Member(
-            worker=offer.server,
-            incarnation=0,
-            node=offer.server,
-            pid=offer.pid,
-            address=offer.address,
-        )
-        hello = Hello(context.job, PURPOSE, 0, context.worker, context.incarnation, offer.server)
-        tls = MutualTls.of(context)
-        with peer_connection.connect(
-            peer, hello, context.secret, cancelled=is_withdrawn, tls=tls
-        ) as sock:
+        with _connect(self._context, offer, is_withdrawn) as sock:
             host, _ = split(offer.address)
             # The lambda is needed because `wake` can be replaced while the connection is open.
             connection = ServerConnection(sock, host, lambda: self._wake())  # noqa: PLW0108
@@ -314,3 +310,15 @@ class ServerPool:
                 with self._changed:
                     del self._connections[connection]
         return connection.received > 0
+
+
+def _connect(
+    context: WorkerContext, offer: ReductionServerJoined, cancelled: Callable[[], bool]
+) -> socket.socket:
+    """Open an authenticated socket to a server."""
+    peer = Member(
+        worker=offer.server, incarnation=0, node=offer.server, pid=offer.pid, address=offer.address
+    )
+    hello = Hello(context.job, PURPOSE, 0, context.worker, context.incarnation, offer.server)
+    tls = MutualTls.of(context)
+    return peer_connection.connect(peer, hello, context.secret, cancelled=cancelled, tls=tls)

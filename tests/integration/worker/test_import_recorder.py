@@ -134,3 +134,28 @@ def test_torch_is_not_shared_if_a_variable_was_set_before_its_import(
 ) -> None:
     recorded = record(tmp_path, script, middle="import os; os.environ['A'] = '1'; import torch")
     assert not any("torch" in one["shared"] for one in recorded.values())
+
+
+LAZY_IMPORT = """
+import importlib.util, os, sys
+spec = importlib.util.find_spec("lazy")
+spec.loader = importlib.util.LazyLoader(spec.loader)
+lazy = sys.modules["lazy"] = importlib.util.module_from_spec(spec)
+spec.loader.exec_module(lazy)
+"""
+
+
+def test_recorder_does_not_execute_a_lazy_module(tmp_path: Path) -> None:
+    assert "outer" in record(tmp_path, "import outer", outer=LAZY_IMPORT, lazy="raise ValueError")
+
+
+def test_lazy_module_is_recorded_with_the_environment_of_its_execution(tmp_path: Path) -> None:
+    script = LAZY_IMPORT + "os.environ['LATE'] = '1'; lazy.value"
+    assert "LATE" in record(tmp_path, script, lazy="value = 1")["lazy"]["environment"]
+
+
+def test_draw_from_a_replaced_numpy_generator_stops_the_recording(tmp_path: Path) -> None:
+    script = "import numpy.random as r; r.set_bit_generator(r.PCG64(0)); import first, draws"
+    recorded = record(tmp_path, script, draws="import numpy; numpy.random.rand()")
+    assert "first" in recorded
+    assert "draws" not in recorded

@@ -161,6 +161,8 @@ def _version_key(address: str, metadata: dict[str, Any]) -> str | None:
     version = {key: metadata[key] for key in metadata.keys() - _NOT_VERSION_KEYS}
     if not version:
         return None
+    # The size alone identifies no version, but a different size is always a different version.
+    version["size"] = metadata.get("size")
     return cache_key(ANY_RUN, f"{address} {sorted(version.items())}")
 
 

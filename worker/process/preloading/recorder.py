@@ -37,7 +37,7 @@ from reknit.worker.process.script_snapshot import is_user_file
 from . import channel
 from .record import SHARED, TORCH, Import
 
-# Each module has its own instance of these loaders, so `_observe` can patch that instance.
+# Each module has its own instance of these loaders, so `_patch_loader` affects no other module.
 _FILE_LOADERS = (SourceFileLoader, SourcelessFileLoader, ExtensionFileLoader)
 _recorder: _Recorder | None = None
 
@@ -99,7 +99,7 @@ class _ProcessState:
         generators: dict[str, object] = {"random": random.getstate()}
         resources: tuple[object, ...] = ()
         if (numpy_random := _loaded("numpy.random", "get_state")) is not None:
-            generators["numpy"] = [_comparable(part) for part in numpy_random.get_state()]
+            generators["numpy"] = _comparable(numpy_random.get_state(legacy=False))
         if (torch := _loaded("torch", "distributed")) is not None:
             # No operator may run, because torch.compile may be tracing.
             state = torch.default_generator.get_state()
@@ -108,6 +108,32 @@ class _ProcessState:
             if torch.distributed.is_available() and torch.distributed.is_initialized():
                 resources = ("process group", *resources)
         return cls(dict(os.environb), list(sys.path), generators, resources)
+
+
+class _ScriptChanges:
+    """The changes that the script's own code has made to the process between imports."""
+
+    def __init__(self) -> None:
+        self.environment: dict[bytes, bytes | None] = {}  # `None` stands for a removal.
+        self.has_changed_path = False
+        self._used_generators: set[str] = set()  # The script has seeded or drawn from them.
+
+    def add(self, before: _ProcessState, after: _ProcessState) -> None:
+        """Attribute the differences between two states to the script."""
+        for name in _changed(before.environment, after.environment):
+            self.environment[name] = after.environment.get(name)
+        self._used_generators |= _changed(before.generators, after.generators)
+        self.has_changed_path |= after.path != before.path
+
+    def conflict_with_import(self, before: _ProcessState, after: _ProcessState) -> bool:
+        """Return whether an import has changed a generator or a variable after the script did.
+
+        For example, the script calls `random.seed(0)`, and then imports a package that draws a
+        random number. A standby would reverse that order.
+        """
+        if _changed(before.generators, after.generators) & self._used_generators:
+            return True
+        return bool(_changed(before.environment, after.environment) & self.environment.keys())
 
 
 class _Recorder:
@@ -128,11 +154,7 @@ class _Recorder:
         self._latest = dataclasses.replace(self._initial, path=[script_directory, *sys.path])
         self.is_importing = False
         self._has_stopped = False
-        self._has_changed_path = False
-        # The variables that the script's own code has changed. `None` stands for a removal.
-        self._script_environment: dict[bytes, bytes | None] = {}
-        # The generators that the script's own code has seeded or drawn from.
-        self._used_generators: set[str] = set()
+        self._script_changes = _ScriptChanges()
         # The modules of `SHARED` that a forkserver would have loaded in the same way.
         self._shareable: set[str] = set()
         # The packages that are omitted, because a process group or a device preceded them.
@@ -162,7 +184,7 @@ class _Recorder:
         if name in SHARED:
             self._note_shareable(spec)
         if not self.is_importing and _is_installed_file(spec):
-            self._observe(name, spec.loader)
+            self._patch_loader(name, spec.loader)
         return spec
 
     def _is_recorded_thread(self) -> bool:
@@ -197,13 +219,16 @@ class _Recorder:
             return True  # torch imports NumPy itself, and may have set variables by then.
         return dict(os.environb) == self._initial.environment
 
-    def _observe(self, name: str, loader: Any) -> None:
+    def _patch_loader(self, name: str, loader: Any) -> None:
         """Patch a loader, so that the import is recorded when the module is executed.
 
         Finding a spec is not enough, because the caller may only be checking that the module
         exists.
         """
-        before = self._read_state_or_stop()  # An extension module already runs when it is created.
+        # An extension module already runs when it is created. Other modules run in `exec_module`,
+        # which a `LazyLoader` calls much later.
+        is_extension = isinstance(loader, ExtensionFileLoader)
+        before_creation = self._read_state_or_stop() if is_extension else None
 
         def exec_module(module: ModuleType) -> None:
             del loader.exec_module
@@ -212,7 +237,8 @@ class _Recorder:
                 loader.exec_module(module)
                 return
 
-            self._note_script_changes(before)
+            before = before_creation or self._read_state_or_stop()
+            self._script_changes.add(self._latest, before)
             modules_before = sys.modules.keys() - {name}
             resident = _resident_bytes()
             self.is_importing = True
@@ -221,7 +247,7 @@ class _Recorder:
             finally:
                 self.is_importing = False
                 self._latest = self._read_state_or_stop()
-            self._report(name, before, modules_before, _resident_bytes() - resident)
+            self._report_or_stop(name, before, modules_before, _resident_bytes() - resident)
 
         loader.exec_module = exec_module
 
@@ -232,16 +258,7 @@ class _Recorder:
             self._has_stopped = True
             return self._latest
 
-    def _note_script_changes(self, current: _ProcessState) -> None:
-        latest = self._latest
-        self._script_environment |= {
-            name: current.environment.get(name)
-            for name in _changed(latest.environment, current.environment)
-        }
-        self._used_generators |= _changed(latest.generators, current.generators)
-        self._has_changed_path |= current.path != latest.path
-
-    def _report(
+    def _report_or_stop(
         self, name: str, before: _ProcessState, modules_before: set[str], resident_bytes: int
     ) -> None:
         """Send a completed import to the agent, or stop recording if it cannot be repeated."""
@@ -260,14 +277,14 @@ class _Recorder:
             return
 
         shared: tuple[str, ...] = ()
-        if not self._script_environment:
+        if not self._script_changes.environment:
             shared = tuple(loaded & self._shareable)
         path: tuple[bytes, ...] = ()
-        if self._has_changed_path:
+        if self._script_changes.has_changed_path:
             path = tuple(os.fsencode(str(entry)) for entry in before.path)
         recorded = Import(
             module=name,
-            environment=dict(self._script_environment),
+            environment=dict(self._script_changes.environment),
             path=path,
             resident_bytes=max(0, resident_bytes),
             shared=shared,
@@ -281,19 +298,16 @@ class _Recorder:
         # The import has used a GPU or created a process group, which a standby must not do.
         if after.resources != before.resources:
             return False
-        # For example, the script calls `random.seed(0)`, and then imports a package that draws a
-        # random number. A standby would reverse that order.
-        if _changed(before.generators, after.generators) & self._used_generators:
-            return False
-        # Likewise, the import has overwritten a variable that the script had set.
-        if _changed(before.environment, after.environment) & self._script_environment.keys():
+        if self._script_changes.conflict_with_import(before, after):
             return False
         # The user's modules may have any side effect, so only the script may import them.
         return not any(_is_user_module(name) for name in loaded)
 
 
 def _comparable(value: Any) -> object:
-    """Convert a part of NumPy's RNG state, because ``==`` compares arrays elementwise."""
+    """Convert NumPy's RNG state, because ``==`` compares arrays elementwise."""
+    if isinstance(value, dict):
+        return {key: _comparable(part) for key, part in value.items()}
     if hasattr(value, "tobytes"):
         return value.tobytes()
     return repr(value)
@@ -312,16 +326,19 @@ def _changed(before: dict[Any, Any], after: dict[Any, Any]) -> set[Any]:
 def _loaded(name: str, attribute: str) -> Any:
     """Return a module if it has already been imported far enough to have an attribute."""
     module = sys.modules.get(name)
-    if isinstance(module, ModuleType) and attribute in vars(module):
-        return module
-    return None
+    return module if attribute in _attributes(module) else None
+
+
+def _attributes(module: object) -> dict[str, Any]:
+    """Return a module's attributes. Unlike ``vars``, this does not execute a lazy module."""
+    if not issubclass(type(module), ModuleType):
+        return {}
+    attributes: dict[str, Any] = object.__getattribute__(module, "__dict__")
+    return attributes
 
 
 def _is_user_module(name: str) -> bool:
-    module = sys.modules.get(name)
-    if not issubclass(type(module), ModuleType):
-        return False
-    file = vars(module).get("__file__")
+    file = _attributes(sys.modules.get(name)).get("__file__")
     # Some of torch's modules have a file name without a directory.
     if not isinstance(file, str) or os.sep not in file:
         return False

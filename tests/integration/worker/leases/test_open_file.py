@@ -25,7 +25,7 @@ from reknit.config.child_process_env import Endpoint, WorkerContext
 from reknit.events import Member
 from reknit.network.links.listener import Listener
 from reknit.worker.leases.file_cache.disk_cache import ANY_RUN, DiskCache, cache_key
-from reknit.worker.leases.file_cache.open_file import Files
+from reknit.worker.leases.file_cache.open_file import Files, _version_key
 from reknit.worker.leases.file_cache.peer_files import FileServer, rank_nodes
 from support.servers.file_source import Source
 
@@ -356,3 +356,8 @@ def test_removing_node_moves_only_its_own_files() -> None:
         assert rank_nodes(f"s3://b/{number}", ["a", "b", "d"]) == [
             node for node in before if node != "c"
         ]
+
+
+def test_size_distinguishes_versions_with_the_same_modification_time() -> None:
+    assert _version_key("a", {"mtime": 0, "size": 1}) != _version_key("a", {"mtime": 0, "size": 2})
+    assert _version_key("a", {"size": 1}) is None

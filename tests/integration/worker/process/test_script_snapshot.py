@@ -114,3 +114,27 @@ assert is_user_file("/home/user/train.py")
 assert set(sys.modules) == before, set(sys.modules) - before
 """
     subprocess.run([sys.executable, "-c", program], check=True)
+
+
+def test_edit_of_an_editable_installation_is_not_executed(tmp_path: Path) -> None:
+    source = tmp_path / "source.py"
+    source.write_text("value = 2")
+    script_snapshot.save(tmp_path / "kept", {str(source): b"value = 1"})
+    script = """
+import importlib.util, pathlib, sys
+from reknit.worker.process import script_snapshot
+class Editable:
+    def find_spec(self, name, path, target=None):
+        if name == "editable":
+            return importlib.util.spec_from_file_location(name, sys.argv[1])
+sys.meta_path.append(Editable())
+script_snapshot.activate(pathlib.Path(sys.argv[2]))
+import editable
+assert editable.value == 1
+"""
+    subprocess.run([sys.executable, "-c", script, source, tmp_path / "kept"], check=True)
+
+
+def test_save_ignores_an_unusable_directory(tmp_path: Path) -> None:
+    (tmp_path / "file").touch()
+    script_snapshot.save(tmp_path / "file" / "kept", {})
