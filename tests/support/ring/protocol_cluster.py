@@ -208,7 +208,7 @@ class Worker:
             case tasks.Verify(step):
                 self.send(ev.DigestComputed(step, self.weights))
             case tasks.Apply(step, result):
-                assert not result.release_deferred or self.state.joining.syncing, (
+                assert not result.release_deferred or self.state.joining.awaits_weights, (
                     "a result was released before it was applied"
                 )
                 assert self.weights == WEIGHTS[step], "a result was applied to the wrong weights"
@@ -343,7 +343,7 @@ class Worker:
         self.cluster.check_all_reduce(self, operation)
         if where.position <= where.last_position:
             total, earlier = (yield from self._receive()) if where.position else ((), None)
-            sums = yield from self._wait(state.stepping.computed_slots, in_ring=True)
+            sums = yield from self._wait(state.contribution.computed_slots, in_ring=True)
             total += tuple(item.buffer for item in sums)
             requests = yield from self._wait(
                 lambda: state.step_requests(self._observations(), 0), in_ring=True
@@ -361,7 +361,7 @@ class Worker:
         else:
             total, decision = yield from self._receive()
             if where.last_position == 0:
-                yield from self._wait(state.stepping.idle_weights_digest, in_ring=True)
+                yield from self._wait(state.contribution.idle_weights_digest, in_ring=True)
             if where.forwards_result or where.last_position == 0:
                 self._transmit((total, decision))
         return ev.AllReduceFinished(decision, _digest((operation.chain, total)), total, SHAPE)
@@ -386,7 +386,7 @@ class Worker:
         ]
 
     def _fetch(self, min_step: int) -> Thread:
-        while self.state.joining.syncing and self.state.joining.pending_load is None:
+        while self.state.joining.awaits_weights and self.state.joining.pending_load is None:
             yield self._sources
             source, request = self.cluster.rng.choice(self._sources()), tasks.CopyRequest(min_step)
             source.send(ev.CopyRequested(request))
@@ -544,7 +544,7 @@ class Cluster:
             if other is not worker and other.name not in self._draining
         )
         return any(
-            s.joining.up_to_date
+            s.joining.has_confirmed_state
             and ProtocolStatus(s).can_serve_catch_up
             and s.log.step >= furthest - 1
             for s in others
@@ -586,7 +586,9 @@ class Cluster:
             yield lambda: self._publish(staying, planned=True)
         for name in self.joining:
             state = self[name].state
-            ready = self._admits_early or (state.joining.up_to_date and not state.joining.syncing)
+            ready = self._admits_early or (
+                state.joining.has_confirmed_state and not state.joining.awaits_weights
+            )
             if ready and state.joining.catching_up and not self[name].outcome:
                 yield lambda name=name: self._admit(name, members)
 
@@ -601,8 +603,8 @@ class Cluster:
         ready = [
             w.name
             for w in self.members
-            if w.state.joining.up_to_date
-            and not (w.state.joining.syncing or w.state.leaving.reason)
+            if w.state.joining.has_confirmed_state
+            and not (w.state.joining.awaits_weights or w.state.leaving.reason)
         ]
         if ready:
             self._plans += 1
@@ -722,7 +724,7 @@ class Cluster:
 
     def check_compute(self, worker: Worker, step: int, slot: int) -> None:
         self.computations[step, slot] += 1
-        if worker.member in self._removed or worker.state.joining.syncing:
+        if worker.member in self._removed or worker.state.joining.awaits_weights:
             return  # A worker does not know yet that its work is obsolete.
         if (
             earlier := self._computed_by_owner.get((step, slot))
@@ -731,7 +733,7 @@ class Cluster:
             unchanged = (
                 owner.state.membership.incarnation,
                 owner.loads,
-                owner.state.joining.syncing,
+                owner.state.joining.awaits_weights,
             ) == (
                 incarnation,
                 loads,

@@ -66,7 +66,7 @@ class DivergenceHandler:
 
     def on_digest_computed(self, event: ev.DigestComputed) -> None:
         """Record the digest of the weights, unless they are about to be replaced."""
-        if event.step == self._log.training_step and not self._joining.syncing:
+        if event.step == self._log.training_step and not self._joining.awaits_weights:
             self._weights.record(
                 event.step,
                 event.digest,
@@ -136,7 +136,7 @@ class DivergenceHandler:
 
     def on_slot_audited(self, event: ev.SlotAudited) -> None:
         """Record the digests of a micro-batch, unless the weights are about to be replaced."""
-        if self._joining.syncing:
+        if self._joining.awaits_weights:
             return
         audit = self._audit
         skipped = event.caught is not None and audit.caught_errors.record(event.caught)

@@ -26,12 +26,16 @@ class _Validity(enum.Enum):
     UP_TO_DATE = enum.auto()
 
 
-class _SyncPhase(enum.Enum):
+class _Sync(NamedTuple):
     """The progress in replacing the weights with a peer's copy."""
 
-    IDLE = enum.auto()
-    AWAITING_COPY = enum.auto()
-    AWAITING_LOAD = enum.auto()  # The copy has arrived, and the training thread must load it.
+    # The first result that was queued, or None until a handshake or a catch-up has determined it.
+    first_step: int | None = None
+    copy: StateCopy | None = None  # The copy that has arrived, which the training thread must load.
+
+    def accepts(self, copy: StateCopy) -> bool:
+        """Return whether the queued results continue a copy."""
+        return self.first_step is not None and copy.step >= self.first_step
 
 
 class _ReceivedState(NamedTuple):
@@ -49,23 +53,24 @@ class Joining:
     - Sync: it fetches a peer's copy, and queues the results of the steps that commit meanwhile.
 
     For example, a sync starts at step 100, and the peer copies its state before step 102. The copy
-    arrives when the ring is at step 105. This worker is `up_to_date` from then on, but remains
-    `syncing` until its training thread has loaded the copy. That thread then applies the queued
-    results of steps 102 to 104.
+    arrives when the ring is at step 105. This worker `has_confirmed_state` from then on, but
+    `awaits_weights` until its training thread has loaded the copy. That thread then applies the
+    queued results of steps 102 to 104.
 
-    The validity describes the state that this worker can reach, and the sync phase describes what
-    its training thread is waiting for. These are all transitions, where "-" means no change:
+    `_validity` describes the state that this worker can reach, and `_sync` describes what its
+    training thread is waiting for. These are all transitions, where "-" means no change:
 
-        method             validity                     sync phase
-        start_syncing      MISSING                      any -> AWAITING_COPY
-        discard_state      MISSING                      IDLE -> AWAITING_COPY
-        on_state_received  UP_TO_DATE                   AWAITING_* -> AWAITING_LOAD
-        on_state_loaded    -                            AWAITING_LOAD -> IDLE
-        accept_restored    UP_TO_DATE                   any -> IDLE
-        confirm_state      UP_TO_DATE                   -
-        doubt_state        UNCONFIRMED, unless MISSING  -
+        method                  _validity                    _sync             _received
+        discard_state           MISSING                      empty, if None    -
+        start_syncing           MISSING                      only first_step   None
+        on_state_received       UP_TO_DATE                   gains the copy    set
+        on_state_loaded         -                            None              -
+        skip_to_received_state  -                            -                 None
+        accept_restored         UP_TO_DATE                   None              None
+        confirm_state           UP_TO_DATE                   -                 -
+        doubt_state             UNCONFIRMED, unless MISSING  -                 -
 
-    A restore can overlap with a sync in two ways:
+    A restore (`_restore_requested`) can overlap with a sync in two ways:
 
     - All sources fail during a sync, and this worker must provide the state. The requested restore
       takes precedence, and ends the sync.
@@ -94,24 +99,20 @@ class Joining:
         self._first_step = 0
 
         self._validity = _Validity.MISSING
-        # Only `_enter` changes the phase and its copy.
-        self._phase = _SyncPhase.IDLE
-        self._pending_load: StateCopy | None = None
+        self._sync: _Sync | None = None
         self._restore_requested = False
-        # The first result that was queued while syncing.
-        self._sync_from = 0
-        # Identifies a copy that was received since the last handshake.
+        # Identifies a copy that was received since the last handshake, even after its load.
         self._received: _ReceivedState | None = None
 
     @property
-    def syncing(self) -> bool:
+    def awaits_weights(self) -> bool:
         """Whether the weights are invalid until a copy of the state is loaded."""
-        return self._phase is not _SyncPhase.IDLE
+        return self._sync is not None
 
     @property
     def pending_load(self) -> StateCopy | None:
         """The received copy that the training thread has not loaded yet, if any."""
-        return self._pending_load
+        return None if self._sync is None else self._sync.copy
 
     @property
     def has_state(self) -> bool:
@@ -119,7 +120,7 @@ class Joining:
         return self._validity is not _Validity.MISSING
 
     @property
-    def up_to_date(self) -> bool:
+    def has_confirmed_state(self) -> bool:
         """Whether those weights are known to be the weights of the run."""
         return self._validity is _Validity.UP_TO_DATE
 
@@ -131,15 +132,15 @@ class Joining:
     @property
     def training_at_step(self) -> bool:
         """Whether the training thread has valid weights for the step in progress."""
-        return self._log.training_step == self._log.step and not self.syncing
+        return self._log.training_step == self._log.step and not self.awaits_weights
 
     @property
     def can_vote(self) -> bool:
         """Whether the training thread has or will reach the weights of the step in progress."""
         # A peer that is earlier in the ring may have provided a state that already contains the
         # step in progress.
-        is_ahead = not self.syncing and self._log.applied_steps > self._log.step
-        return self.up_to_date and not is_ahead
+        is_ahead = not self.awaits_weights and self._log.applied_steps > self._log.step
+        return self.has_confirmed_state and not is_ahead
 
     def is_pending(self, copy: StateCopy) -> bool:
         """Return whether a copy was accepted, and waits to be loaded."""
@@ -155,7 +156,7 @@ class Joining:
 
     def begin_task(self) -> tasks.Begin | None:
         """Return the task that starts training, once the state is valid."""
-        if self.syncing or not self.up_to_date:
+        if self.awaits_weights or not self.has_confirmed_state:
             return None
         # The ring may already be past `_first_step`. The training thread then applies the queued
         # results.
@@ -173,12 +174,12 @@ class Joining:
     def discard_state(self) -> None:
         """Record that the weights are invalid, which suspends training.
 
-        A sync in progress keeps its phase and its copy. The caller must force a handshake or
+        A sync in progress keeps its step and its copy. The caller must force a handshake or
         restart the catch-up, because only these determine the step for `start_syncing`.
         """
         self._validity = _Validity.MISSING
-        if self._phase is _SyncPhase.IDLE:
-            self._enter(_SyncPhase.AWAITING_COPY)
+        if self._sync is None:
+            self._sync = _Sync()
 
     # ------------------------------------------------------------------------------------ Restoring
 
@@ -215,14 +216,14 @@ class Joining:
 
     def accept_restored(self, event: ev.StateRestored) -> bool:
         """Continue from a restored state, and return whether it was still needed."""
-        is_superseded_by_sync = self.syncing and not self._restore_requested
+        is_superseded_by_sync = self.awaits_weights and not self._restore_requested
         if is_superseded_by_sync:
             return False
         if event.announcement is not None:
             self._output.publish(event.announcement)
 
         self._restore_requested = False
-        self._enter(_SyncPhase.IDLE)
+        self._sync = None
         self._received = None
         self._weights.invalidate()
         self._first_step = event.step
@@ -235,8 +236,7 @@ class Joining:
     def start_syncing(self, step: int, owners: tuple[Range, ...], chain: int) -> None:
         """Discard everything that depends on the weights, and queue the results from `step` on."""
         self._validity = _Validity.MISSING
-        self._enter(_SyncPhase.AWAITING_COPY)
-        self._sync_from = step
+        self._sync = _Sync(first_step=step)
         self._received = None
         self._weights.reset_for_sync()
         self._audit.reset_for_sync()
@@ -244,17 +244,12 @@ class Joining:
         self._output.report_phase("sync")
         self._output.emit(op.RewindLedger(step))
 
-    def _enter(self, phase: _SyncPhase, copy: StateCopy | None = None) -> None:
-        assert (copy is not None) == (phase is _SyncPhase.AWAITING_LOAD)
-        self._phase = phase
-        self._pending_load = copy
-
     def on_state_received(self, event: ev.StateReceived) -> None:
         """Accept a peer's copy of the state if the queued results continue it."""
         copy = event.copy
-        if not self.syncing or copy.step < self._sync_from:
+        if self._sync is None or not self._sync.accepts(copy):
             return
-        self._enter(_SyncPhase.AWAITING_LOAD, copy)
+        self._sync = self._sync._replace(copy=copy)
         self._received = _ReceivedState(copy.step, copy.chain)
         self.confirm_state()
         self.initial_digest = None
@@ -265,7 +260,7 @@ class Joining:
         is_awaited = self.pending_load is not None and self.pending_load.step == event.step
         self._log.move_training_to(event.step, abandons_slots=is_awaited)
         if is_awaited:
-            self._enter(_SyncPhase.IDLE)
+            self._sync = None
             self._weights.invalidate()
             self._log.release_results_before(event.step)
 
@@ -273,7 +268,7 @@ class Joining:
         """Before a handshake, advance to a received state that is ahead of the stored results."""
         received = self._received
         self._received = None
-        if received is None or not self.up_to_date:
+        if received is None or not self.has_confirmed_state:
             return
         if received.step > self._log.step:
             self._log.release_slots()
@@ -295,9 +290,10 @@ class Joining:
     def on_catch_up_result(self) -> None:
         """Update the validity after a streamed result has continued the rolling hash.
 
-        This confirms a loaded state. A copy that still awaits its load becomes unconfirmed.
+        A matching hash shows that the run has continued from this worker's history, which confirms
+        a loaded state, for example after an eviction.
         """
-        if self.has_state and not self.syncing:
+        if self.has_state and not self.awaits_weights:
             self.confirm_state()
         else:
             # A copy that is not loaded yet is confirmed by a later result or by the end of the

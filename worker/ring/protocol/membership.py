@@ -78,7 +78,8 @@ class Membership:
         world = self.world
         if world is None:
             return False
-        # Reported failures only accumulate, so within a generation a longer `dead` means new ones.
+        # Within a generation, a longer `dead` means new failures. It becomes empty if too few nodes
+        # remain, and the next ring then needs a new generation.
         required = (world.generation, len(self.dead))
         current = (self.generation, len(self.bypassed))
         return required > current

@@ -27,8 +27,10 @@ from . import tasks
 from .audit_state import AuditState, DataQueries
 from .checkpoint_requests import CheckpointRequests
 from .config import Config
+from .contribution import Contribution
 from .divergence import DivergenceHandler
 from .finishing import Finishing
+from .handshaking import Handshaking
 from .joining import Joining
 from .leaving import Leaving
 from .membership import Membership
@@ -110,8 +112,14 @@ class RingProtocol:
             weights=self.weights,
             audit=self.audit,
         )
-        self.stepping = Stepping(
-            config,
+        self._create_ring_parts()
+        self._handlers = self._route_events()
+        self._operations = self._route_stages()
+
+    def _create_ring_parts(self) -> None:
+        """Create the parts that serve the ring thread."""
+        config = self.config
+        self.contribution = Contribution(
             self.output,
             membership=self.membership,
             log=self.log,
@@ -120,12 +128,36 @@ class RingProtocol:
             source=self.source,
             leaving=self.leaving,
             checkpoints=self.checkpoints,
+            weights=self.weights,
+            audit=self.audit,
+            exact_gradients=config.exact_gradients,
+        )
+        self.stepping = Stepping(
+            self.output,
+            membership=self.membership,
+            log=self.log,
+            stages=self.stages,
+            leaving=self.leaving,
+            checkpoints=self.checkpoints,
             divergence=self.divergence,
             weights=self.weights,
             audit=self.audit,
             reporter=self.reporter,
+            num_slots=config.slots,
         )
         self.recovery = Recovery(
+            self.output,
+            membership=self.membership,
+            log=self.log,
+            stages=self.stages,
+            joining=self.joining,
+            divergence=self.divergence,
+            stepping=self.stepping,
+            weights=self.weights,
+            audit=self.audit,
+            reporter=self.reporter,
+        )
+        self._handshaking = Handshaking(
             config,
             self.output,
             membership=self.membership,
@@ -133,11 +165,9 @@ class RingProtocol:
             stages=self.stages,
             joining=self.joining,
             leaving=self.leaving,
-            divergence=self.divergence,
-            stepping=self.stepping,
             weights=self.weights,
-            audit=self.audit,
-            reporter=self.reporter,
+            stepping=self.stepping,
+            recovery=self.recovery,
         )
         self.finishing = Finishing(
             self.output,
@@ -147,8 +177,6 @@ class RingProtocol:
             joining=self.joining,
             weights=self.weights,
         )
-        self._handlers = self._route_events()
-        self._operations = self._route_stages()
 
     def handle(self, event: ev.ProtocolEvent, now: float) -> None:
         """Update the protocol state in response to an event that occurred at time `now`."""
@@ -193,9 +221,9 @@ class RingProtocol:
     def step_requests(self, observed: ev.Observations, now: float) -> StepRequests | None:
         """Return this worker's part of the control message, or None while digests are pending."""
         self.output.now = now
-        if not self.stepping.requests_ready():
+        if not self.contribution.requests_ready():
             return None
-        return self.stepping.prepare_requests(observed)
+        return self.contribution.prepare_requests(observed)
 
     @property
     def poll_interval(self) -> float | None:
@@ -218,7 +246,7 @@ class RingProtocol:
             return tasks.Rejoin(joining.last_step, joining.has_state)
         if (task := joining.load_task()) is not None:
             return task
-        if self.log.training_step is not None and not joining.syncing:
+        if self.log.training_step is not None and not joining.awaits_weights:
             return self._training_tasks.take_next_task(
                 self.log.training_step, finished=self.finishing.finished
             )
@@ -230,14 +258,14 @@ class RingProtocol:
         """Map each stage to a function that returns an operation, changes the stage, or waits."""
         return {
             RingStage.IDLE: self._idle,
-            RingStage.JOINING: self.recovery.joining,
-            RingStage.CONNECTING: self.recovery.connecting,
-            RingStage.HANDSHAKE: self.recovery.handshake,
-            RingStage.PREPARING_RESTORE: self.recovery.preparing_restore,
-            RingStage.RESTORING: self.recovery.restoring,
-            RingStage.AWAITING_DIGEST: self.recovery.awaiting_digest,
-            RingStage.STARTING_SYNC: self.recovery.starting_sync,
-            RingStage.RESENDING: self.recovery.resending,
+            RingStage.JOINING: self.recovery.finish_catch_up,
+            RingStage.CONNECTING: self.recovery.connect,
+            RingStage.HANDSHAKE: self._handshaking.exchange_reports,
+            RingStage.PREPARING_RESTORE: self._handshaking.prepare_restore,
+            RingStage.RESTORING: self._handshaking.repeat_if_restored,
+            RingStage.AWAITING_DIGEST: self._handshaking.repeat_if_hashed,
+            RingStage.STARTING_SYNC: self.recovery.fetch_state,
+            RingStage.RESENDING: self.recovery.resend_result,
             RingStage.REDUCING: self.stepping.start_all_reduce,
             RingStage.DRAINING: self.stepping.drain_links,
             RingStage.SWITCHING: self.stepping.end_ring_if_ready,
@@ -282,13 +310,13 @@ class RingProtocol:
             ev.LoopLeft: self._on_loop_left,
             ev.DigestComputed: self.divergence.on_digest_computed,
             ev.SlotAudited: self.divergence.on_slot_audited,
-            ev.StepStarted: self.stepping.on_step_started,
-            ev.SlotsComputed: self.stepping.on_slots_computed,
+            ev.StepStarted: self.contribution.on_step_started,
+            ev.SlotsComputed: self.contribution.on_slots_computed,
             ev.AllReduceFinished: self.stepping.on_all_reduce_finished,
             ev.CatchUpFinished: self.recovery.on_catch_up_finished,
             ev.Connected: self.recovery.on_connected,
-            ev.ReportsReceived: self.recovery.on_reports_received,
-            ev.RestorePrepared: self.recovery.on_restore_prepared,
+            ev.ReportsReceived: self._handshaking.on_reports_received,
+            ev.RestorePrepared: self._handshaking.on_restore_prepared,
             ev.ResultSent: self.recovery.on_result_sent,
             ev.ResultReceived: self.recovery.on_result_received,
             ev.ResultCorrupted: self.recovery.on_result_corrupted,

@@ -162,12 +162,12 @@ class ProtocolStatus:
     @property
     def up_to_date(self) -> bool:
         """Whether this worker's state is known to be the state of the run."""
-        return self._protocol.joining.up_to_date
+        return self._protocol.joining.has_confirmed_state
 
     @property
     def syncing(self) -> bool:
         """Whether the weights are invalid until a copy of the state is loaded."""
-        return self._protocol.joining.syncing
+        return self._protocol.joining.awaits_weights
 
     @property
     def weights_corrupted(self) -> bool:
@@ -212,7 +212,7 @@ class ProtocolStatus:
         other forever.
         """
         joining = self._protocol.joining
-        if joining.syncing or joining.catching_up:
+        if joining.awaits_weights or joining.catching_up:
             return False
         return joining.has_state and not self.closed
 
@@ -272,16 +272,16 @@ class ProtocolStatus:
     @property
     def is_ready_to_reduce(self) -> bool:
         """Whether the all-reduce needs no further work from the training thread."""
-        stepping = self._protocol.stepping
-        return stepping.computed_slots() is not None and stepping.requests_ready()
+        contribution = self._protocol.contribution
+        return contribution.computed_slots() is not None and contribution.requests_ready()
 
     def computed_sums(self) -> list[SlotSum] | None:
         """Return the sums of this worker's slots in order, or None until all are computed."""
-        return self._protocol.stepping.computed_slots()
+        return self._protocol.contribution.computed_slots()
 
     def idle_weights_digest(self) -> int | None:
         """Return the digest that a member without slots reports, or None while it is pending."""
-        return self._protocol.stepping.idle_weights_digest()
+        return self._protocol.contribution.idle_weights_digest()
 
     def is_audited(self, step: int, slot: int) -> bool:
         """Return whether a micro-batch is compared between workers."""

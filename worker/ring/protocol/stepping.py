@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from reknit.network.reduction.block_sum import SlotSum
 from reknit.worker.ring.collective.step_agreement import (
     Committed,
     StepDecision,
@@ -14,56 +13,47 @@ from . import instructions as op
 from . import recovery_plan
 from .audit_state import AuditState
 from .checkpoint_requests import CheckpointRequests
-from .config import Config
+from .contribution import NO_SWITCH
 from .divergence import DivergenceHandler
-from .joining import Joining
 from .leaving import Leaving
 from .membership import Membership
 from .output import ProtocolOutput
 from .recovery_plan import RecoveryPlan
 from .recovery_reporter import RecoveryReporter
 from .stages import RingStage, Stages
-from .state_source import StateSource
 from .step_log import StepLog
 from .tasks import Result
-from .verification import NO_DIGEST
-from .weights_check import ABSTENTION, WeightsCheck
-
-_NO_SWITCH = 0  # No graceful membership change is pending. Generations are numbered from 1.
+from .weights_check import WeightsCheck
 
 
 class Stepping:
     """Runs one step after another, from the end of a recovery until the ring ends.
 
     In each step, the training thread computes its slots and digests (see `TrainingTasks`).
-    Meanwhile `start_all_reduce` issues the all-reduce, which calls back into `computed_slots`,
-    `prepare_requests` and, on one worker, `decide`. `on_all_reduce_finished` commits the result.
+    Meanwhile `start_all_reduce` issues the all-reduce, which reads them from `Contribution` and, on
+    one worker, calls `decide`. `on_all_reduce_finished` commits the result.
     """
 
     def __init__(
         self,
-        config: Config,
         output: ProtocolOutput,
         *,
         membership: Membership,
         log: StepLog,
         stages: Stages,
-        joining: Joining,
-        source: StateSource,
         leaving: Leaving,
         checkpoints: CheckpointRequests,
         divergence: DivergenceHandler,
         weights: WeightsCheck,
         audit: AuditState,
         reporter: RecoveryReporter,
+        num_slots: int,
     ) -> None:
-        self._config = config
+        self._num_slots = num_slots
         self._output = output
         self._membership = membership
         self._log = log
         self._stages = stages
-        self._joining = joining
-        self._source = source
         self._leaving = leaving
         self._checkpoints = checkpoints
         self._divergence = divergence
@@ -79,7 +69,7 @@ class Stepping:
         # The number of slots of the step in progress that changed owners in the recovery.
         self._recomputed_slots = 0
         # The generation of the latest graceful change that was agreed on.
-        self._switch_generation = _NO_SWITCH
+        self._switch_generation = NO_SWITCH
         # The ring has recovered, but has not committed a step yet.
         self._awaits_first_commit = False
 
@@ -89,31 +79,6 @@ class Stepping:
         self._recomputed_slots = plan.reassigned_slots
         self._awaits_first_commit = True
         self._stages.enter(RingStage.REDUCING)
-
-    # ------------------------------------------------------------------------------ Training thread
-
-    def on_step_started(self, event: ev.StepStarted) -> None:
-        """Record the training thread's step."""
-        log = self._log
-        log.move_training_to(event.step)
-        if not self._joining.syncing:
-            log.release_applied_results()
-        # Usually the all-reduce now waits for this worker's slots. Waking its thread would only
-        # take the CPU from them.
-        if not self._is_waiting_for_first_slot(event.step):
-            self._output.wake()
-
-    def _is_waiting_for_first_slot(self, step: int) -> bool:
-        if self._stages.current is not RingStage.REDUCING or step != self._log.step:
-            return False
-        return bool(self._log.own_slots()) and not self._log.slots.computed
-
-    def on_slots_computed(self, event: ev.SlotsComputed) -> None:
-        """Pass a sum of slots to the all-reduce."""
-        is_stored = self._log.add_slots(event, valid=not self._joining.syncing)
-        digest_follows = self._weights.enabled and not event.urgent
-        if is_stored and not digest_follows:
-            self._output.wake()
 
     # ----------------------------------------------------------------------------------- All-reduce
 
@@ -138,72 +103,6 @@ class Stepping:
         self._all_reduce_start = self._output.now
         return self._all_reduce
 
-    def computed_slots(self) -> list[SlotSum] | None:
-        """Return the sums of this worker's slots in order, or None until all are computed."""
-        slots = self._log.own_slots()
-        computed = self._log.slots.computed
-        if not slots:
-            return []
-        if not self._joining.training_at_step:
-            return None
-        if any(slot not in computed for slot in slots):
-            return None
-        return list(dict.fromkeys(computed[slot] for slot in slots))
-
-    def requests_ready(self) -> bool:
-        """Return whether the training thread has computed all digests for the control message."""
-        if self._log.own_slots() and self._vote() is None:
-            return False
-        return self._audit.next_slot() is None
-
-    def prepare_requests(self, observed: ev.Observations) -> StepRequests:
-        """Return this worker's contribution to the control message of the current all-reduce."""
-        log = self._log
-        leaving = self._leaving
-        now = self._output.now
-        weights_digest, optimizer_digest = self._digests()
-        self._source.observe(observed, now, log.step)
-        is_source = self._source.is_needed(observed, now, log.step)
-        pending_world = self._membership.pending_world
-        switch = _NO_SWITCH if pending_world is None else pending_world.generation
-        loop = leaving.loop_status()
-
-        return StepRequests(
-            plan=log.plan,
-            leaving=leaving.leaving_workers(),
-            saving=self._checkpoints.begin_step(
-                now, log.step, observed.saving, training_step=log.training_step
-            ),
-            ledger_stored=observed.last_stored_step,
-            chain=log.chain,
-            weights_digest=weights_digest,
-            optimizer_digest=optimizer_digest,
-            notes=tuple(log.slots.notes[slot] for slot in sorted(log.slots.notes)),
-            switch_generation=switch,
-            has_joining_worker=is_source and not self._checkpoints.is_urgent(now),
-            stopping=leaving.stopping,
-            attempts=self._audit.report(),
-            reference=self._audit.reference(),
-            exact_gradients=self._config.exact_gradients,
-            left_loop=loop.left_loop,
-            left_since=loop.left_since,
-            runs_since=loop.runs_since,
-        )
-
-    def idle_weights_digest(self) -> int | None:
-        """Return the vote of a member without slots, or None until its digest is computed."""
-        return self._vote() if self._joining.can_vote else ABSTENTION
-
-    def _vote(self) -> int | None:
-        return self._weights.vote(self._log.step, training_at_step=self._joining.training_at_step)
-
-    def _digests(self) -> tuple[int, int]:
-        """Return the digests of the weights and of the optimizer state that the step compares."""
-        weights_digest = self._vote()
-        if weights_digest and self._log.own_slots():
-            return weights_digest, self._weights.optimizer_digest
-        return NO_DIGEST, NO_DIGEST
-
     def decide(self, requests: StepRequests) -> StepDecision:
         """Turn the merged requests of all workers into this step's decision.
 
@@ -214,7 +113,7 @@ class Stepping:
         return recovery_plan.decide_step(
             requests,
             operation.owners,
-            self._config.slots,
+            self._num_slots,
             generation=operation.generation,
             ring=operation.ring,
             up_to_date_workers=self._up_to_date,
@@ -233,7 +132,6 @@ class Stepping:
         assert operation is not None
         decision = event.decision
         step = operation.step
-        owners = operation.owners
         if not decision.audit.commits:
             self._divergence.handle_failed_audit(step, decision.audit)
             return
@@ -248,11 +146,19 @@ class Stepping:
             return
 
         self._divergence.handle_passed_audit(step, decision.audit)
+        self._commit_all_reduce(operation, event)
+        if decision.switch_generation:
+            self._reporter.on_stalled()
+            self._switch_generation = decision.switch_generation
+            self._stages.enter(RingStage.DRAINING)
+
+    def _commit_all_reduce(self, operation: op.AllReduce, event: ev.AllReduceFinished) -> None:
+        """Commit the result of this ring's all-reduce, and report the end of any recovery."""
         committed = Committed(
-            step=step,
+            step=operation.step,
             generation=self._membership.generation,
-            owners=owners,
-            decision=decision,
+            owners=operation.owners,
+            decision=event.decision,
             chain=event.chain,
             computed_again=self._recomputed_slots,
             dead=len(self._membership.bypassed),
@@ -261,16 +167,12 @@ class Stepping:
         result = Result(
             event.buffer, committed, event.shape, event.link, event.ticket, event.on_device
         )
-        is_first = owners[0].worker == self._config.worker
+        is_first = operation.owners[0].worker == self._log.worker
         self.commit(result, publish=is_first)
         if self._awaits_first_commit:
             self._awaits_first_commit = False
             self._reporter.on_first_commit(committed, self._all_reduce_start)
         self._reporter.on_committed(committed, publish=is_first)
-        if decision.switch_generation:
-            self._reporter.on_stalled()
-            self._switch_generation = decision.switch_generation
-            self._stages.enter(RingStage.DRAINING)
 
     def commit(self, result: Result, *, publish: bool) -> None:
         """Store the all-reduce result of a committed step, and advance to the next step."""
@@ -292,7 +194,7 @@ class Stepping:
     def _is_data_exhausted(self, decision: StepDecision) -> bool:
         """Return whether the data stream of every slot has reached the end of its last epoch."""
         exhausted = [slot for slot, note in decision.lanes if note.ended and note.last]
-        return len(exhausted) == self._config.slots
+        return len(exhausted) == self._num_slots
 
     def end_run_before(self, step: int, ended_by: frozenset[str], *, interrupted: bool) -> None:
         """End the run before `step`, because workers have left the loop or have to leave."""

@@ -189,7 +189,7 @@ class PartialSlot:
             raise MembershipChangedError("the membership changed while slots were being computed")
         if self.invalidated is not None:
             raise LinkBroken("next", self.invalidated)
-        if (buffers := protocol.stepping.computed_slots()) is not None:
+        if (buffers := protocol.contribution.computed_slots()) is not None:
             return buffers
 
         current = self._usable_slot()

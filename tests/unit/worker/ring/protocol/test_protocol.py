@@ -211,7 +211,11 @@ def test_restored_state_is_ignored_when_a_later_handshake_has_started_a_sync() -
         run="run", checkpoint="old", step=100, worker="a", generation=3, chain=0
     )
     state.handle(ev.StateRestored(100, 0, announcement=announcement), 0)
-    assert (state.log.step, state.joining.syncing, state.joining.up_to_date) == (150, True, False)
+    assert (state.log.step, state.joining.awaits_weights, state.joining.has_confirmed_state) == (
+        150,
+        True,
+        False,
+    )
     assert not any(isinstance(effect, op.Publish) for effect in state.take_effects())
 
 
@@ -270,9 +274,20 @@ def test_idle_member_waits_for_no_digest_of_a_step_that_its_copied_state_contain
     state = training_worker()
     state.joining.start_syncing(0, (), 0)
     state.handle(ev.StateReceived(tasks.StateCopy(1, 0, b"", memoryview(b""), b"")), 0)
-    assert state.stepping.idle_weights_digest() is None
+    assert state.contribution.idle_weights_digest() is None
     state.handle(ev.StateLoaded(1), 0)
-    assert state.stepping.idle_weights_digest() == 0
+    assert state.contribution.idle_weights_digest() == 0
+
+
+def test_copy_is_rejected_after_a_discard_until_the_sync_has_started() -> None:
+    state = training_worker()
+    copy = tasks.StateCopy(1, 0, b"", memoryview(b""), b"")
+    state.joining.discard_state()
+    state.handle(ev.StateReceived(copy), 0)
+    assert not state.joining.has_state
+    state.handle(ev.CatchUpRestarted(1, 0), 0)
+    state.handle(ev.StateReceived(copy), 0)
+    assert state.joining.is_pending(copy)
 
 
 def test_ring_thread_is_not_woken_until_the_digest_is_ready() -> None:
@@ -295,7 +310,7 @@ When = Callable[[Cluster], object]
 
 def computed(name: str, step: int) -> When:
     """The worker has computed its slots of this step."""
-    return lambda c: c[name].state.log.step == step and c[name].state.stepping.computed_slots()
+    return lambda c: c[name].state.log.step == step and c[name].state.contribution.computed_slots()
 
 
 def committed(name: str, step: int) -> When:

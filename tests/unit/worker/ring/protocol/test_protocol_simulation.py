@@ -15,8 +15,8 @@ from reknit.job.sampling.micro_batch_assignment import split
 from reknit.worker.ring.protocol import events as ev
 from reknit.worker.ring.protocol import recovery_plan
 from reknit.worker.ring.protocol import state_machine as protocol
+from reknit.worker.ring.protocol.contribution import Contribution
 from reknit.worker.ring.protocol.step_log import StepLog
-from reknit.worker.ring.protocol.stepping import Stepping
 from support.ring.protocol_cluster import STEPS, Cluster
 
 HISTORIES = int(os.environ.get("REKNIT_HISTORIES", "200"))
@@ -121,7 +121,9 @@ def keep_slots_after_commit(patch: pytest.MonkeyPatch) -> None:
 
 
 def reduce_without_waiting_for_slots(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Stepping, "computed_slots", lambda self: list(self._log.slots.computed.values()))
+    patch.setattr(
+        Contribution, "computed_slots", lambda self: list(self._log.slots.computed.values())
+    )
 
 
 def forget_wakeup_after_digest(patch: pytest.MonkeyPatch) -> None:
