@@ -329,7 +329,7 @@ def reassign_slots(
     candidates = [worker for worker in ring if worker in current]
     survivors = [owner for owner in nonempty_ranges(previous) if owner.worker in candidates]
     if not survivors:
-        return micro_batch_assignment.split(slots, candidates), slots
+        return nonempty_ranges(micro_batch_assignment.split(slots, candidates)), slots
 
     ranks = {worker: rank for rank, worker in enumerate(ring)}
     in_slot_order = [owner.worker for owner in survivors]

@@ -80,6 +80,11 @@ def test_reassignment_covers_all_slots_and_keeps_survivors_slots(slots, count, d
     assert orphans == slots - sum(r.end - r.first for r in kept.values())
 
 
+def test_spares_without_a_slot_are_not_owners_when_all_owners_have_failed():
+    ring = ["s", "t"]
+    assert reassign_slots(ranges("a:0-1"), ring, ring, 1, ring) == (ranges("s:0-1"), 1)
+
+
 def test_nothing_is_resent_when_all_workers_are_at_same_step():
     owners = ranges("a:0-4 b:4-8")
     d = plan_recovery(
