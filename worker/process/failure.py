@@ -35,6 +35,13 @@ class Interrupted(KeyboardInterrupt):
 _INFRASTRUCTURE_ERRORS = (RefusedByJob, ControlPlaneUnreachable, StaleGeneration)
 
 
+def is_successful_exit(error: BaseException | None) -> bool:
+    """Return whether a script has returned, or has called ``sys.exit`` with None or 0."""
+    if isinstance(error, SystemExit):
+        return error.code is None or (isinstance(error.code, int) and error.code == 0)
+    return error is None
+
+
 def is_script_error(error: BaseException) -> bool:
     """Return whether an exception is the script's fault, not an exit or an infrastructure error."""
     return not isinstance(error, (SystemExit, Interrupted, *_INFRASTRUCTURE_ERRORS))

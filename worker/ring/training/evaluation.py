@@ -9,49 +9,39 @@ reads the scores from the event log.
 from __future__ import annotations
 
 import math
-import os
-import sys
-import threading
 import time
-import traceback
 from collections.abc import Callable, Container
-from typing import Any, NamedTuple, NoReturn
+from typing import Any
 
 import torch
 import xxhash
 
-from reknit._compat import stdlib_internals
 from reknit._utils.errors import UsageError
-from reknit.bus.bus_thread import BusThread
 from reknit.checkpoint import policy
 from reknit.config.child_process_env import WorkerContext
 from reknit.events import (
     EvaluationFinished,
     EvaluationPart,
-    WorkerFailed,
+    Scores,
 )
 from reknit.worker.process import script_misuse
 from reknit.worker.process.global_generators import seed_all
 from reknit.worker.ring.collective.means import Sums, ordered_means
 from reknit.worker.ring.data.batches import Collate, Fetch, length_of
 from reknit.worker.ring.gradients.module_buffers import preserve_buffers_and_rng
-from reknit.worker.ring.runtime.driver import RingDriver
 
-from .evaluation_scores import ScoreTable, WorkSplit, pack
+from .evaluation_scores import ScoreTable, WorkSplit
+from .evaluation_watchdog import HangWatchdog, exit_after_hang
 from .score_exchange import ScoreExchange
+from .score_outbox import ScoreOutbox
 from .slot_recorder import to_sums
 from .step_loop import ScriptPosition, StepLoop
 
-_PUBLISH_INTERVAL = 0.2
-_MAX_SCORES_PER_EVENT = 500
 _MIN_STEAL_DELAY = 0.5
 """The minimum seconds without a result from a peer before its last micro-batch is stolen."""
 _STEAL_DELAY_FACTOR = 2.0
 """The delay before stealing, as a multiple of the duration of this worker's slowest micro-batch."""
-_REPUBLISH_AFTER = 10.0
-"""Seconds after which scores that have not appeared in the event log are published again."""
 _POLL_SECONDS = 0.1
-_FLUSH_TIMEOUT = 3.0
 _RESULT_PUBLISHERS = 2
 """The number of workers that publish the result of an evaluation, in case one of them fails."""
 
@@ -174,9 +164,7 @@ def _members(loop: StepLoop) -> tuple[str, ...]:
 class _Evaluation:
     """Runs this worker's share of one evaluation, and collects the scores of its peers.
 
-    A new score is in ``_unpublished`` until it is posted, and in ``_local_scores`` until it has
-    returned through the event log. Only the scores from the log count, so that all workers use the
-    same ones. A score that does not return is published again.
+    Only the scores from the event log count, so that all workers use the same ones.
     """
 
     def __init__(
@@ -195,10 +183,7 @@ class _Evaluation:
         self._context = context
         self._started_at = time.monotonic()
         self._slowest_batch_seconds = 0.0
-        # This worker's scores that are not in the table yet.
-        self._local_scores: dict[int, Sums] = {}
-        self._unpublished: dict[int, Sums] = {}
-        self._published_at = time.monotonic()
+        self._outbox = ScoreOutbox(self._post)
 
     def run(self, count: int, score: Callable[[int], Sums]) -> dict[str, float]:
         """Score micro-batches until all of them are covered, and return each metric's mean."""
@@ -228,7 +213,7 @@ class _Evaluation:
         )
         assert self._loop.job.bus is not None
         assert self._loop.round_index is not None
-        _exit_after_hang(self._loop.job.bus, self._loop.driver, self._loop.round_index, reason)
+        exit_after_hang(self._loop.job.bus, self._loop.driver, self._loop.round_index, reason)
 
     def _is_scored(self, batch_index: int) -> bool:
         with self._exchange.locked_table(self._key) as table:
@@ -253,15 +238,10 @@ class _Evaluation:
                     split_version = version
                     missing = [batch for batch in range(count) if batch not in table]
                     split = WorkSplit(missing, members, self._context.worker)
-                batch_index = split.next(
-                    _EvaluatedBatches(table, self._local_scores), self._is_late
-                )
+                batch_index = split.next(_EvaluatedBatches(table, self._outbox), self._is_late)
 
             if batch_index is None:
-                self._publish()
-                self._loop.raise_if_ended()
-                self._wait(num_known)
-                self._requeue_unacknowledged()
+                self._exchange_scores(num_known)
             else:
                 self._score_batch(batch_index, score)
 
@@ -269,14 +249,8 @@ class _Evaluation:
         started = time.monotonic()
         sums = score(batch_index)
         duration = time.monotonic() - started
-        self._local_scores[batch_index] = sums
-        self._unpublished[batch_index] = sums
         self._slowest_batch_seconds = max(self._slowest_batch_seconds, duration)
-
-        is_event_full = len(self._unpublished) >= _MAX_SCORES_PER_EVENT
-        delay_after_next_batch = time.monotonic() - self._published_at + duration
-        if is_event_full or delay_after_next_batch >= _PUBLISH_INTERVAL:
-            self._publish()
+        self._outbox.add(batch_index, sums, duration)
 
     def _is_late(self, member: str) -> bool:
         """Return whether a peer has published no score for so long that it may have failed."""
@@ -284,125 +258,40 @@ class _Evaluation:
         delay = max(_MIN_STEAL_DELAY, _STEAL_DELAY_FACTOR * self._slowest_batch_seconds)
         return time.monotonic() - last_seen > delay
 
-    def _publish(self) -> None:
-        if not self._unpublished:
-            return
-        scores = list(self._unpublished.items())
-        for first in range(0, len(scores), _MAX_SCORES_PER_EVENT):
-            part = EvaluationPart(
-                run=self._context.run,
-                evaluation=self._key,
-                step=self._step,
-                worker=self._context.worker,
-                generation=self._loop.job.generation,
-                scores=pack(dict(scores[first : first + _MAX_SCORES_PER_EVENT])),
-            )
-            self._exchange.post(part)
-        self._unpublished = {}
-        self._published_at = time.monotonic()
-
-    def _wait(self, num_known: int) -> None:
-        """Wait for more scores, and forget the local ones that have reached the event log."""
+    def _exchange_scores(self, num_known: int) -> None:
+        """Publish this worker's scores, wait briefly for new ones, and requeue any lost ones."""
+        self._outbox.flush()
+        self._loop.raise_if_ended()
         self._exchange.wait_for_scores(self._key, num_known, _POLL_SECONDS)
-        with self._exchange.locked_table(self._key) as latest:
-            self._local_scores = {
-                batch_index: sums
-                for batch_index, sums in self._local_scores.items()
-                if batch_index not in latest
-            }
+        with self._exchange.locked_table(self._key) as table:
+            self._outbox.acknowledge(table)
+        if self._exchange.connected:
+            self._outbox.requeue_overdue()
 
-    def _requeue_unacknowledged(self) -> None:
-        """Queue this worker's scores again if they have not reached the event log in time."""
-        if self._exchange.connected and time.monotonic() - self._published_at > _REPUBLISH_AFTER:
-            self._unpublished = dict(self._local_scores)
+    def _post(self, scores: tuple[Scores, ...]) -> None:
+        part = EvaluationPart(
+            run=self._context.run,
+            evaluation=self._key,
+            step=self._step,
+            worker=self._context.worker,
+            generation=self._loop.job.generation,
+            scores=scores,
+        )
+        self._exchange.post(part)
 
 
 class _EvaluatedBatches(Container[int]):
     """The micro-batches whose scores this worker has either received or computed."""
 
-    def __init__(self, table: ScoreTable, measured: Container[int]) -> None:
+    def __init__(self, table: ScoreTable, outbox: ScoreOutbox) -> None:
         self._table = table
-        self._local_scores = measured
+        self._outbox = outbox
 
     def __contains__(self, batch_index: object) -> bool:
-        return batch_index in self._local_scores or batch_index in self._table
+        return batch_index in self._outbox or batch_index in self._table
 
 
 def batch_seed(seed: int, name: str, ordinal: int, step: int, batch: int) -> int:
     """Return the 63-bit seed of an evaluation's micro-batch."""
     key = f"evaluation/{seed}/{name}/{ordinal}/{step}/{batch}"
     return xxhash.xxh3_64_intdigest(key.encode()) >> 1
-
-
-class _RunningBatch(NamedTuple):
-    batch_index: int
-    started_at: float
-
-
-class HangWatchdog:
-    """Detects a hang in an evaluation after the last step.
-
-    During training, the membership service detects a hung worker because its peers wait for it in
-    the next step. After the last step the other workers exit, and the run would never end.
-
-    Args:
-        limit: The time in seconds that a micro-batch may take.
-        is_scored: Returns whether another worker has scored a micro-batch. Only then does the limit
-            apply.
-        on_hang: Called with the index of the micro-batch, on the watchdog's thread.
-    """
-
-    def __init__(
-        self, limit: float, is_scored: Callable[[int], bool], on_hang: Callable[[int], object]
-    ) -> None:
-        self._limit = limit
-        self._is_scored = is_scored
-        self._on_hang = on_hang
-        self._current: _RunningBatch | None = None
-        self._closed = threading.Event()
-        self._thread = threading.Thread(target=self._run, name="overdue", daemon=True)
-        self._thread.start()
-
-    def start_batch(self, batch_index: int) -> None:
-        """Start timing a micro-batch."""
-        self._current = _RunningBatch(batch_index, time.monotonic())
-
-    def end_batch(self) -> None:
-        """Stop timing the micro-batch."""
-        self._current = None
-
-    def close(self) -> None:
-        """Stop the watchdog's thread."""
-        self._closed.set()
-        self._thread.join()
-
-    def _run(self) -> None:
-        while not self._closed.wait(min(1.0, self._limit / 4)):
-            current = self._current
-            if current is None:
-                continue
-            is_overdue = time.monotonic() - current.started_at > self._limit
-            if is_overdue and self._is_scored(current.batch_index):
-                self._on_hang(current.batch_index)
-                return
-
-
-def _exit_after_hang(bus: BusThread, driver: RingDriver, step: int, reason: str) -> NoReturn:
-    """Print and publish the stack of the training thread, and exit with status 1."""
-    frames = stdlib_internals.thread_stack(threading.main_thread().ident or 0)
-    stack = "".join(traceback.StackSummary.extract(reversed(frames)).format())
-    print(  # noqa: T201
-        f"Traceback of the main thread (most recent call last):\n{stack}reknit: {reason}",
-        file=sys.stderr,
-        flush=True,
-    )
-    failed = WorkerFailed(
-        worker=driver.worker,
-        incarnation=driver.state.incarnation,
-        error=reason,
-        traceback=f"{stack}{reason}",
-        step=step,
-    )
-    bus.post(driver.context.job, failed)
-    bus.close(_FLUSH_TIMEOUT)
-    os._exit(1)

@@ -12,9 +12,11 @@ import hashlib
 import os
 import platform
 from collections.abc import Iterable
+from pathlib import Path
 
 import torch
 
+_CPU_DIRECTORY = Path("/sys/devices/system/cpu")
 _KERNEL_VARIABLES = (
     "ATEN_CPU_CAPABILITY",
     "CUBLAS_WORKSPACE_CONFIG",
@@ -97,9 +99,18 @@ def _get_interop_threads() -> str:
     The default depends on the number of cores, and affects no result.
     """
     threads = torch.get_num_interop_threads()
-    if threads in {os.cpu_count(), len(os.sched_getaffinity(0))}:
+    if threads in {os.cpu_count(), len(os.sched_getaffinity(0)), _physical_cores()}:
         return "cores"
     return str(threads)
+
+
+def _physical_cores() -> int:
+    """Return the number of cores without counting hyperthreads, or 0 if it is unknown."""
+    try:
+        files = _CPU_DIRECTORY.glob("cpu[0-9]*/topology/thread_siblings_list")
+        return len({file.read_bytes() for file in files})
+    except OSError:
+        return 0
 
 
 def _matmul_precision() -> str:

@@ -31,7 +31,14 @@ from reknit.worker.process import (
     sigterm,
 )
 from reknit.worker.process.environment import foreign_variables
-from reknit.worker.process.failure import Interrupted, Left, failure, is_script_error, one_line
+from reknit.worker.process.failure import (
+    Interrupted,
+    Left,
+    failure,
+    is_script_error,
+    is_successful_exit,
+    one_line,
+)
 from reknit.worker.process.initial_seed import seed_generators
 from reknit.worker.process.liveness_lock import hold_as_worker
 from reknit.worker.process.preloading import recorder
@@ -124,8 +131,7 @@ def _finish(error: BaseException | None) -> NoReturn:
 
 def _explain_missing_join(error: BaseException | None) -> BaseException:
     """Return the error to report for a script that ended without joining the ring."""
-    exited_with_zero = isinstance(error, SystemExit) and not error.code
-    if error is None or exited_with_zero:
+    if error is None or is_successful_exit(error):
         return UsageError(
             "--ring was given, but the script never joined the ring", hint=_USE_RESTART_MODE
         )

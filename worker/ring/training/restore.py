@@ -7,32 +7,22 @@ state, and the other workers copy it from that worker.
 
 from __future__ import annotations
 
-import dataclasses
 import functools
-import time
 from collections.abc import Callable
 from typing import NamedTuple
 
 import msgspec
-from torch.optim.lr_scheduler import LRScheduler
 
-from reknit._utils import log
 from reknit._utils.errors import (
-    CheckpointError,
     ControlPlaneUnreachable,
     StateError,
     StoreUnreachable,
-    UsageError,
 )
 from reknit.bus.bus_thread import BusThread
-from reknit.checkpoint import restore
-from reknit.checkpoint.deadline import list_within
-from reknit.checkpoint.latest import RunSelection, candidates
 from reknit.checkpoint.manifest import Manifest
 from reknit.checkpoint.restore import CheckpointReader
-from reknit.checkpoint.storage import is_outage
 from reknit.events import CheckpointRestored, RunConfiguration
-from reknit.job.sampling.sample_order import SampleSchedule, schedule_of
+from reknit.job.sampling.sample_order import SampleSchedule
 from reknit.worker.process import script_misuse
 from reknit.worker.ring.gradients.flat_buffer import FlatPacker
 from reknit.worker.ring.protocol import events as ev
@@ -46,11 +36,11 @@ from reknit.worker.state.initial_state import initialize
 from reknit.worker.state.restore_order import position_in, restore_order
 from reknit.worker.state.snapshots.parts import Part
 
+from . import resume_checks
+from .checkpoint_source import CheckpointSource
+
 _NO_SAVED_STATE = -1  # The step that the ring protocol exchanges if nothing can be restored.
 _UNKNOWN_SAVED_STEP = 0  # Assumed during an outage: the lowest step that a checkpoint can have.
-_STORE_TIMEOUT = 3.0  # Seconds to wait for the storage while other workers may have the state.
-_RETRY_PAUSE = 10.0  # Seconds between attempts to download a checkpoint.
-_log = log.get("checkpoint")
 
 
 class RestoredState(NamedTuple):
@@ -73,10 +63,6 @@ class ReplicaRestorer:
         bus: The connection to the broker, or None without a launcher.
         terms: Returns the run configuration, once this worker has registered.
         preloaded_steps: The number of completed steps in a state that the script has loaded itself.
-
-    Attributes:
-        store_error: The latest error of the object store while ``restore`` waits for a checkpoint,
-            and otherwise None.
     """
 
     def __init__(
@@ -98,8 +84,13 @@ class ReplicaRestorer:
         self._tracked = tracked
         self._flat = flat
         self._schedule = schedule
-        self.store_error: str | None = None
+        self._checkpoints = CheckpointSource(driver.context)
         self._preloaded_steps = preloaded_steps
+
+    @property
+    def store_error(self) -> str | None:
+        """The storage error that currently delays ``restore``, if any."""
+        return self._checkpoints.error
 
     def restorable_step(self) -> int:
         """Return the step of the latest state that this worker can restore, or -1 for none.
@@ -108,7 +99,7 @@ class ReplicaRestorer:
         instead of starting from scratch.
         """
         try:
-            saved = self._latest_checkpoint()
+            saved = self._checkpoints.latest_manifest()
         except StoreUnreachable:
             snapshots = self._usable_snapshots(None)
             return snapshots[0].step if snapshots else _UNKNOWN_SAVED_STEP
@@ -126,17 +117,6 @@ class ReplicaRestorer:
         if last is None or not isinstance(last.event, CheckpointRestored):
             return None
         return last.event
-
-    def _latest_checkpoint(self) -> Manifest | None:
-        context = self._driver.context
-        if not context.checkpoint_dir:
-            return None
-        listed = list_within(context.checkpoint_dir, context.job, timeout=_STORE_TIMEOUT)
-        lineage = candidates(listed, RunSelection.of(context))
-        for candidate in lineage:
-            if candidate.manifest is not None:
-                return candidate.manifest
-        return None
 
     def _usable_snapshots(self, saved: Manifest | None) -> list[Part]:
         """Return this node's snapshots that take precedence over ``saved``, best first."""
@@ -181,7 +161,7 @@ class ReplicaRestorer:
         saved = None
         store_error = None
         try:
-            saved = self._latest_checkpoint()
+            saved = self._checkpoints.latest_manifest()
         except StoreUnreachable as error:
             # A memory snapshot is sufficient. Without one, this worker waits below.
             store_error = str(error)
@@ -195,11 +175,10 @@ class ReplicaRestorer:
                 skipped += (str(error),)
 
         if driver.context.checkpoint_dir:
-            checkpoint, skipped_checkpoints = self._wait_for_checkpoint(store_error)
+            checkpoint, skipped_checkpoints = self._checkpoints.wait_for_latest(store_error)
             skipped += skipped_checkpoints
             if checkpoint is not None:
-                step = self._resume_step(checkpoint.manifest)
-                self._check_resumable(checkpoint.manifest, step)
+                step = self._checked_resume_step(checkpoint.manifest)
                 if step >= preloaded_steps:
                     return self._restore_checkpoint(checkpoint, step, skipped)
 
@@ -214,13 +193,38 @@ class ReplicaRestorer:
             )
         return self._use_initial_state(preloaded_steps, skipped)
 
+    def _restore_snapshot(
+        self, part: Part, ledger: LedgerQueue, skipped: tuple[str, ...]
+    ) -> RestoredState:
+        """Load a memory snapshot, or raise ``UnusableSnapshot``."""
+        snapshot, records = self._memory_snapshots.loader.load(part)
+        self._flat.commit_buffers()
+        # The previous workers may have died before they published these records.
+        ledger.merge(records)
+
+        announcement = self._announcement(snapshot.step, snapshot.chain, skipped, memory=True)
+        self._driver.handle_event(
+            ev.StateRestored(snapshot.step, snapshot.chain, saved=False, announcement=announcement)
+        )
+        return RestoredState(snapshot.step, snapshot.chain, snapshot.script_state)
+
+    def _checked_resume_step(self, manifest: Manifest) -> int:
+        """Return the step at which a checkpoint resumes, or raise if it does not fit this run."""
+        driver = self._driver
+        step = resume_checks.resume_step(manifest, self._schedule)
+        resume_checks.warn_if_rounding_differs(
+            manifest, driver.state.config.block_size, driver.context.gradient_dtype
+        )
+        resume_checks.check_within_schedule(manifest, step, self._schedule)
+        return step
+
     def _restore_checkpoint(
         self, checkpoint: CheckpointReader, step: int, skipped: tuple[str, ...]
     ) -> RestoredState:
         manifest = checkpoint.manifest
-        read = functools.partial(self._read, checkpoint)
+        read = functools.partial(self._checkpoints.read, checkpoint)
         serialization.load(self._tracked, checkpoint.index.layout, read)
-        self._warn_if_schedule_is_outdated(manifest, step)
+        resume_checks.warn_if_schedule_is_outdated(manifest, step, self._schedule, self._tracked)
         self._flat.commit_buffers()
 
         announcement = msgspec.structs.replace(
@@ -273,144 +277,3 @@ class ReplicaRestorer:
             skipped=skipped,
             memory=memory,
         )
-
-    def _read(self, checkpoint: CheckpointReader, offset: int, target: memoryview) -> None:
-        """Read from a verified checkpoint, and retry for as long as the storage is unavailable."""
-        while True:
-            try:
-                checkpoint.read(offset, target)
-                return
-            except CheckpointError as error:
-                if not is_outage(error):
-                    raise
-                _log.warning("failed to read the checkpoint; retrying", error=str(error))
-                self.store_error = str(error)
-                time.sleep(_RETRY_PAUSE)
-                self.store_error = None
-
-    def _wait_for_checkpoint(
-        self, earlier_error: str | None
-    ) -> tuple[CheckpointReader | None, tuple[str, ...]]:
-        """Call ``wait_for_latest_state``, and keep ``store_error`` up to date meanwhile.
-
-        ``earlier_error`` is reported immediately, because an attempt can take minutes to fail.
-        """
-
-        def record(error: str) -> None:
-            self.store_error = error
-
-        context = self._driver.context
-        self.store_error = earlier_error
-        try:
-            return wait_for_latest_state(
-                context.checkpoint_dir,
-                context.job,
-                RunSelection.of(context),
-                on_error=record,
-            )
-        finally:
-            self.store_error = None
-
-    def _warn_if_schedule_is_outdated(self, manifest: Manifest, step: int) -> None:
-        """Warn if LR schedulers were restored from a run with a different length or batch size."""
-        names = [
-            name
-            for name, value in self._tracked.non_modules.items()
-            if isinstance(value, LRScheduler)
-        ]
-        saved_total = self._schedule.steps
-        if manifest.terms is not None:
-            saved_total = schedule_of(manifest.terms).steps
-        if names and (manifest.step, saved_total) != (step, self._schedule.steps):
-            script_misuse.warn_once(
-                "outdated schedule",
-                f"warning: the checkpoint was saved at step {manifest.step} of {saved_total}, and "
-                f"this run resumes at step {step} of {self._schedule.steps}. load_state_dict() "
-                "restored the saved position and settings (such as T_max or total_steps) of "
-                f"{', '.join(names)}, so the schedule does not adapt to this run. To use another "
-                "schedule, compute the learning rate from step.index, or start a new run with "
-                "--init-from",
-            )
-
-    def _restore_snapshot(
-        self, part: Part, ledger: LedgerQueue, skipped: tuple[str, ...]
-    ) -> RestoredState:
-        """Load a memory snapshot, or raise ``UnusableSnapshot``."""
-        snapshot, records = self._memory_snapshots.loader.load(part)
-        self._flat.commit_buffers()
-        # The previous workers may have died before they published these records.
-        ledger.merge(records)
-
-        announcement = self._announcement(snapshot.step, snapshot.chain, skipped, memory=True)
-        self._driver.handle_event(
-            ev.StateRestored(snapshot.step, snapshot.chain, saved=False, announcement=announcement)
-        )
-        return RestoredState(snapshot.step, snapshot.chain, snapshot.script_state)
-
-    def _resume_step(self, manifest: Manifest) -> int:
-        """Return the step of this run's schedule at which training resumes from a checkpoint."""
-        terms = manifest.terms
-        schedule = self._schedule
-        try:
-            if terms is None:
-                # The event log was lost before this checkpoint, so only its seed is known.
-                earlier = dataclasses.replace(schedule, seed=manifest.seed)
-            else:
-                earlier = schedule_of(terms)
-            return schedule.resume_step(earlier, manifest.step)
-        except UsageError as error:
-            raise CheckpointError(
-                f"cannot resume from checkpoint {manifest.checkpoint} (step {manifest.step}): "
-                f"{error}",
-                hint=error.hint,
-            ) from error
-
-    def _check_resumable(self, manifest: Manifest, step: int) -> None:
-        """Warn about changed rounding, and reject a ``step`` beyond the end of this run."""
-        schedule = self._schedule
-        if manifest.terms is not None:
-            self._warn_if_rounding_differs(manifest.terms)
-        if step > schedule.steps:
-            raise CheckpointError(
-                f"checkpoint {manifest.checkpoint} is at step {manifest.step}, but this run has "
-                f"only {schedule.steps} steps in {schedule.epochs} epochs",
-                hint="pass the total number of epochs to ring.steps, including the completed ones",
-            )
-
-    def _warn_if_rounding_differs(self, terms: RunConfiguration) -> None:
-        block_size = self._driver.state.config.block_size
-        if terms.block_size != block_size:
-            script_misuse.warn_once(
-                "block size",
-                f"warning: the checkpoint was trained with a block size of {terms.block_size}, "
-                f"and this run uses {block_size}, so later steps are rounded differently. To "
-                f"continue with bitwise identical results, pass --block-size {terms.block_size}",
-            )
-        if terms.gradient_dtype != self._driver.context.gradient_dtype:
-            script_misuse.warn_once(
-                "gradient dtype",
-                f"warning: the checkpoint was trained with {terms.gradient_dtype} gradients, and "
-                f"this run uses {self._driver.context.gradient_dtype}. To continue with bitwise "
-                f"identical results, pass --gradient-dtype {terms.gradient_dtype}",
-            )
-
-
-def wait_for_latest_state(
-    directory: str, job: str, selection: RunSelection, *, on_error: Callable[[str], None]
-) -> tuple[CheckpointReader | None, tuple[str, ...]]:
-    """Call ``open_latest``, and retry while the store is unreachable or the local cache is full.
-
-    An exception would reach the script and count as its failure, which can fail the run.
-    ``on_error`` receives the message of each error.
-    """
-    while True:
-        try:
-            return restore.open_latest(directory, job, selection)
-        except StoreUnreachable as error:
-            _log.warning(
-                "failed to restore the latest checkpoint; retrying",
-                error=str(error),
-                hint=error.hint,
-            )
-            on_error(str(error))
-        time.sleep(_RETRY_PAUSE)

@@ -19,7 +19,7 @@ from reknit._utils.atomic_file import DurableFile
 from reknit._utils.errors import NotFinite, StateError, UnsupportedInRingMode, UsageError
 from reknit.config.child_process_env import WORKER, WorkerContext, from_env
 from reknit.worker.process import current_session, sigterm
-from reknit.worker.process.failure import Interrupted, is_script_error
+from reknit.worker.process.failure import Interrupted, is_script_error, is_successful_exit
 from reknit.worker.ring.data.batches import Collate
 from reknit.worker.ring.data.inputs import batches_of, resolve_eval_inputs
 from reknit.worker.ring.gradients.accumulation import Accumulation
@@ -56,7 +56,7 @@ class Ring:
         if os.getpid() != self._pid:
             return  # This is a fork of the worker. It has none of the session's threads.
 
-        graceful = _is_normal_exit(error)
+        graceful = is_successful_exit(error) or isinstance(error, Interrupted)
         if error is not None and is_script_error(error):
             # Report the error before the connections close, so that the other workers learn the
             # cause.
@@ -426,12 +426,6 @@ class Ring:
             )
         self._session.finish_if_loop_was_left()
         return self._session.main_worker == self.id
-
-
-def _is_normal_exit(error: BaseException | None) -> bool:
-    if isinstance(error, SystemExit):
-        return error.code in {None, 0}
-    return error is None or isinstance(error, Interrupted)
 
 
 def _is_interactive() -> bool:

@@ -102,7 +102,9 @@ class CatchUpServer:
         while (taken := listener.take_any("feed")) is not None:
             hello, sock = taken
             limit = self._limit or default_backlog_limit()
-            stream = _Stream(self._driver, hello, sock, limit)
+            stream = _Stream(
+                self._driver, hello, sock, limit, world=lambda: self._world, on_end=self._remove
+            )
             with self._driver.lock:
                 if self._closed or len(self._streams) >= _MAX_STREAMS:
                     sock.close()
@@ -113,8 +115,7 @@ class CatchUpServer:
                         target=self._preallocate, name="feed-memory", daemon=True
                     )
                     self._preallocator.start()
-                # The current generation may already include this client.
-                stream.start(self._world, self._remove)
+                stream.start()
 
     def stream_result(self, result: Result) -> None:
         """Queue a committed all-reduce result for all connected joining workers.
@@ -192,7 +193,7 @@ class CatchUpServer:
 class _Phase(enum.Enum):
     """The life cycle of a stream. `terminate` leads to `TERMINATED` from any phase."""
 
-    OPENING = enum.auto()  # `_choose_first_step` has not run yet.
+    OPENING = enum.auto()  # `_start_streaming` has not run yet.
     STREAMING = enum.auto()  # New results are queued.
     ENDING = enum.auto()  # The client was admitted. The queued results are still sent.
     TERMINATED = enum.auto()  # The queued results were dropped.
@@ -204,46 +205,49 @@ class _Stream:
     The driver's lock guards the queue and the end of the stream. Only the stream's thread sends.
 
     The buffer pool holds each queued result until it is sent or dropped.
+
+    Args:
+        world: Returns the server's current membership.
+        on_end: Called by the stream's thread when it exits.
     """
 
     def __init__(
-        self, driver: RingDriver, hello: Hello, sock: socket.socket, limit: BacklogLimit
+        self,
+        driver: RingDriver,
+        hello: Hello,
+        sock: socket.socket,
+        limit: BacklogLimit,
+        *,
+        world: Callable[[], WorldChanged | None],
+        on_end: Callable[[_Stream], None],
     ) -> None:
         self.worker = hello.worker
         self._incarnation = hello.incarnation
         self._driver = driver
         self._sock = sock
         self._limit = limit
-        self._queue: collections.deque[Result] = collections.deque()
-        self._changed = threading.Event()
-        self._phase = _Phase.OPENING
-        # The step of the next result to queue.
-        self._next_step = 0
-        # The last queued result, which `offer` must not queue twice.
-        self._last_queued: Result | None = None
-        # The last shape that was sent to the client.
-        self._shape: Shape | None = None
-        # The last step of the stream, and the generation that admits the joining worker.
-        self._end: tuple[int, int] | None = None
-        # The reason why the stream was terminated.
-        self._termination_reason: str | None = None
-        # The end of the stream was sent, or the client has announced that it will not reconnect.
-        self._ended_cleanly = False
-        # After a termination, the time at which a send in progress is abandoned.
-        self._send_deadline = float("inf")
-
-        self._world: WorldChanged | None = None
-        self._thread: threading.Thread | None = None
-
-    def start(self, world: WorldChanged | None, on_end: Callable[[_Stream], None]) -> None:
-        """Start the thread that sends results to the joining worker.
-
-        It calls `on_end(self)` when it exits.
-        """
-        self._world = world
+        self._current_world = world
         self._thread = threading.Thread(
             target=self._run, args=(on_end,), name=f"feed-{self.worker}", daemon=True
         )
+        self._changed = threading.Event()
+
+        # These attributes change under the driver's lock.
+        self._phase = _Phase.OPENING
+        self._queue: collections.deque[Result] = collections.deque()
+        self._next_step = 0  # The step of the next result to queue.
+        self._last_queued: Result | None = None  # `offer` must not queue it twice.
+        self._final_message: dict[str, Any] | None = None  # Set by `_end_with`.
+        # After a termination, the time at which a send in progress is abandoned.
+        self._send_deadline = float("inf")
+
+        # Only the stream's thread changes these attributes.
+        self._sent_shape: Shape | None = None
+        # The end of the stream was sent, or the client has announced that it will not reconnect.
+        self._ended_cleanly = False
+
+    def start(self) -> None:
+        """Start the thread that sends results to the joining worker."""
         self._thread.start()
 
     @property
@@ -253,8 +257,7 @@ class _Stream:
 
     def join(self) -> None:
         """Wait until the thread that sends results to the joining worker has exited."""
-        if self._thread is not None:
-            self._thread.join()
+        self._thread.join()
 
     # ----------------------------------------------------------- Called with the driver's lock held
 
@@ -282,28 +285,30 @@ class _Stream:
 
     def end_if_member(self, world: WorldChanged) -> None:
         """End the stream after the queued results if a membership admits the joining worker."""
-        self._world = world
         # The same process may have registered a later incarnation while the stream was open.
         is_member = any(
             member.worker == self.worker and member.incarnation >= self._incarnation
             for member in world.members
         )
         if is_member and self._phase is _Phase.STREAMING:
-            self._phase = _Phase.ENDING
-            self._end = (self._next_step - 1, world.generation)
-            self._changed.set()
+            message = {"end": self._next_step - 1, "generation": world.generation}
+            self._end_with(_Phase.ENDING, message)
 
     def terminate(self, reason: str, *, immediately: bool = False) -> None:
         """Stop sending, and release the queued results. This also cleans up after a normal end."""
         if self._phase is not _Phase.TERMINATED:
-            self._phase = _Phase.TERMINATED
-            self._termination_reason = reason
+            self._end_with(_Phase.TERMINATED, {"cut": reason})
             self._send_deadline = time.monotonic() + _CLOSE_TIMEOUT
             while self._queue:
                 self._driver.pool.drop_hold(self._queue.pop())
-            self._changed.set()
         if immediately:
             peer_connection.shutdown(self._sock)
+
+    def _end_with(self, phase: _Phase, final_message: dict[str, Any]) -> None:
+        """Enter `ENDING` or `TERMINATED`. The thread sends the message once the queue is empty."""
+        self._phase = phase
+        self._final_message = final_message
+        self._changed.set()
 
     def _enqueue(self, result: Result) -> None:
         """Queue a result that the protocol still stores, and pin its buffer."""
@@ -322,11 +327,11 @@ class _Stream:
                 with contextlib.suppress(OSError, peer_connection.Broken):
                     self._sock.settimeout(peer_connection.IDLE_TIMEOUT)
                     after = self._receive_request()
-                    peer_connection.send(self._sock, self._choose_first_step(after))
+                    peer_connection.send(self._sock, self._start_streaming(after))
                     while self._send_next():
                         pass
                 if not self._ended_cleanly:
-                    self._ended_cleanly = self._received_goodbye()
+                    self._ended_cleanly = self._receive_goodbye()
         finally:
             with self._driver.lock:
                 self.terminate("the stream has ended")
@@ -340,15 +345,15 @@ class _Stream:
         except (KeyError, TypeError, ValueError) as error:
             raise peer_connection.Broken("the request is malformed") from error
 
-    def _received_goodbye(self) -> bool:
+    def _receive_goodbye(self) -> bool:
         """Return whether the joining worker has announced that it will not reconnect."""
         with contextlib.suppress(OSError, peer_connection.Broken):
             if peer_connection.pending(self._sock):
                 return "bye" in peer_connection.receive(self._sock, MAX_REQUEST_BYTES)
         return False
 
-    def _choose_first_step(self, after: int | None) -> dict[str, Any]:
-        """Choose the first step of the stream, and queue the stored results from that step on."""
+    def _start_streaming(self, after: int | None) -> dict[str, Any]:
+        """Choose the first step, queue the stored results from it on, and return the reply."""
         driver = self._driver
         with driver.lock:
             if not driver.state.can_serve_catch_up or self._phase is _Phase.TERMINATED:
@@ -366,8 +371,9 @@ class _Stream:
 
             for result in missed:
                 self._enqueue(result)
-            if self._world is not None:
-                self.end_if_member(self._world)
+            # The current generation may already include this client.
+            if (world := self._current_world()) is not None:
+                self.end_if_member(world)
             return reply
 
     def _stored_results_after(self, after: int | None) -> list[Result]:
@@ -395,6 +401,7 @@ class _Stream:
         with driver.lock:
             result = self._queue.popleft() if self._queue else None
             phase = self._phase
+            final_message = self._final_message
             latest = self._next_step - 1
             if result is None:
                 self._changed.clear()
@@ -406,14 +413,9 @@ class _Stream:
                 with driver.lock:
                     self._driver.pool.drop_hold(result)
             return True
-        if phase is _Phase.TERMINATED:
-            peer_connection.send(sock, {"cut": self._termination_reason})
-            return False
-        if phase is _Phase.ENDING:
-            assert self._end is not None
-            last_step, generation = self._end
-            peer_connection.send(sock, {"end": last_step, "generation": generation})
-            self._ended_cleanly = True
+        if final_message is not None:
+            peer_connection.send(sock, final_message)
+            self._ended_cleanly = phase is _Phase.ENDING
             return False
         if not changed:
             # The client sends nothing else, so it has closed the connection.
@@ -424,8 +426,8 @@ class _Stream:
 
     def _send_result(self, result: Result) -> None:
         header = {"result": msgpack_codec.encode(result.commit), "bytes": result.buffer.nbytes}
-        if self._shape is None or not result.shape.matches(self._shape):
-            self._shape = result.shape
+        if self._sent_shape is None or not result.shape.matches(self._sent_shape):
+            self._sent_shape = result.shape
             header["shape"] = result.shape.encode()
         peer_connection.send(self._sock, header)
         peer_connection.send_bytes(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 import torch
@@ -69,3 +70,16 @@ def test_contract_accepts_a_precision_for_one_backend() -> None:
         assert "bf16" in numeric_contract()["mkldnn_fp32"]
     finally:
         matmul.fp32_precision = original
+
+
+def test_contract_omits_the_core_count_with_hyperthreading(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    cores = 7
+    for cpu in range(2 * cores):
+        topology = tmp_path / f"cpu{cpu}" / "topology"
+        topology.mkdir(parents=True)
+        (topology / "thread_siblings_list").write_text(f"{cpu % cores},{cpu % cores + cores}")
+    monkeypatch.setattr("reknit.worker.ring.training.numerics._CPU_DIRECTORY", tmp_path)
+    monkeypatch.setattr(torch, "get_num_interop_threads", lambda: cores)
+    assert numeric_contract()["interop"] == "cores"

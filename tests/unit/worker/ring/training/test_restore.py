@@ -8,7 +8,7 @@ import pytest
 
 from reknit._utils.errors import CheckpointError, StoreUnreachable
 from reknit.checkpoint.latest import RunSelection
-from reknit.worker.ring.training import restore
+from reknit.worker.ring.training import checkpoint_source
 
 
 def test_restore_waits_for_the_store_but_reports_damaged_checkpoints(
@@ -21,12 +21,14 @@ def test_restore_waits_for_the_store_but_reports_damaged_checkpoints(
         CheckpointError("damaged"),
     ]
     monkeypatch.setattr("reknit.checkpoint.restore.open_latest", Mock(side_effect=attempts))
-    monkeypatch.setattr(restore, "_RETRY_PAUSE", 0.0)
+    monkeypatch.setattr(checkpoint_source, "_RETRY_PAUSE", 0.0)
     errors: list[str] = []
-    found = restore.wait_for_latest_state(
+    found = checkpoint_source.wait_for_latest_state(
         "s3://b/runs", "j", RunSelection("r"), on_error=errors.append
     )
     assert found == (None, ())
     assert errors == ["no reply", "disk full"]
     with pytest.raises(CheckpointError, match="damaged"):
-        restore.wait_for_latest_state("s3://b/runs", "j", RunSelection("r"), on_error=errors.append)
+        checkpoint_source.wait_for_latest_state(
+            "s3://b/runs", "j", RunSelection("r"), on_error=errors.append
+        )
