@@ -175,7 +175,7 @@ class ScoreExchange:
     def discard_before(self, step: int) -> None:
         """Discard the stored results of evaluations that ran before training step ``step``."""
         with self._condition:
-            self._min_step = max(self._min_step, step)
+            self._min_step = step  # It decreases if this worker rejoins a rolled-back run.
             self._records = {
                 key: record
                 for key, record in self._records.items()

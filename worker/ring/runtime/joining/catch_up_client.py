@@ -232,9 +232,10 @@ class CatchUpClient:
             thread = self._thread
             self._thread = None
             self._condition.notify_all()
-        self._fetcher.stop()
+        self._fetcher.cancel()
         if thread is not None and thread is not threading.current_thread():
             thread.join()
+        self._fetcher.stop()  # Until it exits, the thread can start a new fetch.
 
     @property
     def source(self) -> str:
