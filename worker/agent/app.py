@@ -11,7 +11,6 @@ import itertools
 import os
 import signal
 import time
-from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
@@ -19,10 +18,8 @@ from reknit._utils.background_tasks import Tasks
 from reknit._utils.errors import ReknitError
 from reknit._utils.periodic import until_next_period
 from reknit.bus.bus import Bus, Received
-from reknit.config.address import join, split
 from reknit.config.child_process_env import AgentContext
 from reknit.events import (
-    AgentJoined,
     AnyHeartbeat,
     Event,
     JobSubmitted,
@@ -31,12 +28,10 @@ from reknit.events import (
     subscriptions,
 )
 from reknit.events.heartbeats import INTERVAL, RESTART_MODE_INTERVAL
-from reknit.network.gossip.config import TRAIN
 from reknit.network.gossip.dissemination import GossipEvent
 from reknit.worker.process import agent_channel, liveness_lock
 
 from . import endpoints, procfs
-from .bandwidth import Bandwidth
 from .broker_outage import DeathNotices
 from .decision.actions import (
     Action,
@@ -64,15 +59,15 @@ from .decision.inputs import (
 )
 from .decision.state import AgentConfig, AgentState, Health, initial_state
 from .forkserver import Forkserver
-from .gossip_transport import GossipTransport
 from .group_saver import GroupSaver
 from .health_check import HealthCheck
 from .local_workers import LocalWorkers
+from .node_network import NodeNetwork
 from .node_reporter import HeartbeatSources, NodeReporter
 from .output import Console
 from .process_factory import ProcessFactory
 from .ranks import Ranks
-from .registration import NodeAddresses, NodeRegistration, gossip_epoch
+from .registration import NodeRegistration, gossip_epoch
 from .ring_saver import RingSaver
 from .saver import Saver
 from .snapshot_store import SnapshotStore
@@ -134,10 +129,8 @@ class Agent:
         self._health_check = HealthCheck(context.health_check, context.health_check_timeout)
 
         # The direct connections to other nodes.
-        self._liveness_server: asyncio.Server | None = None
+        self._network = NodeNetwork(context, self._on_gossip)
         self._death_notices = DeathNotices(context)
-        self._bandwidth = Bandwidth(context)
-        self._gossip = self._create_gossip()
 
         # The parts that make a restart fast and lossless.
         self._snapshots = SnapshotStore(context)
@@ -156,18 +149,13 @@ class Agent:
         )
 
         sources = HeartbeatSources(
-            self._bandwidth, self._gossip, self._snapshots, self._ranks, self._launcher.standbys
+            self._network.bandwidth,
+            self._network.gossip,
+            self._snapshots,
+            self._ranks,
+            self._launcher.standbys,
         )
         self._reporter = NodeReporter(context, self._workers, sources, self._report)
-
-    def _create_gossip(self) -> GossipTransport:
-        context = self._context
-        preset = None if context.gossip == "off" else TRAIN
-        gossip = GossipTransport(
-            context.node, preset, secret=context.secret, changed=self._on_gossip
-        )
-        gossip.use_key(context.endpoint.key, context.job)
-        return gossip
 
     def _create_saver(self) -> Saver:
         context = self._context
@@ -206,32 +194,22 @@ class Agent:
 
     async def run(self) -> int:
         """Supervise the workers until the node leaves the job, and return the agent's exit code."""
-        loop = asyncio.get_running_loop()
-        for forwarded in (signal.SIGUSR1, signal.SIGUSR2, signal.SIGHUP, signal.SIGQUIT):
-            loop.add_signal_handler(forwarded, self._workers.forward_signal, forwarded)
-        for number in {signal.SIGTERM, signal.SIGINT, *self._context.ranks.stop_signals}:
-            loop.add_signal_handler(number, self._on_signal, number)
+        self._install_signal_handlers()
         startup = asyncio.create_task(self._start())
         ticker: asyncio.Task[None] | None = None
         try:
             # A signal can stop the agent before its startup has completed.
-            awaited: set[asyncio.Future[Any]] = {startup, self._ended}
-            await asyncio.wait(awaited, return_when=asyncio.FIRST_COMPLETED)
+            await self._wait_for_task_or_end(startup)
             if startup.done():
                 ticker = asyncio.create_task(self._tick_forever(startup.result()))
-                awaited = {ticker, self._ended}
-                await asyncio.wait(awaited, return_when=asyncio.FIRST_COMPLETED)
+                await self._wait_for_task_or_end(ticker)
                 if not self._ended.done():
                     ticker.result()  # Raise its error, because no deadline expires without ticks.
             end = await self._ended
-            if self._bus is not None and not await self._bus.flush(_FLUSH_SECONDS):
-                self._report(
-                    f"the broker is unavailable: {self._bus.unsent} events of this node were not "
-                    "published"
-                )
+            await self._flush_events()
         finally:
-            for part in (self._gossip, self._death_notices, self._bandwidth):
-                part.close()
+            self._death_notices.close()
+            self._network.close()
             startup.cancel()
             if ticker is not None:
                 ticker.cancel()
@@ -241,6 +219,17 @@ class Agent:
         if end.final_message:
             self._console.report(self._context.node, end.final_message)
         return end.code
+
+    def _install_signal_handlers(self) -> None:
+        loop = asyncio.get_running_loop()
+        for forwarded in (signal.SIGUSR1, signal.SIGUSR2, signal.SIGHUP, signal.SIGQUIT):
+            loop.add_signal_handler(forwarded, self._workers.forward_signal, forwarded)
+        for number in {signal.SIGTERM, signal.SIGINT, *self._context.ranks.stop_signals}:
+            loop.add_signal_handler(number, self._on_signal, number)
+
+    async def _wait_for_task_or_end(self, task: asyncio.Task[Any]) -> None:
+        awaited: set[asyncio.Future[Any]] = {task, self._ended}
+        await asyncio.wait(awaited, return_when=asyncio.FIRST_COMPLETED)
 
     async def _start(self) -> Bus:
         """Connect to the broker, announce the node, and subscribe to the job's event log."""
@@ -263,11 +252,11 @@ class Agent:
         if problem := liveness_lock.unsupported_reason():
             self._workers.liveness_locks.disable(problem)
 
-        addresses = await self._open_ports()
+        addresses = await self._network.open(self._report)
         self._ranks.use_event_log(bus.event_log_id)
         seq = await self._registration.register(bus, addresses)
         if addresses.gossip:
-            self._gossip.start(await gossip_epoch(bus, context.job, seq))
+            self._network.start_gossip(await gossip_epoch(bus, context.job, seq))
         await bus.follow(
             self._on_event,
             job=context.job,
@@ -279,20 +268,6 @@ class Agent:
         self._dispatch(StartupCompleted(time.monotonic()))
         self._tasks.start(self._standby_driver.maintain(lambda: self._state, self._reporter))
         return bus
-
-    async def _open_ports(self) -> NodeAddresses:
-        context = self._context
-        if problem := await self._gossip.open(context.host):
-            self._report(problem)
-        if context.mode != "ring":
-            with suppress(OSError):  # Reserving the ports of the ranks reports the cause.
-                self._liveness_server = await endpoints.open_liveness_port(context.host)
-        liveness = ""
-        if self._liveness_server is not None:
-            liveness = join(*self._liveness_server.sockets[0].getsockname()[:2])
-        return NodeAddresses(
-            gossip=self._gossip.address, probe=self._bandwidth.open(), liveness=liveness
-        )
 
     def _track_run(self, event: Event) -> None:
         """Keep the run's submission and its latest membership."""
@@ -334,12 +309,9 @@ class Agent:
         self._authorize_commits(event)
         if not self._registration.is_registered_with(received.event_log):
             return  # This log has not continued the run, so its events concern other nodes.
-        match event:
-            case AgentJoined(run=self._context.run) if event.gossip_address:
-                self._gossip.meet([split(event.gossip_address)])
+        self._network.on_event(event)
         self._saver.on_event(event)
         self._launcher.standbys.on_event(event)
-        self._bandwidth.on_event(event)
         self._ranks.on_event(event)
         self._publisher.on_event(event, received.trace)
         self._dispatch(
@@ -386,11 +358,9 @@ class Agent:
                 self._workers.logs.refresh()
             self._reporter.report_state_directory()
             if tick % ticks_per_scan == 0:
-                self._workers.orphan_killer.observe(
-                    self._workers.pids(), self._forkserver.guard_pid
-                )
+                self._workers.record_descendants(self._forkserver.guard_pid)
                 self._reporter.refresh_resources()
-            self._gossip.use_key(self._context.endpoint.key, self._context.job, wait=False)
+            self._network.reload_credentials()
             self._reporter.record_process_states(
                 {worker: sample.letter for worker, sample in samples.items()}
             )
@@ -407,7 +377,7 @@ class Agent:
 
     async def _send_heartbeat(self, bus: Bus) -> None:
         heartbeat = self._reporter.heartbeat()
-        self._bandwidth.measure(heartbeat.rtt)
+        self._network.bandwidth.measure(heartbeat.rtt)
         # A log that has not continued this run may have a different node with the same name.
         if self._registration.is_registered_with(bus.event_log_id):
             await bus.send_heartbeat(self._context.job, heartbeat)
@@ -438,19 +408,15 @@ class Agent:
         self._dispatch(exited)
         # Kill orphans after the exit is published and before the replacement is forked by another
         # task.
-        has_crashed_in_ring = self._state.training_mode == "ring" and code != 0
-        has_survivors = bool(self._workers.running) and not self._state.is_exiting
-        delay = 0.0
-        if has_crashed_in_ring and has_survivors:
-            delay = _RECOVERY_HEAD_START
-        self._workers.orphan_killer.start(
-            worker,
-            running.handle.pid,
-            self._workers.pids(),
-            self._forkserver.guard_pid,
-            delay=delay,
+        self._workers.kill_orphans(
+            worker, running.handle.pid, self._forkserver.guard_pid, delay=self._cleanup_delay(code)
         )
         self._tasks.start(self._workers.clean_up_worker(worker, running))
+
+    def _cleanup_delay(self, exit_code: int) -> float:
+        has_crashed_in_ring = self._state.training_mode == "ring" and exit_code != 0
+        has_survivors = bool(self._workers.running) and not self._state.is_exiting
+        return _RECOVERY_HEAD_START if has_crashed_in_ring and has_survivors else 0.0
 
     # --- Actions ---
 
@@ -538,6 +504,13 @@ class Agent:
         self._console.report(self._context.node, text)
 
     # --- Shutdown ---
+
+    async def _flush_events(self) -> None:
+        if self._bus is not None and not await self._bus.flush(_FLUSH_SECONDS):
+            self._report(
+                f"the broker is unavailable: {self._bus.unsent} events of this node were not "
+                "published"
+            )
 
     async def _clean_up(self) -> None:
         for running in list(self._workers.running.values()):

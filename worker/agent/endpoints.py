@@ -33,6 +33,7 @@ def probe_response(state: AgentState, path: str) -> tuple[HTTPStatus, str]:
     A node is not ready until its workers have synced the training state. This keeps the cluster
     scheduler from evicting another node too early.
     """
+    path, _, _query = path.partition("?")
     if path == "/livez":
         return HTTPStatus.OK, state.phase
     if path != "/readyz":

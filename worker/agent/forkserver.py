@@ -17,11 +17,9 @@ set environment variables before it imports torch, so the base forkserver must n
 
 from __future__ import annotations
 
-import enum
 import functools
 import multiprocessing
 import os
-import secrets
 import shutil
 import signal
 import socket
@@ -40,21 +38,13 @@ from reknit.worker.process.script_runner import WorkerSpec
 from reknit.worker.restart import rank_process, store
 from reknit.worker.ring.training import process_main
 
-from . import procfs, shared_forkserver
 from .last_will import LastWill
 from .orphan_guard import AGENT_PID, AGENT_SCRATCH, AGENT_WILL, sweep
 from .preload import MODULES_VARIABLE, TEMPORARY
-from .shared_forkserver import SharedForkserver
+from .shared_forkserver import SharedForkservers
 
 _PRELOAD_MODULE = "reknit.worker.agent.preload"
 _GUARD_EXIT_TIMEOUT = 10.0
-
-
-class _LostProcess(enum.Enum):
-    """The kind of forkserver that has died."""
-
-    BASE = enum.auto()  # Or its orphan guard. All forkservers must be replaced.
-    SHARED = enum.auto()  # The base forkserver can fork a replacement.
 
 
 @dataclass(slots=True)
@@ -91,10 +81,7 @@ class Forkserver:
         self._context = multiprocessing.get_context("forkserver")
         self._context.set_forkserver_preload([_PRELOAD_MODULE])
         self._stopped = False
-        # The shared forkservers, by the modules that they import.
-        self._shared: dict[tuple[str, ...], SharedForkserver] = {}
-        # Known once a shared forkserver has been forked.
-        self._base_pid: int | None = None
+        self._shared = SharedForkservers(self._context)
         self._lost = False
 
     @property
@@ -118,6 +105,16 @@ class Forkserver:
         Call this from the agent's main thread, because the guard exits with the thread that started
         it.
         """
+        variables = self._startup_environment()
+        os.environ.update(variables)
+        try:
+            stdlib_internals.start_forkserver()
+        finally:
+            for name in variables:
+                del os.environ[name]
+
+    def _startup_environment(self) -> dict[str, str]:
+        """Return the variables that configure the orphan guard and the base forkserver."""
         will = "" if self.will is None else self.will.text
         variables = {
             AGENT_PID: str(os.getpid()),
@@ -138,13 +135,7 @@ class Forkserver:
             # that it would have under torchrun.
             hidden_from_scripts.discard("PYTHONHASHSEED")
         variables[TEMPORARY] = ",".join(hidden_from_scripts)
-
-        os.environ.update(variables)
-        try:
-            stdlib_internals.start_forkserver()
-        finally:
-            for name in variables:
-                del os.environ[name]
+        return variables
 
     def fork(
         self,
@@ -182,7 +173,7 @@ class Forkserver:
                 process = self._context.Process(
                     target=target, args=(spec, out_end, err_end, channel, imports)
                 )
-            self._start(process, shared)
+            self._shared.start_process(process, shared)
         except BaseException as error:
             # A standby is a process that is forked ahead of a restart. Its failed fork is retried
             # later, and must not trigger a recovery, because the workers may still be running.
@@ -209,66 +200,24 @@ class Forkserver:
         """
         process = self._context.Process(target=main)
         shared = () if self._mode == "ring" else TORCH
-        self._start(process, shared)
+        self._shared.start_process(process, shared)
         return process
 
     def ensure_shared_running(self, modules: tuple[str, ...]) -> None:
-        """Start the forkserver that imports ``modules`` if necessary.
-
-        All other shared forkservers are children of the forkserver for `TORCH`, which is therefore
-        started first. Raises the same errors as ``fork``.
-        """
-        if self.is_running(modules):
-            return
-
-        address = str(Path(stdlib_internals.temp_dir(), f"sock-{secrets.token_hex(6)}"))
-        status, child_status = self._context.Pipe()
-        with socket.socket(socket.AF_UNIX) as listener, child_status:
-            listener.bind(address)
-            Path(address).chmod(0o600)
-            listener.listen()
-            arguments = modules, listener, child_status, stdlib_internals.forkserver_key()
-            process = self._context.Process(target=shared_forkserver.main, args=arguments)
-            inherited = () if modules == TORCH else TORCH
-            self._start(process, inherited)
-
-        if modules == TORCH:
-            assert process.pid is not None
-            row = procfs.entry(process.pid)
-            if row is not None:
-                self._base_pid = row.parent
-        self._shared[modules] = SharedForkserver(address, process, status)
+        """Start the forkserver for ``modules`` if necessary. Raises the same errors as ``fork``."""
+        self._shared.ensure_running(modules)
 
     def is_running(self, modules: tuple[str, ...]) -> bool:
-        """Return whether a forkserver for ``modules`` runs. It may still be importing them.
-
-        This is true for an empty tuple, which needs only the base forkserver.
-        """
-        if not modules:
-            return True
-        server = self._shared.get(modules)
-        return server is not None and server.is_running
+        """Return whether a forkserver for ``modules`` runs. It may still be importing them."""
+        return self._shared.is_running(modules)
 
     def is_ready(self, modules: tuple[str, ...]) -> bool:
         """Return whether a forkserver for ``modules`` runs and has imported them."""
-        if not modules:
-            return True
-        return self.is_running(modules) and self._shared[modules].status.poll()
-
-    def _start(self, process: ForkServerProcess, shared: tuple[str, ...]) -> None:
-        if not shared:
-            process.start()
-            return
-        self.ensure_shared_running(shared)
-        base = stdlib_internals.switch_forkserver(self._shared[shared].address)
-        try:
-            process.start()
-        finally:
-            stdlib_internals.switch_forkserver(base)
+        return self._shared.is_ready(modules)
 
     def check_not_lost(self) -> None:
         """Raise ``EOFError`` if `lost` is set, and set it first if the orphan guard has died."""
-        if not self._is_guard_alive():
+        if not self.is_guard_alive():
             self._lost = True
         if self._lost:
             raise EOFError("the forkserver has exited")
@@ -279,22 +228,12 @@ class Forkserver:
 
         if not self._lost:
             return
-        if self._find_lost_process() is _LostProcess.SHARED:
-            # The next fork that needs a dead forkserver replaces it.
-            self._shared = {
-                modules: server for modules, server in self._shared.items() if server.is_running
-            }
+        if self._shared.has_dead_server() and self._shared.is_base_alive():
+            self._shared.forget_dead_servers()
         else:
             await asyncio.to_thread(self._wait_for_guard_exit, _GUARD_EXIT_TIMEOUT)
             self._restart_base()
         self._lost = False
-
-    def _find_lost_process(self) -> _LostProcess:
-        if all(server.is_running for server in self._shared.values()):
-            return _LostProcess.BASE
-        if self._base_pid is None or procfs.is_ending(self._base_pid):
-            return _LostProcess.BASE
-        return _LostProcess.SHARED
 
     def take_exit_code(self, handle: ProcessHandle) -> int | None:
         """Return a worker's exit status or negated signal number, or None if it is running.
@@ -318,17 +257,17 @@ class Forkserver:
     def _restart_base(self) -> None:
         """Restart the orphan guard and the base forkserver."""
         tracker = stdlib_internals.resource_tracker_pid()
-        if not self._is_guard_alive():
+        if not self.is_guard_alive():
             # A guard that was killed did not clean up, and its orphans have been reparented to the
             # agent.
             sweep(frozenset(pid for pid in (tracker, self.guard_pid) if pid), seconds=1.0)
         self.ensure_running()
-        self._shared = {}
+        self._shared = SharedForkservers(self._context)
 
     def stop(self, seconds: float) -> bool:
         """Stop the orphan guard, the forkserver and their descendants. Returns False on timeout."""
         if self._stopped:
-            return not self._is_guard_alive()
+            return not self.is_guard_alive()
         self._stopped = True
         if self.guard_pid:
             with suppress(ProcessLookupError):
@@ -342,13 +281,14 @@ class Forkserver:
     def _wait_for_guard_exit(self, seconds: float) -> bool:
         """Wait up to `seconds` for the orphan guard to exit. Returns False on timeout."""
         deadline = monotonic() + seconds
-        while self._is_guard_alive():
+        while self.is_guard_alive():
             if monotonic() > deadline:
                 return False
             sleep(0.002)
         return True
 
-    def _is_guard_alive(self) -> bool:
+    def is_guard_alive(self) -> bool:
+        """Return whether the orphan guard has started and has not exited."""
         if not self.guard_pid:
             return False
         try:

@@ -13,7 +13,7 @@ from reknit.config.child_process_env import AgentContext
 
 from . import procfs
 from .decision.inputs import Dying, Input
-from .orphans import OrphanKiller
+from .orphans import OrphanKiller, WorkerDeath
 from .output import Console, SeenTracebacks
 from .worker_logs import WorkerLogs
 from .worker_process import ExitWatcher, ForkedProcess, LivenessLocks, WorkerProcess
@@ -22,8 +22,8 @@ from .worker_process import ExitWatcher, ForkedProcess, LivenessLocks, WorkerPro
 class LocalWorkers:
     """The running worker processes of one node, with their logs and orphans.
 
-    The agent calls `add` after a fork. Once the process is reaped, it calls `remove`, starts
-    `orphan_killer`, and then calls `clean_up_worker`. The dictionaries are keyed by worker ID.
+    The agent calls `add` after a fork. Once the process is reaped, it calls `remove`,
+    `kill_orphans`, and then `clean_up_worker`. The dictionaries are keyed by worker ID.
     """
 
     def __init__(
@@ -113,6 +113,14 @@ class LocalWorkers:
         pids.pop(worker, None)
         also_dying = tuple(other for other in pids if procfs.is_terminating(pids[other]))
         self._dispatch(Dying(worker, running.handle.pid, time.monotonic(), also_dying))
+
+    def record_descendants(self, guard: int | None) -> None:
+        """Record the subprocesses of the workers, so that `kill_orphans` can find them later."""
+        self.orphan_killer.observe(self.pids(), guard)
+
+    def kill_orphans(self, worker: str, pid: int, guard: int | None, *, delay: float) -> None:
+        """Start to kill the orphans of a removed worker after `delay` seconds."""
+        self.orphan_killer.start_killing(WorkerDeath(worker, pid, self.pids(), guard), delay=delay)
 
     async def clean_up_worker(self, worker: str, running: WorkerProcess) -> None:
         """Wait until a dead worker's orphans have exited, and read its remaining output."""

@@ -11,7 +11,6 @@ import json
 import os
 import signal
 from collections.abc import Callable, Mapping
-from contextlib import suppress
 from typing import NamedTuple
 
 from reknit.config.child_process_env import WORKER
@@ -59,7 +58,7 @@ class ProcessOwners:
         for worker, pid in workers.items():
             for child in descendants(table, [pid]):
                 self._owners[_identify(table, child)] = worker
-        for pid in self._orphans(table, guard):
+        for pid in _adopted_by_guard(table, guard):
             if not self._owner(table, pid, workers):
                 self._unowned.add(_identify(table, pid))
 
@@ -75,7 +74,7 @@ class ProcessOwners:
         for process, observed_owner in self._owners.items():
             if observed_owner == worker and _exists(table, process):
                 owned.add(process.pid)
-        for orphan in self._orphans(table, guard):
+        for orphan in _adopted_by_guard(table, guard):
             owner = self._owner(table, orphan, others)
             has_just_appeared = not owner and _identify(table, orphan) not in self._unowned
             if owner == worker or has_just_appeared:
@@ -85,13 +84,6 @@ class ProcessOwners:
         spared = {leader for other, leader in others.items() if other != worker}
         spared |= descendants(table, spared)
         return {orphan for orphan in owned - spared if _may_hold_device(table, orphan)}
-
-    def _orphans(self, table: Table, guard: int | None) -> list[int]:
-        if guard is None or guard not in table:
-            return []
-        children = [pid for pid, row in table.items() if row.parent == guard]
-        # Exclude the forkserver, which is a child of the guard in the guard's own session.
-        return [pid for pid in children if table[pid].session != table[guard].session]
 
     def _owner(self, table: Table, pid: int, workers: Mapping[str, int]) -> str | None:
         """Identify a process's worker by its session, its observed ancestry, or its environment."""
@@ -103,6 +95,14 @@ class ProcessOwners:
         if process in self._owners:
             return self._owners[process]
         return self._worker_in_environment(pid)
+
+
+def _adopted_by_guard(table: Table, guard: int | None) -> list[int]:
+    if guard is None or guard not in table:
+        return []
+    children = [pid for pid, row in table.items() if row.parent == guard]
+    # Exclude the forkserver, which is a child of the guard in the guard's own session.
+    return [pid for pid in children if table[pid].session != table[guard].session]
 
 
 def _identify(table: Table, pid: int) -> _ProcessId:
@@ -132,11 +132,21 @@ class _ScanInputs(NamedTuple):
     guard: int | None
 
 
+class WorkerDeath(NamedTuple):
+    """A dead worker, and the node's other processes at the time of its exit."""
+
+    worker: str
+    pid: int
+    survivors: Mapping[str, int]  # PIDs by worker ID.
+    guard: int | None  # The PID of the process that adopts orphans.
+
+
 class OrphanKiller:
     """Kills the descendants of dead workers. The orphan guard, their new parent, reaps them.
 
     The agent calls `observe` periodically, because a process's ancestry is lost when its parent
-    dies. It calls `start` after a worker's exit, and `wait_for_exit` before forking a replacement.
+    dies. It calls `start_killing` after a worker's exit, and `wait_for_exit` before forking a
+    replacement.
     """
 
     def __init__(self) -> None:
@@ -171,20 +181,12 @@ class OrphanKiller:
         # A process whose parent has exited during the scan is classified by the next one.
         self._unrelated |= descendants(table, {_ROOT_PID, *self._unrelated}) - related
 
-    def start(
-        self,
-        worker: str,
-        pid: int,
-        others: Mapping[str, int],
-        guard: int | None,
-        *,
-        delay: float = 0.0,
-    ) -> None:
+    def start_killing(self, death: WorkerDeath, *, delay: float = 0.0) -> None:
         """Kill a dead worker's orphans after `delay` seconds, and rescan until none remain."""
         if not delay:
-            self._kill(worker, pid, others, guard)
-        self._sweeps[worker] = asyncio.get_running_loop().create_task(
-            self._sweep(worker, pid, others, guard, delay)
+            self._scan_and_kill(death)
+        self._sweeps[death.worker] = asyncio.get_running_loop().create_task(
+            self._sweep(death, delay)
         )
 
     async def wait_for_exit(self, worker: str | None) -> set[int]:
@@ -198,9 +200,7 @@ class OrphanKiller:
                 remaining |= await asyncio.shield(sweep)
         return remaining
 
-    async def _sweep(
-        self, worker: str, pid: int, others: Mapping[str, int], guard: int | None, delay: float
-    ) -> set[int]:
+    async def _sweep(self, death: WorkerDeath, delay: float) -> set[int]:
         """Kill a worker's orphans repeatedly, and return those that outlast `REAP_SECONDS`."""
         await asyncio.sleep(delay)
         loop = asyncio.get_running_loop()
@@ -208,7 +208,7 @@ class OrphanKiller:
         # Require two clean scans, because a single scan misses a process that is forked during it.
         clean_scans = 0
         while clean_scans < 2:
-            remaining = self._kill(worker, pid, others, guard)
+            remaining = self._scan_and_kill(death)
             waited = loop.time() - started
             if waited > REAP_SECONDS:
                 return remaining
@@ -221,13 +221,18 @@ class OrphanKiller:
             await asyncio.sleep(pause)
         return set()
 
-    def _kill(
-        self, worker: str, pid: int, others: Mapping[str, int], guard: int | None
-    ) -> set[int]:
-        remaining = self._process_owners.orphans_of(procfs.table(), worker, pid, others, guard)
-        for child in remaining:
-            with suppress(ProcessLookupError):
+    def _scan_and_kill(self, death: WorkerDeath) -> set[int]:
+        remaining = self._process_owners.orphans_of(
+            procfs.table(), death.worker, death.pid, death.survivors, death.guard
+        )
+        for child in list(remaining):
+            try:
                 os.kill(child, signal.SIGKILL)
+            except ProcessLookupError:
+                pass
+            except PermissionError:
+                # It runs as a different user, as under sudo, so waiting for its exit is futile.
+                remaining.remove(child)
         return remaining
 
 

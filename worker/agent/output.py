@@ -160,6 +160,33 @@ exited.
 """
 
 
+class _LineSplitter:
+    """Splits a stream that arrives in arbitrary chunks into lines."""
+
+    def __init__(self) -> None:
+        self._partial_line = b""
+        self._is_after_carriage_return = False
+
+    def feed(self, data: bytes) -> list[bytes]:
+        """Return the lines that a chunk completes."""
+        if self._is_after_carriage_return:
+            data = data.removeprefix(b"\n")
+        self._is_after_carriage_return = data.endswith(b"\r")
+        # Treat \r as a line break. Otherwise a progress bar would not appear until it has finished.
+        data = data.replace(b"\r\n", b"\n").replace(b"\r", b"\n")
+        lines = (self._partial_line + data).split(b"\n")
+        self._partial_line = lines.pop()
+        if len(self._partial_line) > _MAX_LINE_BYTES:
+            lines += self.flush()
+        return lines
+
+    def flush(self) -> list[bytes]:
+        """Return and clear the incomplete line, if there is one."""
+        rest = self._partial_line
+        self._partial_line = b""
+        return [rest] if rest else []
+
+
 class OutputPipe:
     """Reads one output stream of a worker process from a non-blocking pipe."""
 
@@ -183,7 +210,7 @@ class OutputPipe:
         self._logs = logs
         self._console = console
         self._is_stderr = error
-        self._partial_line = b""
+        self._lines = _LineSplitter()
         if seen is None:
             seen = SeenTracebacks()
         self._tracebacks = TracebackFilter(seen)
@@ -216,7 +243,8 @@ class OutputPipe:
             self._logs.write(self._source, data)
             if self.forward is not None:
                 self.forward(data)
-            self._split(data)
+            for line in self._lines.feed(data):
+                self._on_line(line)
 
     def finish(self) -> None:
         """Read the worker's remaining output, including a final line without a newline."""
@@ -224,24 +252,9 @@ class OutputPipe:
             self.read(everything=True)
         self._end()
 
-    def _split(self, data: bytes) -> None:
-        # Treat \r as a line break. Otherwise a progress bar would not appear until it has finished.
-        data = data.replace(b"\r\n", b"\n").replace(b"\r", b"\n")
-        lines = (self._partial_line + data).split(b"\n")
-        self._partial_line = lines.pop()
-        for line in lines:
-            self._on_line(line)
-        if len(self._partial_line) > _MAX_LINE_BYTES:
-            self._flush()
-
-    def _flush(self) -> None:
-        if self._partial_line:
-            rest = self._partial_line
-            self._partial_line = b""
-            self._on_line(rest)
-
     def _end(self) -> None:
-        self._flush()
+        for line in self._lines.flush():
+            self._on_line(line)
         self._show(self._tracebacks.flush())
         if self.forward is not None:
             self.forward(b"")

@@ -134,6 +134,10 @@ class ProcessFactory:
             # A script that never connects should not pay for an import of torch.
             await readable(listener)
         async with self.lock:
+            if not self._forkserver.is_guard_alive():
+                # The ranks have died with the guard, which ends the attempt. A fork would make
+                # `multiprocessing` start a forkserver that has no guard.
+                return
             try:
                 self._store = await asyncio.to_thread(
                     self._forkserver.fork_with_torch, functools.partial(serve_store, listener)

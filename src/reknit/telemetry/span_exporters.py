@@ -33,6 +33,7 @@ from ._compat import isolate_exporter_randomness
 from .resource import build_resource
 
 _OTLP_EXPORTERS = {"grpc": "otlp_proto_grpc", "http/protobuf": "otlp_proto_http"}
+_OTLP_TIMEOUT_VARIABLES = {"OTEL_EXPORTER_OTLP_TIMEOUT", "OTEL_EXPORTER_OTLP_TRACES_TIMEOUT"}
 
 _log = log.get("telemetry")
 
@@ -91,7 +92,7 @@ def _exporter(name: str, env: Mapping[str, str]) -> SpanExporter:
         raise LookupError(f"no exporter {name!r} is installed")
 
     options = {}
-    if name.startswith("otlp") and "OTEL_EXPORTER_OTLP_TIMEOUT" not in env:
+    if name.startswith("otlp") and _OTLP_TIMEOUT_VARIABLES.isdisjoint(env):
         options["timeout"] = 2
     exporter: SpanExporter = entries[name].load()(**options)
     return exporter

@@ -189,8 +189,8 @@ class SideServer:
                 if self._closed or len(self._served) >= self._limit:
                     sock.close()
                     continue
+                thread.start()  # If this fails, `close` must not join the thread.
                 self._served[thread] = sock
-                thread.start()
 
     def close(self) -> None:
         """Shut down all connections and wait for their threads."""

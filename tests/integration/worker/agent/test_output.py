@@ -151,3 +151,16 @@ def test_log_without_limit_is_not_rotated(tmp_path: Path) -> None:
     log.close()
     state_files.writer.flush()
     assert [p.stat().st_size for p in tmp_path.iterdir()] == [10_000]
+
+
+def test_crlf_is_one_line_break_when_split_across_reads() -> None:
+    display = Console(io.BytesIO(), io.BytesIO())
+    fd, end = os.pipe2(os.O_NONBLOCK)
+    stream = OutputPipe(fd, "w", WorkerLogs(None), display, error=True)
+    for chunk in (b"one\r", b"\ntwo\r", b"\n", b"\nthree\n"):
+        os.write(end, chunk)
+        stream.read()
+    display.close(30)
+    os.close(fd)
+    os.close(end)
+    assert stream.tail == "one\ntwo\n\nthree"

@@ -19,3 +19,10 @@ def test_saver_of_a_cancelled_fork_is_killed() -> None:
 
     asyncio.run(cancel_during_fork())
     factory._forkserver.fork_with_torch.return_value.kill.assert_called_once()
+
+
+def test_store_is_not_forked_when_the_guard_has_died() -> None:
+    factory = mock.Mock(lock=asyncio.Lock())
+    factory._forkserver.is_guard_alive.return_value = False
+    asyncio.run(ProcessFactory._fork_store(factory, mock.sentinel.listener, print))
+    factory._forkserver.fork_with_torch.assert_not_called()

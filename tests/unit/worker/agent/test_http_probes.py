@@ -39,3 +39,8 @@ def test_node_is_ready_when_one_of_its_workers_participates(
         200,
         404,
     ]
+
+
+def test_probe_ignores_the_query() -> None:
+    state = AgentState("n", "j", "r", AgentConfig(grace=30.0, evict_grace=30.0), (MEMBER,))
+    assert probe_response(state, "/livez?verbose")[0] == 200

@@ -1,6 +1,9 @@
 """Tests for attributing the processes in a process table to workers."""
 
-from reknit.worker.agent.orphans import ProcessOwners
+import asyncio
+from unittest import mock
+
+from reknit.worker.agent.orphans import OrphanKiller, ProcessOwners, WorkerDeath
 from reknit.worker.agent.procfs import ProcessEntry, descendants
 
 GUARD, FORK, A, B = 10, 11, 20, 30
@@ -92,3 +95,16 @@ def test_zombies_are_ignored() -> None:
 def test_session_determines_owner_without_guard() -> None:
     table = {pid: r for pid, r in base().items() if pid != GUARD} | {21: row(5, A)}
     assert left_by_a(table) == {21}
+
+
+def test_orphan_of_another_user_does_not_block_the_replacement() -> None:
+    async def kill_orphans() -> set[int]:
+        killer = OrphanKiller()
+        killer.start_killing(WorkerDeath("a", A, {}, None))
+        return await killer.wait_for_exit("a")
+
+    with (
+        mock.patch("os.kill", side_effect=PermissionError),
+        mock.patch("reknit.worker.agent.procfs.table", return_value={21: row(GUARD, A)}),
+    ):
+        assert asyncio.run(kill_orphans()) == set()

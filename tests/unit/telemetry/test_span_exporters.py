@@ -1,0 +1,23 @@
+"""Tests for the configuration of trace exporters."""
+
+from unittest import mock
+
+import pytest
+
+from reknit.telemetry import span_exporters
+
+
+@pytest.mark.parametrize(
+    ("env", "options"),
+    [
+        ({}, {"timeout": 2}),
+        ({"OTEL_EXPORTER_OTLP_TIMEOUT": "9"}, {}),
+        ({"OTEL_EXPORTER_OTLP_TRACES_TIMEOUT": "9"}, {}),
+    ],
+)
+def test_default_timeout_does_not_override_the_environment(
+    env: dict[str, str], options: dict[str, int]
+) -> None:
+    with mock.patch("importlib.metadata.EntryPoint.load") as load:
+        span_exporters._exporter("otlp", env)
+    load.return_value.assert_called_once_with(**options)
