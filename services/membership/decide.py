@@ -34,7 +34,7 @@ from .restart import decide as restart_mode
 from .restart import event_handlers as restart_events
 from .restart import growth
 from .ring import decide as ring_mode
-from .ring.reconfiguration import final_membership
+from .ring.world_events import final_membership
 from .state import MembershipState
 from .state_updates import update_local
 

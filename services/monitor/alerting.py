@@ -87,6 +87,22 @@ class _ReleaseTimer:
     seconds: float = 0.0  # The `release` of the alert's latest finding.
     absent_since: float | None = None  # Since when the rule has found no problem.
 
+    def advance(self, finding: Finding | None, now: float, *, was_evaluated: bool) -> _ReleaseTimer:
+        """Run the timer while the alert's rule finds no problem, and reset it otherwise."""
+        if finding is not None:
+            return _ReleaseTimer(finding.release)
+        if not was_evaluated:
+            return _ReleaseTimer(self.seconds)
+        if self.absent_since is None:
+            return _ReleaseTimer(self.seconds, absent_since=now)
+        return self
+
+    def has_expired(self, recent: _Incidents, now: float) -> bool:
+        """Return whether the release time has passed, which `recent` incidents may lengthen."""
+        if self.absent_since is None:
+            return False
+        return now - self.absent_since >= max(self.seconds, release_for_flapping(recent.values()))
+
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class PendingAlerts:
@@ -123,59 +139,56 @@ def reconcile(
     be cleared, because the rules of the other types did not have enough data.
     """
     detected = {(finding.alert, finding.subject): finding for finding in findings}
-    found_since = {
-        pair: since for pair, since in pending.found_since.items() if pair[0] not in evaluated
-    }
-    found_since |= {pair: pending.found_since.get(pair, now) for pair in detected}
+    found_since = _advance_hold_timers(pending.found_since, detected, evaluated, now)
     due = _due_findings(detected.values(), found_since, now)
-
     raised_at = _within_flap_window(pending.raised_at, now)
-    timers: dict[AlertKey, _ReleaseTimer] = {}
-    events = []
-    to_raise = dict(due)
-    for key, alert in status.alerts.items():
-        active = _TYPES.get((alert.alert, alert.variant))
-        if active is None:
-            # Another version of reknit raised it, and no rule of this version would ever clear it.
-            events.append(_cleared(alert, "resolved"))
-        elif key in due and _PRECEDENCE[due[key].alert] > _PRECEDENCE[active]:
-            events.append(_cleared(alert, "superseded"))
-        else:
-            to_raise.pop(key, None)  # The active incident covers the finding.
-            timer = pending.release_timers.get(key, _ReleaseTimer())
-            finding = detected.get((active, alert.subject))
-            timers[key] = _advance_timer(timer, finding, now, was_evaluated=active in evaluated)
-            found_at = pending.found_since.get((active, alert.subject))
-            flapping_release = release_for_flapping(raised_at.get(key, {}).values())
-            is_released = _is_released(timers[key], flapping_release, now)
-            if is_released or _is_obsolete(alert, status, timers[key], found_at):
-                events.append(_cleared(alert, "resolved"))
-    events += [
-        _raised(finding, status.alert_numbers.get(key, 0) + 1) for key, finding in to_raise.items()
-    ]
 
-    publications = (Publication(event, alert_id(status.job, event)) for event in events)
+    timers: dict[AlertKey, _ReleaseTimer] = {}
+    cleared = []
+    for key, alert in status.alerts.items():
+        variant = _TYPES.get((alert.alert, alert.variant))
+        if variant is None:
+            # Another version of reknit raised it, and no rule of this version would ever clear it.
+            cleared.append(_cleared(alert, "resolved"))
+        elif key in due and _PRECEDENCE[due[key].alert] > _PRECEDENCE[variant]:
+            cleared.append(_cleared(alert, "superseded"))
+        else:
+            finding_key = (variant, alert.subject)
+            timer = pending.release_timers.get(key, _ReleaseTimer())
+            timer = timer.advance(
+                detected.get(finding_key), now, was_evaluated=variant in evaluated
+            )
+            timers[key] = timer
+            # Only the previous evaluation has the start of a finding that has just disappeared.
+            found_at = pending.found_since.get(finding_key)
+            has_expired = timer.has_expired(raised_at.get(key, {}), now)
+            if has_expired or _is_obsolete(alert, status, timer, found_at):
+                cleared.append(_cleared(alert, "resolved"))
+
+    raised = [
+        _raised(finding, status.alert_numbers.get(key, 0) + 1)
+        for key, finding in due.items()
+        if key not in timers  # Otherwise, the active incident covers the finding.
+    ]
+    # A superseded variant must be cleared before its successor is raised under the same key.
+    publications = (Publication(event, alert_id(status.job, event)) for event in cleared + raised)
     new, in_flight = not_yet_requested(publications, pending.in_flight, now)
     return PendingAlerts(found_since, timers, _with_raised(raised_at, new, now), in_flight), new
 
 
-def _advance_timer(
-    timer: _ReleaseTimer, finding: Finding | None, now: float, *, was_evaluated: bool
-) -> _ReleaseTimer:
-    """Run an active alert's timer while its rule finds no problem, and reset it otherwise."""
-    if finding is not None:
-        return _ReleaseTimer(finding.release)
-    if not was_evaluated:
-        return _ReleaseTimer(timer.seconds)
-    if timer.absent_since is None:
-        return _ReleaseTimer(timer.seconds, absent_since=now)
-    return timer
-
-
-def _is_released(timer: _ReleaseTimer, min_seconds: float, now: float) -> bool:
-    if timer.absent_since is None:
-        return False
-    return now - timer.absent_since >= max(timer.seconds, min_seconds)
+def _advance_hold_timers(
+    found_since: Mapping[_FindingKey, float],
+    detected: Collection[_FindingKey],
+    evaluated: Collection[AlertType],
+    now: float,
+) -> dict[_FindingKey, float]:
+    """Start the timers of new findings, and drop those that an evaluated rule no longer returns."""
+    unevaluated = {
+        (variant, subject): since
+        for (variant, subject), since in found_since.items()
+        if variant not in evaluated
+    }
+    return unevaluated | {key: found_since.get(key, now) for key in detected}
 
 
 def _is_obsolete(

@@ -264,6 +264,8 @@ def _choose_by_efficiency(
     summary = f"{current} workers have {efficiency:.0%} efficiency; {count} would have {other:.0%}"
     if slower > 1.05:
         return Choice(count, f"{summary} and take {slower:.1f} times as long")
+    if slower < 0.95:
+        return Choice(count, f"{summary} and be {1 / slower:.1f} times as fast")
     return Choice(count, f"{summary} at the same speed")
 
 

@@ -83,6 +83,12 @@ def test_choose_returns_worker_count_that_meets_goal(
     assert choice is None or choice.reason
 
 
+def test_choose_reports_speedup_when_larger_count_barely_meets_goal() -> None:
+    choice = choose(Goal(kind="efficiency", efficiency=0.85), speed(), Bounds(7, 1, 8), 0, 0.0)
+    assert choice is not None
+    assert choice.reason.endswith("8 would have 85% and be 1.8 times as fast")
+
+
 def test_choose_returns_none_without_measurements() -> None:
     assert choose(Goal(), StepTimeModel(), Bounds(1, 1, 8), 0, 0.0) is None
 

@@ -314,3 +314,14 @@ def test_failed_run_counts_committed_steps_when_their_records_are_lost() -> None
     cluster.run(0.5)
     assert cluster.end is not None
     assert (cluster.end.outcome, cluster.end.step) == ("failed", 9)
+
+
+def test_root_cause_skips_secondary_errors_when_only_last_node_gives_up() -> None:
+    cluster = ring_of("a-0", "b-0")
+    cluster.failed("a-0", "ConnectionResetError: [Errno 104] Connection reset by peer", 4)
+    cluster.failed("b-0", "ValueError: boom", 4)
+    cluster.publish(AgentLeft(node="a"))
+    cluster.publish(AgentLeft(node="b", gave_up=True))
+    cluster.run(0.5)
+    assert cluster.end is not None
+    assert (cluster.end.root_worker, cluster.end.reason) == ("b-0", "b-0: ValueError: boom")
