@@ -13,11 +13,11 @@ from reknit._utils.background_tasks import Tasks
 from reknit.bus.bus import Bus
 from reknit.deploy import process_supervisor
 
-from .departure import StopCauses
-from .run_display import RunDisplay
-from .run_spec import (
+from .agent_command import (
     AGENT,
 )
+from .departure import StopCauses
+from .run_display import RunDisplay
 
 # Seconds between status checks.
 _POLL_INTERVAL = 0.25

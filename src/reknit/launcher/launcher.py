@@ -54,8 +54,10 @@ from reknit.job.run.terms import SUPERSEDED, LeaseState
 from reknit.job.status.status import Status
 from reknit.telemetry import environment
 
+from .agent_command import AGENT, agent_program, count_node_workers
 from .agent_exit import AgentExitPolicy
 from .agent_supervision import AgentSupervision, BrokerTimeout
+from .control_plane_location import ControlPlaneLocation
 from .departure import FINISH_EVENT_TIMEOUT, Departure, StopCauses
 from .final_report import print_summary, report_finished_run, update_status_from_storage
 from .host_list_reporter import HostListReporter
@@ -66,14 +68,7 @@ from .preemption import PreemptionWatcher
 from .preflight import check_transport, oversubscription_warning
 from .run_display import RunDisplay
 from .run_file import RunFileWriter
-from .run_spec import (
-    AGENT,
-    ControlPlaneLocation,
-    LaunchSpec,
-    agent_program,
-    count_node_workers,
-    new_run_id,
-)
+from .run_spec import LaunchSpec, new_run_id
 from .stop_signals import SignalAction, action_for, handled_signals
 from .storage_watchdog import stop_if_storage_stalls
 from .submission import JoinedRun, Submission

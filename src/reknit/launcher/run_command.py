@@ -19,9 +19,11 @@ from reknit.deploy import rendezvous
 
 from . import accelerate_config
 from .command_records import CommandRecords
+from .control_plane_location import locate_control_plane
+from .credentials import key_for, take_secret
 from .job_name import JobNamer, ReservedName
 from .launcher import Launcher
-from .run_spec import LaunchSpec, build_launch_spec, key_for, locate_control_plane, take_secret
+from .run_spec import LaunchSpec, build_launch_spec
 from .user_script import find
 
 
@@ -63,7 +65,7 @@ def run_node(settings: Settings, script_name: str, args: tuple[str, ...]) -> int
 
         is_new_job = not directory.path.exists() or job.created_directory == directory
         location = locate_control_plane(settings, home, directory, rendezvous_role)
-        key = key_for(home, location, directory.name)
+        key = key_for(home, location.endpoint, directory.name)
         if key is not None:
             # Make checkpoints, cached data and logs private. Child processes inherit this.
             os.umask(0o077)

@@ -18,37 +18,31 @@ import time
 from collections.abc import Callable, Coroutine
 from typing import Any, Generic, TypeVar
 
-import msgspec
-
 from reknit._utils import log
 from reknit._utils.errors import (
-    CheckpointError,
-    ControlPlaneUnreachable,
     LogReplaced,
     StoreUnreachable,
     UsageError,
 )
 from reknit._utils.output import Screen
 from reknit.bus.bus import Bus, Received
-from reknit.checkpoint.deadline import call_with_retries, call_within, in_thread, list_within
+from reknit.checkpoint.deadline import call_within, in_thread, list_within
 from reknit.checkpoint.latest import RunSelection, candidates
 from reknit.checkpoint.run_record import RunRecords
 from reknit.config.home import JobDirectory
-from reknit.deploy.job_reader import ACTIVE_RUN, responding_nodes, run_service
 from reknit.events import JobFinished, JobScaled, JobSubmitted, RunRequested, subscriptions
-from reknit.job.run import history, join_policy, lifecycle, resume
-from reknit.job.run.join_policy import ExitDecision, JoinDecision, JoiningNode, StartDecision
-from reknit.job.run.resume import RunRecord
+from reknit.job.run import history, lifecycle
+from reknit.job.run.join_policy import ExitDecision, JoinDecision, StartDecision
 from reknit.job.status.worker_counts import format_worker_counts
 
-from .preflight import probe_lasting_fault, wait_for_checkpoint_dir
+from .entry_decision import EntryDecider
+from .preflight import probe_lasting_fault
+from .run_preparation import PreparedRun, prepare_run
 from .run_spec import LaunchSpec, check_torch_connections
-from .starting_point import FRESH_START_HINT, choose_starting_point, describe_size, with_weights
+from .starting_point import FRESH_START_HINT, describe_size
 from .term_lease import wait_for_next_term
 
 _RETRY_INTERVAL = 0.2
-# Seconds that an unfinished run's launchers have to reply before the run is replaced.
-_LIVENESS_TIMEOUT = 3.0
 # Seconds after which a launcher that waits for a new run checks the old one again.
 _RECONSIDER_INTERVAL = 2.0
 # Seconds of waiting for another launcher after which a notice is printed.
@@ -149,20 +143,14 @@ class Submission:
         self._node_name_lock = node_name_lock
         self._screen = screen
         self._broker = broker
-        self._joining = JoiningNode(
-            launch.spec,
-            launch.node,
-            bool(launch.node_settings.node),
-            launch.identity,
-            launch.rendezvous,
-            hosts_broker,
-        )
+        self._decider = EntryDecider(bus, launch, directory, hosts_broker=hosts_broker)
         self._run_state = lifecycle.RunState()
         # Set when a run is opened, or the event log is replaced.
         self._decision_outdated = asyncio.Event()
-        self._preparation: _SlowTask[tuple[JobSubmitted, str]] = _SlowTask()
+        self._preparation: _SlowTask[PreparedRun] = _SlowTask()
         self._lease_expiry: _SlowTask[int | None] = _SlowTask()
-        # Describes the starting point of the requested run.
+        # Describes the starting point of the requested run. It outlives `_preparation`, which is
+        # reset when that run opens.
         self._starting_point_notice: str | None = None
 
     async def enter(self) -> JoinedRun:
@@ -215,7 +203,7 @@ class Submission:
         """Make one decision and act on it. Return the run, or the reason for another attempt."""
         run_state = self._run_state
         event_log = self._bus.event_log_id
-        decision = await self._decide(run_state)
+        decision = await self._decider.decide(run_state)
         if self._decision_outdated.is_set():
             return _Retry.OUTDATED
         match decision:
@@ -257,47 +245,6 @@ class Submission:
         # Another local launcher holds this node name for a run that is starting or stopping.
         await asyncio.sleep(_RETRY_INTERVAL)
         return False
-
-    async def _decide(
-        self, run_state: lifecycle.RunState
-    ) -> StartDecision | JoinDecision | ExitDecision:
-        """Find out which launchers of the current run are alive, and decide how to enter."""
-        bus = self._bus
-        launch = self._launch
-        if run_state.spec is not None and run_state.run == launch.spec.run:
-            # The membership service has opened the run that this launcher requested.
-            return JoinDecision(run_state.spec, launch.node, interrupted=False)
-
-        # In ring mode, an interrupted run can be rejoined even if all of its launchers have exited.
-        # Only a run that cannot be rejoined is checked for abandonment.
-        is_known_abandoned = False
-        alive: set[str] = set()
-        if run_state.open:
-            if not run_state.can_be_rejoined:
-                is_known_abandoned = not await has_live_launcher(
-                    bus, launch.job, launch.node, run_state
-                )
-            alive = await responding_nodes(bus, launch.job, run_state.nodes)
-
-        decision = await _decide_with_record(
-            launch,
-            run_state,
-            self._joining,
-            alive | self._directory.claimed(),
-            has_launcher=not is_known_abandoned,
-        )
-        if isinstance(decision, StartDecision) and decision.canceled_run and not is_known_abandoned:
-            # A busy launcher may have missed the first ping, so ping with a longer timeout before
-            # replacing its run. The run's lease files are not a sufficient protection, because
-            # this node may use a different checkpoint directory.
-            alive = await responding_nodes(
-                bus, launch.job, run_state.nodes, timeout=_LIVENESS_TIMEOUT
-            )
-            if alive:
-                return await _decide_with_record(
-                    launch, run_state, self._joining, alive, has_launcher=True
-                )
-        return decision
 
     async def _wait_for_lease_expiry(self) -> bool:
         """Wait briefly for the leases of an interrupted ring, and return whether they expired.
@@ -353,97 +300,19 @@ class Submission:
         If the preparation is not done, return without a request. The next attempt can then join
         another node's run, even while this node's storage hangs.
         """
-        prepared = await self._preparation.poll(lambda: self._prepare(run_state, decision))
+        prepared = await self._preparation.poll(
+            lambda: prepare_run(
+                self._launch, run_state, decision, broker=self._broker, notify=self._screen.note
+            )
+        )
         if prepared is None:
             return
-        spec, self._starting_point_notice = prepared
+        self._starting_point_notice = prepared.notice
         with contextlib.suppress(LogReplaced, TimeoutError):
             await self._bus.publish(
-                self._launch.job, RunRequested(spec=spec, after=decision.expect_last)
+                self._launch.job, RunRequested(spec=prepared.spec, after=decision.expect_last)
             )
             await asyncio.wait_for(self._decision_outdated.wait(), _RECONSIDER_INTERVAL)
-
-    async def _prepare(
-        self, run_state: lifecycle.RunState, decision: StartDecision
-    ) -> tuple[JobSubmitted, str]:
-        """Wait for the next term, and return the run to request and its starting point's notice.
-
-        The run is also marked in the checkpoint directory, so that joining nodes can check that
-        they share that directory.
-        """
-        launch = self._launch
-        await in_thread(wait_for_checkpoint_dir, launch.spec.checkpoint_dir, launch.job)
-        # If another run holds the term, a run that neither resumes nor replaces any run starts
-        # without a term, instead of being refused.
-        is_independent = not (launch.auto_resume or launch.spec.resume or decision.canceled_run)
-        term = await wait_for_next_term(
-            launch, self._broker, self._screen.note, is_independent=is_independent
-        )
-        spec, notice = await in_thread(_build_submission, launch, run_state, decision)
-
-        def mark() -> None:
-            RunRecords.of(spec, launch.job).mark(spec.run, has_term=term is not None)
-
-        with contextlib.suppress(OSError):  # `TermLease` tries again, and reports the cause.
-            await in_thread(call_with_retries, mark, spec.checkpoint_dir)
-        return msgspec.structs.replace(spec, term=term), notice
-
-
-async def _decide_with_record(
-    launch: LaunchSpec,
-    run_state: lifecycle.RunState,
-    joining: JoiningNode,
-    alive: set[str],
-    *,
-    has_launcher: bool,
-) -> StartDecision | JoinDecision | ExitDecision:
-    """Decide whether this node starts a run, joins the current one, or has arrived too late.
-
-    An interrupted run is replaced with a new one if another machine has since started a later run
-    of the job.
-    """
-    same_directory = (
-        run_state.spec is not None and run_state.spec.checkpoint_dir == launch.spec.checkpoint_dir
-    )
-    interrupted = run_state.open and bool(run_state.participants) and not alive
-    if interrupted and same_directory and await _is_obsolete(launch, run_state):
-        return StartDecision(launch.spec, run_state.seq, canceled_run=run_state.run)
-    return join_policy.decide_join(launch.job, run_state, joining, alive, has_launcher=has_launcher)
-
-
-async def _is_obsolete(launch: LaunchSpec, run_state: lifecycle.RunState) -> bool:
-    """Return whether the storage records a completed run, or a later one than the event log."""
-    record = await in_thread(_read_latest_record, launch)
-    if record is None:
-        return False
-    return bool(record.completed or resume.is_outdated(run_state, record))
-
-
-async def has_live_launcher(bus: Bus, job: str, node: str, run_state: lifecycle.RunState) -> bool:
-    """Return whether any `reknit run` process is still taking part in the job's unfinished run.
-
-    A launcher cannot reply just after it has submitted the run, or while it reconnects to a
-    restarted broker. The request is therefore repeated for a few seconds, unless the event log
-    shows that all other nodes have left. Another node may replace the run in the meantime, so
-    launchers of other runs do not count.
-    """
-    have_peers_left = bool(run_state.participants) and set(run_state.nodes) <= {node}
-    timeout = 0.0 if have_peers_left else _LIVENESS_TIMEOUT
-    deadline = time.monotonic() + timeout
-    while not await _has_active_run(bus, job, run_state.run):
-        if time.monotonic() >= deadline:
-            return False
-        await asyncio.sleep(_RETRY_INTERVAL)
-    return True
-
-
-async def _has_active_run(bus: Bus, job: str, run: str) -> bool:
-    """Return True if a launcher reports that `run` is active, regardless of the event log."""
-    try:
-        reply = await bus.request_once(run_service(job), ACTIVE_RUN)
-    except ControlPlaneUnreachable:
-        return True  # A launcher is subscribed, but did not reply in time.
-    return reply == run.encode()
 
 
 def resume_message(spec: JobSubmitted, job: str) -> str:
@@ -497,30 +366,3 @@ def check_shared_checkpoint_dir(spec: JobSubmitted, job: str) -> str | None:
     if spec.checkpoint_every_steps or spec.checkpoint_every_seconds or spec.keep_best:
         raise UsageError(message, hint="mount the same directory at that path on all nodes")
     return f"{message}; a graceful stop will not save a final checkpoint"
-
-
-def _build_submission(
-    launch: LaunchSpec, run_state: lifecycle.RunState, decision: StartDecision
-) -> tuple[JobSubmitted, str]:
-    """Return the `JobSubmitted` event for a new run, and a message about its starting point."""
-    previous = resume.previous_run(run_state, _read_latest_record(launch))
-    may_resume = decision.is_fresh_already_applied or not decision.spec.fresh
-    automatic = launch.auto_resume and may_resume
-    spec, notice = choose_starting_point(decision.spec, launch.job, previous, automatic=automatic)
-    return with_weights(spec), notice
-
-
-def _read_latest_record(launch: LaunchSpec) -> RunRecord | None:
-    """Read the record of the job's latest run from the checkpoint directory, if there is one.
-
-    A damaged file raises an error only if it is needed to decide whether to resume.
-    """
-    try:
-        return call_with_retries(
-            lambda: RunRecords.of(launch.spec, launch.job).latest(), launch.spec.checkpoint_dir
-        )
-    except CheckpointError:
-        has_explicit_start = launch.spec.fresh or launch.spec.resume
-        if launch.auto_resume and not has_explicit_start:
-            raise
-        return None

@@ -51,6 +51,8 @@ _RECORD_TIMEOUT = 15.0
 # An outage of the storage delays the recovery from a lost log by this much.
 _RECOVERY_READ_TIMEOUT = 2.0
 
+_Renewal = Literal["held", "superseded", "no term"]
+
 
 class RunView(NamedTuple):
     """What a launcher currently knows about its run."""
@@ -181,25 +183,11 @@ class TermLease:
         notify: Notify,
     ) -> None:
         self.is_superseded = False
-        self._launch = launch
+        self._job = launch.job
         self._observe = observe
         self._on_superseded = on_superseded
         self._notify = notify
-        process = ProcessId.of(os.getpid())
-        self._new_lease = functools.partial(
-            LauncherLease,
-            node=node,
-            broker=broker,
-            machine=_machine(),
-            pid=process.pid,
-            started=process.started,
-        )
-        # Distinguishes this launcher's lease from those of the run's other nodes.
-        self._holder = secrets.token_hex(8)
-        # Changes the lease at each renewal, so that readers need no synchronized clock.
-        self._renewals = 0
-        # The event log whose term this launcher has claimed.
-        self._claimed_event_log: str | None = None
+        self._writer = _LeaseWriter(launch, node, broker)
         self._is_released = False
         self._renewal_due = asyncio.Event()
         self._first_attempt_done = asyncio.Event()
@@ -223,7 +211,7 @@ class TermLease:
         spec, event_log, _ = self._observe()
 
         def record() -> None:
-            RunRecords.of(spec, self._launch.job).record_completion(spec.run, event_log)
+            RunRecords.of(spec, self._job).record_completion(spec.run, event_log)
 
         try:
             await in_thread(call_with_retries, record, spec.checkpoint_dir, _RECORD_TIMEOUT)
@@ -247,11 +235,11 @@ class TermLease:
         is_failing = False
         while not self._is_released:
             self._renewal_due.clear()
-            spec, event_log, state = self._observe()
+            view = self._observe()
             try:
-                renewal = await in_thread(self._renew, spec, event_log, state)
+                renewal = await in_thread(self._writer.renew, view)
             except (ReknitError, OSError) as error:
-                if not is_failing and self._claimed_event_log != event_log:
+                if not is_failing and not self._writer.has_claimed(view.event_log):
                     self._notify(
                         f"failed to record the run, which its checkpoints need; retrying: {error}",
                         warning=True,
@@ -259,12 +247,7 @@ class TermLease:
                 is_failing = True
             else:
                 is_failing = False
-                is_superseded = renewal == "superseded"
-                # If the broker lost its event log during `_renew`, a new log may have continued
-                # this run in the next term. A result about the old term must not end the run.
-                self.is_superseded = is_superseded and self._observe().event_log == event_log
-                if self.is_superseded:
-                    self._on_superseded()
+                self._handle_renewal(renewal, view.event_log)
             self._first_attempt_done.set()
 
             pause = RETRY_PAUSE if is_failing else RENEW_SECONDS
@@ -272,13 +255,50 @@ class TermLease:
                 await asyncio.wait_for(self._renewal_due.wait(), pause)
 
         with contextlib.suppress(ReknitError, OSError):  # The lease then expires.
-            await in_thread(self._remove, self._observe().spec)
+            await in_thread(self._writer.remove, self._observe().spec)
 
-    def _renew(
-        self, spec: JobSubmitted, event_log: str, state: LeaseState
-    ) -> Literal["held", "superseded", "no term"]:
+    def _handle_renewal(self, renewal: _Renewal, event_log: str) -> None:
+        # If the broker lost its event log during the renewal, a new log may have continued this
+        # run in the next term. A result about the old term must not end the run.
+        self.is_superseded = renewal == "superseded" and self._observe().event_log == event_log
+        if self.is_superseded:
+            self._on_superseded()
+
+
+class _LeaseWriter:
+    """Writes one launcher's lease, and its run's mark and claim, to the checkpoint directory.
+
+    `renew` and `remove` block on the storage. The class needs no lock, because only the renewal
+    task uses it, and that task awaits each call.
+    """
+
+    def __init__(self, launch: LaunchSpec, node: str, broker: str) -> None:
+        self._job = launch.job
+        self._requested_run = launch.spec.run
+        process = ProcessId.of(os.getpid())
+        self._new_lease = functools.partial(
+            LauncherLease,
+            node=node,
+            broker=broker,
+            machine=_machine(),
+            pid=process.pid,
+            started=process.started,
+        )
+        # Distinguishes this launcher's lease from those of the run's other nodes.
+        self._holder = secrets.token_hex(8)
+        # Changes the lease at each renewal, so that readers need no synchronized clock.
+        self._renewals = 0
+        # The event log whose term this launcher has claimed.
+        self._claimed_event_log: str | None = None
+
+    def has_claimed(self, event_log: str) -> bool:
+        """Return whether this launcher has claimed a term for the given event log."""
+        return self._claimed_event_log == event_log
+
+    def renew(self, view: RunView) -> _Renewal:
         """Renew the lease and claim the term, if this node takes part in one."""
-        records = RunRecords.of(spec, self._launch.job)
+        spec, event_log, state = view
+        records = RunRecords.of(spec, self._job)
         takes_part = self._ensure_marked(records, spec)
         if spec.term is None or not takes_part:
             return "no term"
@@ -292,10 +312,10 @@ class TermLease:
         records.renew(
             spec.term, self._holder, self._new_lease(renewals=self._renewals, state=state)
         )
-        if standing == "held" and self._claimed_event_log == event_log:
+        if standing == "held" and self.has_claimed(event_log):
             return "held"
         if not records.claim(spec, event_log):
-            # A later renewal that finds the run superseded removes the lease, as does `release`.
+            # A later renewal that finds the run superseded removes the lease, as does `remove`.
             return "superseded"
         self._claimed_event_log = event_log
         return "held"
@@ -307,7 +327,7 @@ class TermLease:
         takes part in the term only if it sees that mark, which proves that the directory is shared.
         A run without a term needs only the mark.
         """
-        is_submitter = spec.run == self._launch.spec.run
+        is_submitter = spec.run == self._requested_run
         if spec.term is None:
             if is_submitter and not records.is_marked(spec.run, has_term=False):
                 records.mark(spec.run, has_term=False)
@@ -321,6 +341,7 @@ class TermLease:
             records.mark(spec.run)
         return True
 
-    def _remove(self, spec: JobSubmitted) -> None:
+    def remove(self, spec: JobSubmitted) -> None:
+        """Remove the lease, if the run has a term."""
         if spec.term is not None:
-            RunRecords.of(spec, self._launch.job).release(spec.term, self._holder)
+            RunRecords.of(spec, self._job).release(spec.term, self._holder)

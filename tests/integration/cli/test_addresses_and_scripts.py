@@ -12,8 +12,8 @@ from reknit.config.child_process_env import Endpoint
 from reknit.deploy import local_addresses
 from reknit.deploy.broker_lookup import parse_endpoint
 from reknit.events import JobSubmitted
+from reknit.launcher.agent_command import count_node_workers
 from reknit.launcher.job_name import random_name
-from reknit.launcher.run_spec import count_node_workers
 from reknit.launcher.starting_point import describe_size
 from reknit.launcher.user_script import find
 

@@ -12,8 +12,9 @@ from reknit._utils.output import Screen
 from reknit.config import torchrun_flags
 from reknit.config.home import Home, JobDirectory
 from reknit.config.resolve import resolve
+from reknit.launcher.control_plane_location import ControlPlaneLocation
 from reknit.launcher.launcher import Launcher
-from reknit.launcher.run_spec import ControlPlaneLocation, build_launch_spec
+from reknit.launcher.run_spec import build_launch_spec
 from reknit.launcher.user_script import find
 
 

@@ -21,9 +21,9 @@ from reknit.config.torchrun_flags import interpret
 from reknit.deploy.job_reader import ACTIVE_RUN, run_service
 from reknit.events import AgentJoined, AgentLeft, JobSubmitted
 from reknit.job.run.lifecycle import Participation, RunState
-from reknit.launcher import submission, term_lease
+from reknit.launcher import entry_decision, submission, term_lease
+from reknit.launcher.entry_decision import has_live_launcher
 from reknit.launcher.run_spec import LaunchSpec, build_launch_spec
-from reknit.launcher.submission import has_live_launcher
 from reknit.launcher.user_script import Script
 from support.buses import joined, until
 
@@ -62,7 +62,7 @@ async def running(launch: LaunchSpec) -> AsyncIterator[JobSubmitted]:
 def short_intervals(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(term_lease, "RENEW_SECONDS", 0.02)
     monkeypatch.setattr(term_lease, "_POLL_INTERVAL", 0.05)
-    monkeypatch.setattr(submission, "_LIVENESS_TIMEOUT", 0.0)
+    monkeypatch.setattr(entry_decision, "_LIVENESS_TIMEOUT", 0.0)
 
 
 async def test_launcher_restores_a_purged_mark(tmp_path: Path) -> None:

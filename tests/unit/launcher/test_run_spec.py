@@ -7,14 +7,17 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
+import pytest
 
+from reknit._utils.errors import UsageError
 from reknit.config import child_process_env, torchrun_flags
 from reknit.config.child_process_env import AgentContext, Endpoint
 from reknit.config.home import Home
 from reknit.config.resolve import resolve
 from reknit.deploy.process_supervisor import Program
 from reknit.events import JobSubmitted
-from reknit.launcher.run_spec import agent_program, build_launch_spec
+from reknit.launcher.agent_command import agent_program
+from reknit.launcher.run_spec import build_launch_spec
 from reknit.launcher.user_script import find
 
 
@@ -71,3 +74,9 @@ def test_weights_are_still_verified_when_numerics_are_relaxed(tmp_path: Path) ->
     _, program = prepare(tmp_path, numerics="relaxed")
     agent = msgspec.json.decode(program.env[child_process_env.AGENT], type=AgentContext)
     assert (agent.numerics, agent.verify_weights) == ("relaxed", True)
+
+
+def test_invalid_memory_limit_is_rejected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("REKNIT_MEMORY_LIMIT", "4G")
+    with pytest.raises(UsageError, match="REKNIT_MEMORY_LIMIT=4G"):
+        prepare(tmp_path)

@@ -20,6 +20,7 @@ from reknit.deploy.process_supervisor import Program
 from reknit.deploy.service_health import SERVICES
 from reknit.events.subjects import valid_name
 from reknit.launcher import run_spec
+from reknit.launcher.credentials import job_secret, key_for, take_secret
 
 REDUCTION = "reduction"
 _NAMES = (*SERVICES, REDUCTION)
@@ -99,9 +100,9 @@ def _reduction_server(settings: Settings, name: str | None) -> Program:
     host = settings.node.host or local_addresses.route_to(endpoint.url)
     run_spec.check_node_address(host)
 
-    key = run_spec.key_for(home, run_spec.ControlPlaneLocation(endpoint), directory.name)
+    key = key_for(home, endpoint, directory.name)
     directory.make()
-    secret = run_spec.job_secret(settings, run_spec.take_secret(settings), directory, key)
+    secret = job_secret(settings, take_secret(settings), directory, key)
     return reduction_servers.server_program(
         name, directory, settings.node, endpoint=endpoint, host=host, secret=secret
     )

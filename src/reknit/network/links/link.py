@@ -222,10 +222,11 @@ class Link:
                 return frame.ticket
             self._queue.append(frame)
             if self._sender is None:
-                self._sender = threading.Thread(
+                sender = threading.Thread(
                     target=self._run, name=f"ring-send-{self.side}", daemon=True
                 )
-                self._sender.start()
+                sender.start()
+                self._sender = sender  # `close` cannot join a thread that has failed to start.
             self._cv.notify_all()
         return frame.ticket
 

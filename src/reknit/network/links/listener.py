@@ -120,9 +120,15 @@ class Listener:
                 self._pending[sock] = host
                 if len(self._pending) > _MAX_PENDING:
                     self._drop_one()
-            threading.Thread(
-                target=self._handshake, args=(sock, host), name="ring-hello", daemon=True
-            ).start()
+            try:
+                threading.Thread(
+                    target=self._handshake, args=(sock, host), name="ring-hello", daemon=True
+                ).start()
+            except RuntimeError as error:  # The process has reached its thread limit.
+                self._log_rejection(host, error)
+                with self._lock:
+                    self._pending.pop(sock, None)
+                sock.close()
 
     def _drop_one(self) -> None:
         """Abort the oldest handshake of the busiest host, so that it cannot block other hosts."""

@@ -83,6 +83,28 @@ def test_listener_accepts_again_after_an_error(monkeypatch):
     assert not errors
 
 
+def fail_to_start(_thread):
+    raise RuntimeError("can't start new thread")
+
+
+def test_listener_accepts_again_after_reaching_the_thread_limit(listener, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr(threading.Thread, "start", fail_to_start)
+        with connect(listener) as sock:
+            assert sock.recv(1) == b""
+    with connect(listener) as sock:
+        peer_authentication.initiate(sock, hello(), "secret")
+
+
+def test_link_closes_when_its_sender_thread_failed_to_start(monkeypatch):
+    left, right = linked(share_memory=False)
+    with closing(left), closing(right), monkeypatch.context() as patch:
+        patch.setattr(threading.Thread, "start", fail_to_start)
+        with pytest.raises(RuntimeError, match="new thread"):
+            left.send(Kind.BYE, 0, 0, 0, bytes(32 << 20))  # This exceeds the socket buffers.
+    assert left.closed
+
+
 def test_handshake_cannot_be_replayed(listener):
     """A recorded handshake is rejected, because the listener uses a new nonce for each
     connection.
