@@ -69,15 +69,28 @@ class Fetch:
         self._has_custom_collate = collate is not None
         self._dataset = dataset
         self._collate = collate or default_collate
-        self._getitems: Callable[[Sequence[int]], list[Any]] | None = getattr(
+        self._getitems: Callable[[Sequence[int]], Any] | None = getattr(
             dataset, "__getitems__", None
         )
 
     def __call__(self, ids: Sequence[int]) -> Fetched:
         """Load the dataset samples with the given indices and collate them into a micro-batch."""
-        if self._getitems is not None:
-            return self.collate(self._getitems(list(ids)))
-        return self.collate([self._dataset[index] for index in ids])
+        if self._getitems is None:
+            return self.collate([self._dataset[index] for index in ids])
+
+        loaded = self._getitems(list(ids))
+        if not self._has_custom_collate or len(loaded) in (0, len(ids)):
+            return self.collate(loaded)
+
+        # The dataset has either dropped samples or collated them, as in `(inputs, targets)`. The
+        # length of its result may thus be the number of fields.
+        fetched = self.collate(loaded)
+        size = None
+        if not isinstance(loaded, list):
+            size = _size_from_fields(fetched.batch, len(ids), shapes=set())
+        if size is None:
+            size = fetched.size
+        return Fetched(fetched.batch, size, _size_warning(size, len(ids), missing=0))
 
     def collate(self, items: list[Any]) -> Fetched:
         """Collate loaded samples, and determine how many of them the batch contains."""
@@ -364,21 +377,24 @@ def size_of(batch: Any, items: Sequence[Any]) -> int | None:
         item_ids = {id(item) for item in items}
         if all(id(part) in item_ids for part in batch):
             return len(batch)  # The batch is a list of the unchanged samples.
-        parts = list(batch)
-    else:
-        parts = _parts(batch)
 
     shapes = {shape for item in items for shape in _shapes(item)}
-    lengths = {_length(part, len(items), shapes) for part in parts}
+    return _size_from_fields(batch, len(items), shapes)
+
+
+def _size_from_fields(batch: Any, samples: int, shapes: set[tuple[int, ...]]) -> int | None:
+    lengths = {_length(part, samples, shapes) for part in _parts(batch)}
     lengths.discard(None)
-    if len(items) in lengths:
-        return len(items)
+    if samples in lengths:
+        return samples
     if len(lengths) == 1:
         return lengths.pop()
     return None
 
 
 def _parts(batch: Any) -> list[Any]:
+    if isinstance(batch, (tuple, list)):
+        return list(batch)
     if isinstance(batch, Mapping):
         return list(batch.values())
     if hasattr(batch, "shape"):

@@ -23,7 +23,7 @@ import torch
 from reknit._compat import torch_internals
 from reknit._utils.errors import UnsupportedInRingMode
 from reknit.checkpoint.formats.non_tensor_codec import dtype_name, parse_dtype
-from reknit.worker.process.accelerator import Downloads
+from reknit.worker.process.accelerator import Downloads, common_device
 from reknit.worker.process.global_generators import preserve_rng
 from reknit.worker.reduction.flat_layout import TensorSpec
 from reknit.worker.ring.replica.tracked import Tracked
@@ -350,7 +350,7 @@ class ModuleBuffers:
             elif change is _Change.VALUE:
                 previous = entry.committed if entry.matches_layout(entry.committed) else None
                 reduced = Reduced(slices, previous, used_slots, weight)
-                _assign(entry, entry.strategy.combine(reduced))
+                _assign(entry, entry.strategy.combine(reduced), self._tracked)
             else:
                 # An unchanged buffer is not averaged, because the mean of equal values can round.
                 entry.restore()
@@ -415,11 +415,19 @@ def _check_shape_is_unchanged(name: str, committed: torch.Tensor | None, form: F
         )
 
 
-def _assign(entry: BufferEntry, value: torch.Tensor) -> None:
+def _device_for(entry: BufferEntry, tracked: Tracked) -> torch.device:
+    """Return the device of a buffer that only the forward pass of another worker has created."""
+    for tensor in (*entry.module.parameters(), entry.current):
+        if tensor is not None:
+            return tensor.device
+    return common_device(parameter for _, parameter in tracked.parameters())
+
+
+def _assign(entry: BufferEntry, value: torch.Tensor, tracked: Tracked) -> None:
     """Copy a value into a module buffer, which is allocated first if necessary."""
     current = entry.current
     if current is None or not entry.matches_layout(current):
-        device = next(entry.module.parameters(), value).device
+        device = _device_for(entry, tracked)
         current = torch.empty(entry.form.shape, dtype=entry.form.dtype, device=device)
         torch_internals.own_buffers(entry.module)[entry.attribute] = current
     # Pageable memory is read before this returns.

@@ -40,7 +40,8 @@ def gradient_digest(layout: GradientLayout, scale: float) -> int:
     )
 
     def summarize(grad: torch.Tensor) -> torch.Tensor:
-        data = grad.contiguous().view(-1).view(torch.uint8)
+        # `view(-1)` would keep any stride of a single element, which a view as bytes rejects.
+        data = grad.contiguous().as_strided((grad.numel(),), (1,)).view(torch.uint8)
         if data.device == HOST:
             return data
         return row_sums(data, total_bytes=total_bytes)

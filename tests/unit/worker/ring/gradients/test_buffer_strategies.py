@@ -5,6 +5,8 @@ import torch
 
 from reknit._utils.errors import UnsupportedInRingMode
 from reknit.worker.ring.gradients.buffer_strategies import CustomMerge, Form, MeanOfWriters, Reduced
+from reknit.worker.ring.gradients.module_buffers import ModuleBuffers, _assign
+from reknit.worker.ring.replica.tracked import Tracked
 
 
 def test_complex_buffer_can_be_merged() -> None:
@@ -39,3 +41,14 @@ def test_constant_buffer_with_nan_needs_no_declaration() -> None:
 
     with pytest.raises(UnsupportedInRingMode, match="has not declared"):
         strategy.write(views, mask + 1, mask, changed)
+
+
+def test_buffer_of_a_module_without_parameters_is_created_on_the_device_of_the_model() -> None:
+    norm = torch.nn.BatchNorm1d(2, affine=False)
+    model = torch.nn.Sequential(torch.nn.Linear(2, 2), norm)
+    tracked = Tracked(model=model)
+    entry = ModuleBuffers(tracked, slots=1).entries[0]
+    model.to("meta")
+    norm.running_mean = None
+    _assign(entry, torch.ones(2), tracked)
+    assert norm.running_mean.is_meta

@@ -7,6 +7,8 @@ from __future__ import annotations
 import torch
 
 from reknit.worker.ring.gradients.flat_buffer import FlatPacker
+from reknit.worker.ring.gradients.gradient_layout import GradientLayout
+from reknit.worker.ring.gradients.slot_gradients import gradient_digest
 from reknit.worker.ring.replica.tracked import Tracked
 from support.worker.hooked_model import collect
 from support.worker.sent_state import send
@@ -43,3 +45,12 @@ def test_receiver_of_state_steps_identically_to_source() -> None:
         backward(model)
         optimizer.step()
     assert torch.equal(both[0][0].weight, both[1][0].weight)
+
+
+def test_gradient_digest_ignores_the_stride_of_a_single_element() -> None:
+    parameter = torch.nn.Parameter(torch.ones(1))
+    layout = GradientLayout([parameter], "fp32")
+    parameter.grad = torch.ones(1)
+    expected = gradient_digest(layout, 1.0)
+    parameter.grad = torch.arange(3.0)[1::2]
+    assert gradient_digest(layout, 1.0) == expected

@@ -17,7 +17,7 @@ from torch.utils.data import Dataset, default_collate
 import reknit
 from reknit._utils.errors import UsageError
 from reknit.worker.process import script_misuse
-from reknit.worker.ring.data.batches import size_of
+from reknit.worker.ring.data.batches import Fetch, size_of
 
 X = torch.randn(90, 4, generator=torch.Generator().manual_seed(1))
 Y = (X.sum(1) > 0).long()
@@ -212,3 +212,15 @@ def test_size_of_uncollated_list_is_its_length() -> None:
     items = [(T(3), T(2)) for _ in range(5)]
     assert size_of(items, items) == 5
     assert size_of(items[1:], items) == 4
+
+
+@pytest.mark.parametrize("size", [1, 2, 5])
+def test_tuple_that_the_dataset_has_collated_is_weighted_by_its_samples(size: int) -> None:
+    dataset = SimpleNamespace(__getitems__=lambda ids: (X[ids], Y[ids]))
+    fetched = Fetch(dataset, lambda batch: batch)(range(size))
+    assert (fetched.size, fetched.size_warning) == (size, None)
+
+
+def test_list_that_may_hold_samples_or_fields_causes_a_warning() -> None:
+    dataset = SimpleNamespace(__getitems__=lambda ids: [X[ids], Y[ids]])
+    assert Fetch(dataset, lambda batch: batch)(range(5)).size_warning
