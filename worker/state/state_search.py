@@ -234,7 +234,7 @@ class StateSearch:
             if saved.header.training == self._trainings.number:
                 size = saved.verify(lambda: dict(items.sharded_tensors()))
                 _log.debug("state verified", step=saved.step, rank=self._group.rank, bytes=size)
-        except CheckpointError:
+        except BaseException:
             source.close()
             raise
         return saved

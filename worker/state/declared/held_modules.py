@@ -115,7 +115,8 @@ class HeldModules:
 
         Raises:
             KeyError: If the optimizers lack a saved parameter.
-            ValueError: If a parameter has a different shape. Earlier tensors remain loaded.
+            ValueError: If a parameter has a different shape, or an expanded tensor has different
+                values. Earlier tensors remain loaded.
         """
         for engine in filter(deepspeed_items.is_engine, self.modules().values()):
             engine.empty_partition_cache()  # Gathered weights would become stale.
@@ -222,12 +223,23 @@ class HeldModules:
     ) -> None:
         """Load a module's saved tensors, and mark them as changed, so that they are saved again."""
         unchanged = self._unchanged_checksums.setdefault(path, {})
+        expanded = []
         for name, values in saved.items():
             unchanged.pop(name, None)
-            if name in tensors:
-                _overwrite(tensors[name], values)
-            else:
+            if name not in tensors:
                 self._warn(f"{path} has no tensor {name} yet; pass the module to State")
+            elif _is_expanded(tensors[name]) and _has_same_form(tensors[name], values):
+                expanded.append(name)
+            else:
+                _overwrite(tensors[name], values)
+
+        # An expanded tensor is restored through its base. A replacement would no longer follow it.
+        for name in expanded:
+            if not torch.equal(_shard(tensors[name]).cpu(), local(saved[name]).cpu()):
+                raise ValueError(
+                    f"{path}.{name} has changed during training, but is a result of expand(), "
+                    "which cannot be overwritten; create it with repeat() instead"
+                )
 
     def _verify_unchanged(
         self, path: str, tensors: Mapping[str, torch.Tensor], saved_digests: tuple[str, str]
@@ -328,7 +340,12 @@ def _reshard(module: nn.Module) -> None:
 
 def _is_expanded(tensor: torch.Tensor) -> bool:
     """Return whether elements share memory, so that neither script nor restore can write them."""
-    return 0 in tensor.stride()
+    dimensions = zip(tensor.stride(), tensor.shape, strict=True)
+    return any(stride == 0 and size > 1 for stride, size in dimensions)
+
+
+def _has_same_form(left: torch.Tensor, right: torch.Tensor) -> bool:
+    return (left.shape, left.dtype) == (right.shape, right.dtype)
 
 
 def _shard(tensor: torch.Tensor) -> torch.Tensor:
@@ -374,7 +391,7 @@ def _overwrite(tensor: torch.Tensor, saved: torch.Tensor) -> None:
     """Give a tensor its saved values, in place unless its shape or dtype differs."""
     target = _shard(tensor)
     source = local(saved)
-    if (target.shape, target.dtype) == (source.shape, source.dtype):
+    if _has_same_form(target, source):
         with torch.inference_mode(target.is_inference()):
             target.copy_(source)
     elif isinstance(tensor, nn.Parameter) and target.shape != source.shape:

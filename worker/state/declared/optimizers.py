@@ -34,7 +34,7 @@ def describe(values: Mapping[str, Any]) -> dict[str, SavedOptimizer]:
     descriptions = {}
     for name, item in values.items():
         if isinstance(item, torch.optim.Optimizer):
-            groups = [names_in(group) for group in item.param_groups]
+            groups = [names_in(group) for group in getattr(item, "param_groups", ())]
             descriptions[name] = SavedOptimizer(kind_of(item), groups)
     return descriptions
 

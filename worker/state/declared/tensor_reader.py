@@ -316,6 +316,9 @@ def update_in_place(declared: Any, saved: Any) -> Any:
 
     Returns:
         ``declared``, or ``saved`` if the type cannot be updated in place, as for a number.
+
+    Raises:
+        ValueError: If ``declared`` is a read-only array that differs from ``saved``.
     """
     if isinstance(declared, torch.Tensor):
         with torch.no_grad():
@@ -326,7 +329,12 @@ def update_in_place(declared: Any, saved: Any) -> Any:
             else:
                 tensor_bytes.upload(declared, saved)
     elif isinstance(declared, np.ndarray):
-        declared[...] = saved
+        if declared.flags.writeable:
+            declared[...] = saved
+        elif declared.shape != saved.shape or declared.tobytes() != saved.tobytes():
+            raise ValueError(
+                "a read-only array differs from its saved values; pass a writable array to State"
+            )
     elif isinstance(declared, dict | set):
         declared.clear()
         declared.update(saved)

@@ -117,6 +117,7 @@ class Frame(msgspec.Struct, kw_only=True):
         self.at_first_item = saved.at_first_item
         self.was_left = saved.was_left
         self.encloses_loops = saved.encloses_loops
+        self.continues_stream = saved.continues_stream
         self.is_converted = saved.is_converted
         if not is_innermost:
             self.started -= 1

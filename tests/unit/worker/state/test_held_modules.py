@@ -114,3 +114,20 @@ def test_optimized_parameter_is_named_unless_an_item_saves_it(declaration: str) 
     warning = describe_unsaved(items, capture(items, items.values))
     assert (warning is not None) == (declaration == "none")
     assert warning is None or ": optimizer.param_groups[0]['params'][2] of shape [2];" in warning
+
+
+def test_expanded_buffer_is_restored_only_through_its_base() -> None:
+    module = nn.Module()
+    base = torch.zeros(2)
+    module.register_buffer("expanded", base.expand(3, 2))
+    module.register_buffer("row", base)
+    held = HeldModules({"trainer": SimpleNamespace(module=module)}, {}, pytest.fail, pytest.fail)
+    base.add_(1)
+    saved = copy.deepcopy(held.state_dict())
+    base.zero_()
+    held.load_state_dict(saved)
+    assert module.expanded.all()
+
+    module.expanded = torch.zeros(2).expand(3, 2)
+    with pytest.raises(ValueError, match=r"trainer\.module\.expanded has changed"):
+        held.load_state_dict(saved)

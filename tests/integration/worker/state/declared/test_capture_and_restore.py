@@ -509,3 +509,27 @@ def test_zero_redundancy_optimizer_keeps_dtype_and_memory_format_of_its_state() 
         dist.destroy_process_group()
     restored = target["optimizer"].optim.state[target["model"].weight]["momentum_buffer"]
     torch.testing.assert_close(restored, momentum, rtol=0, atol=0, check_stride=True)
+
+
+def test_read_only_array_must_have_its_saved_values() -> None:
+    array = np.broadcast_to(np.nan, 3)
+    transfer({"array": array.copy()}, {"array": array})
+    with pytest.raises(StateError, match="pass a writable array"):
+        transfer({"array": np.ones(3)}, {"array": array})
+
+
+def test_lazy_buffer_replaces_a_plain_attribute() -> None:
+    source, target = nn.Module(), nn.Module()
+    source.register_buffer("cache", torch.ones(1))
+    target.cache = None
+    transfer({"model": source}, {"model": target})
+    assert target.get_buffer("cache") == 1
+
+
+def test_optimizer_wrapper_without_groups_is_restored() -> None:
+    class Wrapper(Holder, torch.optim.Optimizer):
+        pass
+
+    target = Wrapper({})
+    transfer({"optimizer": Wrapper({"steps": 3})}, {"optimizer": target})
+    assert target.state == {"steps": 3}

@@ -11,6 +11,8 @@ from tqdm import tqdm
 
 import reknit
 from reknit._utils.errors import UsageError
+from reknit.worker.state.declared import random_state
+from reknit.worker.state.loops.frames import Frame
 from reknit.worker.state.loops.resizability import TransferMethod, choose_transfer, convert_count
 from reknit.worker.state.measurements import Measurements, ResizeWindow
 from reknit.worker.state.schedule import allows_deferred_resize
@@ -76,3 +78,10 @@ def test_deferred_resize_waits_for_a_transferable_state(obstacle: dict[str, floa
     )
     assert allows_deferred_resize(boundary)
     assert not allows_deferred_resize(dataclasses.replace(boundary, **obstacle))
+
+
+def test_continued_stream_is_still_inside_its_epoch_after_a_resume() -> None:
+    fields = {"ordinal": 0, "at_start": random_state.capture(None), "fingerprint": 0}
+    frame = Frame(**fields)
+    frame.continue_from(Frame(**fields, continues_stream=True), is_innermost=True)
+    assert frame.is_inside_epoch
