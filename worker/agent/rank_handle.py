@@ -192,6 +192,8 @@ class RankProcess:
 
     def attach(self, step_counter_fd: int) -> None:
         """Record that the script uses `reknit.State`, and take ownership of its step counter."""
+        if self.step_counter_fd is not None:  # The script has retried after a failed setup.
+            os.close(self.step_counter_fd)
         self.step_counter_fd = step_counter_fd
 
     def observe_error(self, error: RankError) -> None:

@@ -238,10 +238,12 @@ class Standbys:
             self._planned_roles = roles
             self._status = "preparing"
 
-    def take(self, worker: str, device: int | None) -> ForkedProcess | None:
-        """Hand over a worker's standby, even if it is still importing.
+    def take(
+        self, worker: str, device: int | None, activation: channel.Activate
+    ) -> ForkedProcess | None:
+        """Activate and hand over a worker's standby, even if it is still importing.
 
-        Returns None if the worker has no live standby, or if the standby was prepared for a
+        Returns None if the worker has no reachable standby, or if the standby was prepared for a
         different ``device``. Restart mode passes None, which matches any device.
         """
         # Without a role, `maintain` forks no new standby that would slow down the worker's start.
@@ -255,6 +257,9 @@ class Standbys:
         has_wrong_device = device is not None and device != standby.role.device
         if has_wrong_device or procfs.is_ending(standby.process.handle.pid):
             self._discard(worker)
+            return None
+        if not channel.send(standby.process.imports, activation):
+            self._discard(worker)  # A live standby would wait for the message forever.
             return None
         asyncio.get_running_loop().remove_reader(standby.process.imports)
         return self._standbys.pop(worker).process

@@ -176,11 +176,10 @@ class WorkerLauncher:
             trace = self._publisher.start_startup_trace(action.worker)
         spec = self._worker_spec(action, incarnation, trace)
 
-        standby = self.standbys.take(action.worker, device)
+        activation = import_channel.Activate(spec.context, spec.low_priority)
+        standby = self.standbys.take(action.worker, device, activation)
         if standby is None:
             return await self._factory.fork_worker_locked(spec, self.standbys.shared_modules)
-        activation = import_channel.Activate(spec.context, spec.low_priority)
-        import_channel.send(standby.imports, activation)
         return standby
 
     def _worker_spec(self, action: Fork, incarnation: int, trace: str = "") -> WorkerSpec:

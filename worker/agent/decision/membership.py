@@ -157,23 +157,26 @@ def _on_evicted(
 
 
 def _scale_to_target(state: AgentState, target: int, spares: int, now: float) -> AgentDecision:
-    """Add or stop workers. A worker and its successor count as one."""
-    # The old worker represents the pair, because it still trains while its successor joins.
+    """Add or stop workers. A worker and its chain of successors count as one."""
+    # The oldest worker represents the chain, because it still trains while its successors join.
     predecessors = {
         record.successor: record
         for record in state.wanted_records
         if record.successor is not None and record.phase == "alive"
     }
-    kept = [
-        predecessors.get(record.worker, record)
-        for record in state.wanted_records
-        if record.successor is None
-    ]
+    chains: dict[str, list[WorkerRecord]] = {}
+    for record in state.wanted_records:
+        if record.successor is None:
+            chain = [record]
+            while predecessor := predecessors.get(chain[0].worker):
+                chain.insert(0, predecessor)
+            chains[chain[0].worker] = chain
+    kept = [chain[0] for chain in chains.values()]
+
     decision = AgentDecision(state)
-    for record in _select_for_removal(kept, len(kept) - target, spares):
-        decision = decision.chain(_remove_worker, record, now)
-        if record.successor is not None and (successor := state.record(record.successor)):
-            decision = decision.chain(_remove_worker, successor, now)
+    for oldest in _select_for_removal(kept, len(kept) - target, spares):
+        for record in chains[oldest.worker]:
+            decision = decision.chain(_remove_worker, record, now)
     for _ in range(target - len(kept)):
         state, _worker = add_worker(decision.state, now)
         decision = AgentDecision(state, decision.actions)

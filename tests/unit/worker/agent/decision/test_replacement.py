@@ -103,3 +103,11 @@ def test_scale_down_removes_worker_together_with_its_replacement() -> None:
     node.exit(2, 0)
     node.exit(0, 0)
     assert [record.worker for record in node.state.wanted_records] == ["w0-1"]
+
+
+def test_scale_down_removes_a_chain_of_replacements() -> None:
+    node = replaced(2)
+    node.receive(DrainRequested(target="w0-2", replace=True))
+    node.fork()
+    node.targets(w0=1)
+    assert [a.worker for a in node.all(RequestExit)] == ["w0-0", "w0-2", "w0-3"]
