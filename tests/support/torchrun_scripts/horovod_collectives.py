@@ -1,5 +1,6 @@
 """Checks the collectives on two ranks against the results that Horovod documents."""
 import copy
+import numpy as np
 import pytest
 import torch
 import reknit.horovod as hvd
@@ -49,5 +50,19 @@ with pytest.raises(UsageError, match="Adasum"):
     hvd.DistributedOptimizer(sgd, op=hvd.Adasum)
 with pytest.raises(UsageError, match="closure"):
     optimizer.step(lambda: 0.0)
+
+class Tagged(torch.nn.Linear):
+    tag = rank
+    def get_extra_state(self):
+        return self.tag
+    def set_extra_state(self, state):
+        self.tag = state
+
+model = Tagged(1, 1)
+sgd = torch.optim.SGD(model.parameters(), lr=np.float64(1 + rank))
+hvd.elastic.TorchState(model, sgd).sync()
+assert (model.tag, sgd.param_groups[0]["lr"]) == (0, 1)
+with pytest.raises(UsageError, match="in place"):
+    hvd.broadcast_parameters(model.state_dict(), 0)
 print("RESULT passed")
 hvd.shutdown()

@@ -196,6 +196,11 @@ def broadcast_parameters(params: Mapping[str, Any] | Iterable[Any], root_rank: i
     items: Iterable[Any] = sorted(params.items()) if isinstance(params, Mapping) else params
     for item in items:
         tensor = item[1] if isinstance(item, tuple) else item
+        if not isinstance(tensor, torch.Tensor):
+            raise UsageError(
+                f"broadcast_parameters() cannot update a {type(tensor).__name__} in place",
+                hint="pass only tensors, and use hvd.broadcast_object() for other values",
+            )
         broadcast_(tensor, root_rank)
 
 
@@ -203,14 +208,22 @@ def broadcast_optimizer_state(
     optimizer: torch.optim.Optimizer, root_rank: int, model: object = None
 ) -> None:
     """Broadcast the state and hyperparameters of an optimizer from ``root_rank`` to all ranks."""
+    state = broadcast_to_host(optimizer.state_dict() if rank() == root_rank else None, root_rank)
+    if rank() != root_rank:
+        optimizer.load_state_dict(state)
+
+
+def broadcast_to_host(obj: Any, root_rank: int) -> Any:
+    """Broadcast a picklable object, whose tensors the other ranks receive on the CPU."""
     stream = io.BytesIO()
     if rank() == root_rank:
-        torch.save(optimizer.state_dict(), stream)
+        torch.save(obj, stream)
     data = broadcast_object(stream.getvalue(), root_rank)
-    if rank() != root_rank:
-        # Without map_location, every rank would allocate memory on the GPU of the root rank.
-        state = torch.load(io.BytesIO(data), map_location="cpu", weights_only=True)
-        optimizer.load_state_dict(state)
+    if rank() == root_rank:
+        return obj
+    # Without map_location, every rank would allocate memory on the GPU of the root rank.
+    # `weights_only` would add no protection, because `broadcast_object` already uses pickle.
+    return torch.load(io.BytesIO(data), map_location="cpu", weights_only=False)
 
 
 class _Collective(torch.autograd.Function):

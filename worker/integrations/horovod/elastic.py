@@ -36,7 +36,12 @@ from reknit.worker.state.api import State
 from reknit.worker.state.declared.items import has_state_dict
 from reknit.worker.state.loops.resizability import GlobalPosition
 
-from .collectives import broadcast_object, broadcast_optimizer_state, broadcast_parameters
+from .collectives import (
+    broadcast_object,
+    broadcast_optimizer_state,
+    broadcast_parameters,
+    broadcast_to_host,
+)
 from .process_group import rank, size
 
 __all__ = ["ElasticSampler", "TorchState", "run"]
@@ -110,7 +115,7 @@ class TorchState:
         for name in self._names:
             item = getattr(self, name)
             if isinstance(item, torch.nn.Module):
-                broadcast_parameters(item.state_dict(), root_rank=0)
+                _broadcast_module(item)
             elif isinstance(item, torch.optim.Optimizer):
                 broadcast_optimizer_state(item, root_rank=0)
             elif has_state_dict(item):
@@ -189,6 +194,17 @@ class TorchState:
     def _copy(self, source: object, target: object) -> None:
         for name in self._names:
             setattr(target, name, getattr(source, name))
+
+
+def _broadcast_module(module: torch.nn.Module) -> None:
+    """Broadcast a module's tensors in place, and load its other state from rank 0."""
+    state = module.state_dict()
+    tensors = {key: value for key, value in state.items() if isinstance(value, torch.Tensor)}
+    broadcast_parameters(tensors, root_rank=0)
+    if extras := {key: value for key, value in state.items() if key not in tensors}:
+        state.update(broadcast_to_host(extras, root_rank=0))
+        if rank() != 0:
+            module.load_state_dict(state)
 
 
 def run(func: Callable[..., Any]) -> Callable[..., Any]:

@@ -6,36 +6,38 @@ import collections
 import dataclasses
 import operator
 import sys
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
+
+import torch
 
 from reknit._utils.errors import StateError
 from reknit.checkpoint.formats.non_tensor_codec import Encoder
+from reknit.worker.state.tensors.checksums import checksums
+
+_CONSTRUCTOR_HINT = "use a dict, or a dataclass that holds only tensors and plain values"
 
 
 def pack(batch: Any) -> tuple[Any, ...]:
-    """Convert each container to ``(module, class name, contents)``, and each leaf to ``(leaf,)``.
+    """Convert containers to ``(module, class name, contents, extras)``, and leaves to ``(leaf,)``.
 
     The containers are mappings, dataclasses, lists and tuples, including named tuples.
-    A ``defaultdict`` loses its factory, because code is not saved. A dataclass has its
-    attributes that are not fields as a fourth element, unless they cannot be saved.
+    A ``defaultdict`` loses its factory, because code is not saved. ``extras`` is the state of a
+    dataclass besides its fields. It is None for other containers, or if it cannot be saved.
     """
     kind = type(batch)
-    contents: dict[Any, Any] | list[Any]
-    if isinstance(batch, Mapping):
-        contents = {key: pack(value) for key, value in batch.items()}
-    elif dataclasses.is_dataclass(kind):
-        names = [field.name for field in dataclasses.fields(kind) if hasattr(batch, field.name)]
-        contents = {name: pack(getattr(batch, name)) for name in names}
-        attributes = getattr(batch, "__dict__", {})
-        extras = {name: value for name, value in attributes.items() if name not in names}
-        if not extras or _can_save(extras):
-            return kind.__module__, kind.__qualname__, contents, pack(extras)
-    elif isinstance(batch, list | tuple):
-        contents = [pack(value) for value in batch]
-    else:
+    if not _is_container(kind):
         return (batch,)
-    return kind.__module__, kind.__qualname__, contents
+
+    contents = _contents(batch)
+    extras = None
+    if dataclasses.is_dataclass(kind):
+        attributes = getattr(batch, "__dict__", {})
+        non_fields = {name: value for name, value in attributes.items() if name not in contents}
+        items = dict(batch) if isinstance(batch, dict) else {}
+        if _can_save((non_fields, items)):
+            extras = pack((non_fields, items))
+    return kind.__module__, kind.__qualname__, _map(pack, contents), extras
 
 
 def unpack(packed: tuple[Any, ...]) -> Any:
@@ -43,25 +45,35 @@ def unpack(packed: tuple[Any, ...]) -> Any:
 
     Raises:
         StateError: If the class of a container is not defined at the top level of an imported
-            module.
+            module, or if its constructor is needed but does not reproduce the contents.
     """
     if len(packed) == 1:
         return packed[0]
 
-    module, name, contents, *extras = packed
-    container = _find_container_class(module, name)
-    if isinstance(contents, dict):
-        values = {key: unpack(value) for key, value in contents.items()}
-        if extras:
-            return _build_without_init(container, values | unpack(extras[0]))
-        if dataclasses.is_dataclass(container):
-            return _build_with_init(container, values)
-        return _build_mapping(container, values)
+    module, name, packed_contents, extras = packed
+    kind = _find_container_class(module, name)
+    contents = _map(unpack, packed_contents)
+    if kind in (dict, list, tuple):
+        return kind(contents)
+    if extras is not None:
+        non_fields, items = unpack(extras)
+        return _build_without_init(kind, contents | non_fields, items)
+    if issubclass(kind, tuple) and hasattr(kind, "_fields"):
+        return tuple.__new__(kind, contents)  # A named tuple's `__new__` may convert its arguments.
+    return _build_and_verify(kind, contents)
 
-    elements = [unpack(value) for value in contents]
-    if hasattr(container, "_fields"):  # A named tuple, whose `__new__` may convert its arguments.
-        return tuple.__new__(container, elements)
-    return container(elements)
+
+def _contents(batch: Any) -> dict[Any, Any] | list[Any]:
+    if dataclasses.is_dataclass(batch):
+        names = [field.name for field in dataclasses.fields(batch)]
+        return {name: getattr(batch, name) for name in names if hasattr(batch, name)}
+    return dict(batch.items()) if isinstance(batch, Mapping) else list(batch)
+
+
+def _map(function: Callable[[Any], Any], contents: dict[Any, Any] | list[Any]) -> Any:
+    if isinstance(contents, dict):
+        return {key: function(value) for key, value in contents.items()}
+    return [function(value) for value in contents]
 
 
 def _can_save(value: Any) -> bool:
@@ -72,21 +84,49 @@ def _can_save(value: Any) -> bool:
     return True
 
 
-def _build_mapping(kind: type[Any], values: dict[Any, Any]) -> Any:
-    takes_factory = kind.__init__ is collections.defaultdict.__init__
-    return kind(None, values) if takes_factory else kind(values)
+def _fingerprint(contents: Any) -> str:
+    def hash_tensor(tensor: torch.Tensor, _path: str) -> int:
+        return hash((tensor.shape, tensor.dtype, *checksums([tensor])))
+
+    return repr(Encoder(hash_tensor).encode(pack(contents), "batch"))
 
 
-def _build_without_init(kind: type[Any], attributes: dict[str, Any]) -> Any:
+def _build_without_init(kind: type[Any], attributes: dict[str, Any], items: dict[Any, Any]) -> Any:
     """Skip the constructor, because ``__post_init__`` has already transformed these values."""
-    batch = object.__new__(kind)
+    bases = (collections.OrderedDict, dict, object)
+    base: Any = next(base for base in bases if issubclass(kind, base))
+    batch = base.__new__(kind)
     for name, value in attributes.items():
         object.__setattr__(batch, name, value)  # The class may be frozen.
+    for key, value in items.items():
+        base.__setitem__(batch, key, value)
     return batch
 
 
-def _build_with_init(kind: type[Any], values: dict[str, Any]) -> Any:
+def _build_and_verify(kind: type[Any], contents: Any) -> Any:
+    """Call the constructor, and check that it has not transformed the contents a second time."""
+    failure = f"a batch of type {kind.__module__}.{kind.__qualname__} cannot be restored"
+    expected = _fingerprint(contents)
+    try:
+        batch = _build_with_init(kind, contents)
+    except Exception as error:
+        raise StateError(
+            f"{failure}: its constructor raised {error!r}", hint=_CONSTRUCTOR_HINT
+        ) from error
+    if _fingerprint(_contents(batch)) != expected:
+        raise StateError(
+            f"{failure}: its constructor changes the saved values", hint=_CONSTRUCTOR_HINT
+        )
+    return batch
+
+
+def _build_with_init(kind: type[Any], values: Any) -> Any:
     """Call the constructor, which must recreate the attributes that were not saved."""
+    if kind.__init__ is collections.defaultdict.__init__:
+        return kind(None, values)
+    if not dataclasses.is_dataclass(kind):
+        return kind(values)
+
     assigned_later = {field.name for field in dataclasses.fields(kind) if not field.init}
     batch = kind(**{name: value for name, value in values.items() if name not in assigned_later})
     for name in assigned_later & values.keys():

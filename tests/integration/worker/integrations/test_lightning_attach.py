@@ -155,7 +155,7 @@ def test_packed_batch_keeps_the_types_of_its_containers() -> None:
 
 def test_unpack_calls_only_the_constructors_of_containers() -> None:
     with pytest.raises(StateError):
-        batches.unpack(("builtins", "print", []))
+        batches.unpack(("builtins", "print", [], None))
 
 
 @pytest.mark.parametrize(

@@ -3,6 +3,10 @@
 import collections
 import dataclasses
 
+import pytest
+import torch
+
+from reknit._utils.errors import StateError
 from reknit.worker.integrations.lightning import batches
 
 
@@ -49,3 +53,41 @@ def test_subclasses_of_containers_are_restored() -> None:
     for batch in (Shifted(1), Counts(int, a=1)):
         restored = batches.unpack(batches.pack(batch))
         assert (type(restored), restored) == (type(batch), batch)
+
+
+@dataclasses.dataclass
+class Output(collections.OrderedDict[str, int]):
+    value: int
+
+    def __post_init__(self) -> None:
+        self.value *= 2
+        self["key"] = self.value
+
+
+class DoubledWithFunction(WithFunction):
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        self.value *= 2
+
+
+class Keywords(dict[str, int]):
+    def __init__(self, *, value: int) -> None:
+        super().__init__(value=value)
+
+
+def test_mapping_dataclass_keeps_its_fields_and_items() -> None:
+    restored = batches.unpack(batches.pack(Output(3)))
+    assert (restored.value, dict(restored)) == (6, {"key": 6})
+
+
+def test_batch_that_cannot_be_reproduced_is_rejected() -> None:
+    class Local(list[int]):
+        pass
+
+    for cause, batch in {
+        "changes the saved values": DoubledWithFunction(torch.ones(2)),
+        "raised TypeError": Keywords(value=1),
+        "<locals>": Local(),
+    }.items():
+        with pytest.raises(StateError, match=cause):
+            batches.unpack(batches.pack(batch))
