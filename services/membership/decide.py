@@ -27,7 +27,8 @@ from reknit.events import Event, JobFinished, NodeHeartbeat, ServerHeartbeat, Wo
 from . import runs, tracing
 from .event_handlers import apply_event
 from .local_state import LivenessEvidence, LocalObservations
-from .observations import apply_heartbeats, has_new_report, note_event, record_disconnect
+from .observation_updates import apply_heartbeats, note_event, record_disconnect
+from .observations import has_new_report
 from .probes import probe_workers
 from .publications import finished_event, publish, world_event
 from .restart import decide as restart_mode

@@ -1,6 +1,6 @@
 """What one instance of the membership service has observed outside the event log.
 
-`observations` updates these records. They are collected again after a restart of the service.
+`observation_updates` maintains these records. They are collected again after a service restart.
 All times are local monotonic seconds, unless stated otherwise. A field named `*_since` is a timer:
 it holds the time at which its condition became true, or ``None`` while the condition is false.
 """
@@ -11,15 +11,10 @@ import dataclasses
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from reknit.events import (
-    Stall,
-    WorkerHeartbeat,
-)
+from reknit.events import Stall, WorkerHeartbeat
 from reknit.events.heartbeats import INTERVAL
 
-from .participants import (
-    WorkerIncarnation,
-)
+from .participants import WorkerIncarnation
 from .phi_accrual import Window
 
 

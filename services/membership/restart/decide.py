@@ -35,12 +35,13 @@ from reknit.services.membership.state_updates import put, update_liveness, updat
 from reknit.services.membership.targets import propose_targets
 
 from . import growth_deferral, missing_nodes, node_selection, reconfiguration, remediation
-from .reconfiguration import available_nodes
+from .availability import available_nodes
+from .node_sets import unresponsive_nodes
 
 
 def on_tick(state: MembershipState, now: float) -> Decision[MembershipState]:
     """Return the next decision for an open run."""
-    unresponsive = missing_nodes.unresponsive_nodes(state.log_state, state.local, now)
+    unresponsive = unresponsive_nodes(state.log_state, state.local, now)
     state, probes = probe_agents(state, unresponsive, now)
     state = _update_timers(state, unresponsive, now)
     return replace(_decide(state, now), actions=probes)

@@ -8,19 +8,7 @@ of four nodes stops sending heartbeats while the ranks are running:
 * With ``--nnodes 2:4``, if the node holds the only copy of a *snapshot part* (one rank's share of
   the training state in memory), the job waits for ``join_timeout`` before it uses an older state.
 
-A node can be in several of these sets:
-
-    present       It has joined, and has neither left nor been declared lost.
-    joined        Present, and its agent is not known to have exited.
-    staying       Present, and not being drained.
-    gone          Its agent has disconnected, or its heartbeats have timed out.
-    live          Staying and not gone, without a failed health check or a target of zero ranks.
-    lost          The service has stopped waiting for it. `Attempt.lost` records this for the ranks
-                  of one attempt, and `Node.lost` for the node itself.
-    unresponsive  Lost, gone or late with its heartbeats, but its agent may still be running.
-    usable        Live, joined and not unresponsive. Only these nodes count toward ``--nnodes``.
-
-All functions are pure. See docs/design/disturbances.md.
+`node_sets` defines live, usable and lost nodes. See docs/design/disturbances.md.
 """
 
 from __future__ import annotations
@@ -33,84 +21,19 @@ from reknit.events.job import JOIN_TIMEOUT
 from reknit.job.run import sizes
 from reknit.services.membership.attempts import Attempt
 from reknit.services.membership.evidence import make_evidence
-from reknit.services.membership.local_state import LocalObservations, node_key
+from reknit.services.membership.local_state import LocalObservations
 from reknit.services.membership.observations import has_elapsed, is_cut_off, node_is_gone
 from reknit.services.membership.state import LogState
 from reknit.services.membership.topology import natural_sort_key
 
 from . import node_selection
+from .node_sets import SUSPECT_AFTER, joined_nodes, last_heartbeat_at, live_nodes, usable_nodes
+from .snapshot_locations import unresponsive_holders
 
-# Seconds without heartbeats after which a node is unresponsive. If the ranks are being stopped
-# anyway, it is also declared lost that early, because a mistake then costs no additional restart.
-SUSPECT_AFTER = 2.0
-# Seconds for which a restart waits for a healthy node that ran ranks before to prepare its new
-# processes. This exceeds the time for which an agent waits for the killed children of its ranks to
-# release their devices.
-RETURN_TIMEOUT = 150.0
 # The time that a node has to reconnect after all heartbeats were interrupted.
 _RECONNECT_SECONDS = 10.0
 
 _MAX_NAMES = 8
-
-
-def live_nodes(log_state: LogState, local: LocalObservations, now: float) -> set[str]:
-    """Return the nodes that respond and may run ranks."""
-    healthy = log_state.staying_nodes.keys() - log_state.attempts.unhealthy
-    wanted = {name for name in healthy if log_state.targets.get(name) != 0}
-    return {name for name in wanted if not node_is_gone(local, name, now)}
-
-
-def unresponsive_nodes(log_state: LogState, local: LocalObservations, now: float) -> set[str]:
-    """Return the nodes that send no heartbeats, but whose agents are not known to have exited."""
-    unresponsive = {name for name, node in log_state.nodes.items() if node.lost}
-    for name in log_state.present_nodes:
-        if node_is_gone(local, name, now) or _lags_behind(local, name):
-            unresponsive.add(name)
-    return unresponsive - log_state.attempts.dead_agents
-
-
-def _lags_behind(local: LocalObservations, node: str) -> bool:
-    """Return whether a node's latest heartbeat is `SUSPECT_AFTER` older than the job's latest.
-
-    When this service resumes after a suspension, all heartbeat timeouts restart, and `node_is_gone`
-    temporarily reports a dead node as alive. The times of receipt are not reset, so this comparison
-    still finds the node.
-    """
-    received_at = _last_heartbeat_at(local, node)
-    latest = local.liveness.last_heartbeat
-    if received_at is None or latest is None:
-        return False
-    return latest - received_at > SUSPECT_AFTER
-
-
-def _last_heartbeat_at(local: LocalObservations, node: str) -> float | None:
-    window = local.liveness.heartbeat_windows.get(node_key(node))
-    if window is None or not window.intervals:
-        return None
-    return window.last_received
-
-
-def usable_nodes(log_state: LogState, local: LocalObservations, now: float) -> set[str]:
-    """Return the nodes that count toward the minimum of ``--nnodes``."""
-    usable = live_nodes(log_state, local, now) - unresponsive_nodes(log_state, local, now)
-    # An agent can send heartbeats although it never starts a process, for example if an import
-    # hangs.
-    if local.restart.idle_since is not None and now - local.restart.idle_since > RETURN_TIMEOUT:
-        usable.intersection_update(log_state.attempts.ready)
-    return usable - log_state.attempts.dead_agents
-
-
-def _unresponsive_holders(log_state: LogState, local: LocalObservations, now: float) -> set[str]:
-    """Return the unresponsive nodes that hold a snapshot part which no responsive node has."""
-    unresponsive = unresponsive_nodes(log_state, local, now)
-    if not unresponsive:
-        return set()
-    responsive = _joined_nodes(log_state) - unresponsive
-    return snapshot_holders(log_state, local, responsive) & unresponsive
-
-
-def _joined_nodes(log_state: LogState) -> set[str]:
-    return log_state.present_nodes.keys() - log_state.attempts.dead_agents
 
 
 def delays_final_save(log_state: LogState, local: LocalObservations, now: float) -> bool:
@@ -119,62 +42,7 @@ def delays_final_save(log_state: LogState, local: LocalObservations, now: float)
         return False
     if now - local.missing_since >= log_state.settings.unresponsive_timeout:
         return False
-    return bool(_unresponsive_holders(log_state, local, now))
-
-
-def snapshot_holders(
-    log_state: LogState, local: LocalObservations, sources: Collection[str]
-) -> set[str]:
-    """Return the latest attempt's nodes that hold a snapshot part which all of `sources` lack.
-
-    For example, if node a holds the parts of ranks 0 and 1, b those of 1 and 2, and c those of 2
-    and 0, the result is {b, c} for the sources {a}, and empty for the sources {a, b}.
-    """
-    attempt = log_state.attempts.latest
-    known_parts = {part for parts in local.restart.snapshot_parts.values() for part in parts}
-    if attempt is None or not known_parts:
-        return set()
-
-    latest_generation = max(generation for generation, _ in known_parts)
-    needed = {
-        (generation, rank) for generation, rank in known_parts if generation == latest_generation
-    }
-    if latest_generation == attempt.generation:
-        # Each rank of this attempt has a part, even if no heartbeat has listed that part.
-        needed = {(latest_generation, rank) for rank in range(len(attempt.members))}
-    for node in sources:
-        needed.difference_update(local.restart.snapshot_parts.get(node, ()))
-
-    if not needed:
-        return set()
-
-    # A service that has restarted during the outage does not know what the absent nodes hold.
-    unknown = attempt.nodes - local.restart.snapshot_parts.keys()
-    holders = {
-        node for node, parts in local.restart.snapshot_parts.items() if needed.intersection(parts)
-    }
-    return unknown | (holders & attempt.nodes)
-
-
-def snapshot_spares(
-    log_state: LogState, local: LocalObservations, selected: Collection[str], now: float
-) -> tuple[tuple[str, str], ...]:
-    """Return the name and address of each unselected node that may hold parts of a snapshot."""
-    attempt = log_state.attempts.latest
-    if attempt is None:
-        return ()
-
-    # The latest heartbeat of a node that has just run ranks may precede their first snapshot.
-    holders = attempt.nodes | {
-        node for node, parts in local.restart.snapshot_parts.items() if parts
-    }
-    holders &= log_state.staying_nodes.keys() & _joined_nodes(log_state)
-    spares = holders.difference(selected, unresponsive_nodes(log_state, local, now))
-    return tuple(
-        (node, address)
-        for node in sorted(spares)
-        if (address := local.restart.snapshot_addresses.get(node))
-    )
+    return bool(unresponsive_holders(log_state, local, now))
 
 
 def awaits_heartbeats(log_state: LogState, local: LocalObservations, now: float) -> bool:
@@ -188,7 +56,7 @@ def awaits_heartbeats(log_state: LogState, local: LocalObservations, now: float)
 
 def describe_shortage(log_state: LogState, local: LocalObservations, now: float) -> str | None:
     """Describe the nodes that a restart from the latest state lacks, or return ``None``."""
-    joined = _joined_nodes(log_state)
+    joined = joined_nodes(log_state)
     if all(log_state.nodes[name].draining for name in joined):
         return None  # The run is interrupted, and occupies no node.
 
@@ -214,7 +82,7 @@ def describe_shortage(log_state: LogState, local: LocalObservations, now: float)
         cause = node_selection.reason_against(log_state, counts, limits)
         return f"a usable number of nodes ({len(usable)} present: {_names(usable)}; {cause})"
 
-    if holders := _unresponsive_holders(log_state, local, now):
+    if holders := unresponsive_holders(log_state, local, now):
         return f"the unresponsive nodes that hold the latest snapshot ({_names(holders)})"
     return None
 
@@ -279,7 +147,7 @@ def _has_missed_timeout(local: LocalObservations, node: str, now: float, timeout
     every 200 s. That timer would never expire. From 300 s on, `_RECONNECT_SECONDS` of silence
     therefore suffice.
     """
-    received_at = _last_heartbeat_at(local, node)
+    received_at = last_heartbeat_at(local, node)
     if has_elapsed(received_at, timeout, now):
         timeout = min(timeout, _RECONNECT_SECONDS)
     return node_is_gone(local, node, now, at_least=timeout)

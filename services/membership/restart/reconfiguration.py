@@ -12,101 +12,38 @@ A run in restart mode is a sequence of attempts. Each attempt passes through the
 5. The run finishes, or continues at step 1. The agents save the latest snapshot of ``reknit.State``
    before they exit.
 
-`missing_nodes` defines live, usable and lost nodes.
+`node_sets` defines live, usable and lost nodes.
 
 See docs/design/restart-mode.md.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from typing import Literal
+from collections.abc import Sequence
 
-import msgspec
-
-from reknit._utils.formatting import format_count, format_names
-from reknit.events import (
-    Evidence,
-    GrowthDeferred,
-    JobFinished,
-    Layout,
-    Member,
-    NodeReady,
-    ResizePlanned,
-    SizeLimited,
-    WorkerFailed,
-    WorldChanged,
-)
-from reknit.job.run import sizes
+from reknit.events import Evidence, JobFinished, WorkerFailed, WorldChanged
 from reknit.job.run.hangs import find_hang
 from reknit.services.membership import quarantine
 from reknit.services.membership.attempts import Attempt, AttemptPhase
 from reknit.services.membership.local_state import LocalObservations
-from reknit.services.membership.observations import is_recent, node_is_gone, quarantined_nodes
+from reknit.services.membership.observations import is_recent
 from reknit.services.membership.participants import key_of
 from reknit.services.membership.runs import describe_join_timeout
 from reknit.services.membership.state import LogState, MembershipState
 
-from . import (
-    growth,
-    growth_deferral,
-    health,
-    missing_nodes,
-    node_selection,
-    resize_plan,
-    rollbacks,
-    size_announcements,
-    world_sizes,
-)
-from .missing_nodes import live_nodes
+from . import missing_nodes, node_selection, rollbacks, world_sizes
+from .availability import available_nodes
+from .node_sets import live_nodes, usable_nodes
+from .resizing import ResizeProposal, propose_resize
 from .root_cause import hang_failure, root_cause
+from .snapshot_locations import snapshot_spares
 from .start_delay import awaits_more_nodes
+from .world_events import paused_world, running_world
 
 # Seconds without enough ready nodes before the service publishes what it is waiting for.
 _ANNOUNCE_AFTER = 1.0
 
-_MAX_NAMES = 8
-# The layout if no resize is planned.
-_NO_LAYOUT: Layout = ()
-
-Proposal = WorldChanged | WorkerFailed | JobFinished | SizeLimited | ResizePlanned | GrowthDeferred
-
-
-def available_nodes(
-    log_state: LogState, local: LocalObservations, now: float
-) -> dict[str, NodeReady]:
-    """Return the nodes that are ready to start ranks, in order of arrival."""
-    excluded = health.being_checked(log_state.attempts) | _avoided_nodes(log_state, local, now)
-    available = {}
-    for name, report in log_state.attempts.ready.items():
-        node = log_state.nodes.get(name)
-        if node is None or node.draining:
-            continue
-        if name not in excluded and not node_is_gone(local, name, now):
-            available[name] = report
-    return available
-
-
-def _avoided_nodes(log_state: LogState, local: LocalObservations, now: float) -> set[str]:
-    """Return the unreliable nodes that the next attempt should omit.
-
-    These are the quarantined nodes and the *withheld* nodes, which arrived recently while nodes
-    kept joining and leaving (see `growth`). Training on unreliable nodes is better than waiting. If
-    the job needs more nodes, it first uses the withheld nodes, and then the quarantined nodes too.
-    """
-    broker_time = local.broker_time(now)
-    quarantined = set(quarantined_nodes(log_state, local, now))
-    healthy = live_nodes(log_state, local, now) - quarantined
-    if not world_sizes.has_alternative(log_state, healthy, broker_time):
-        return set()
-
-    if withheld := growth.withheld_nodes(log_state):
-        established = healthy - withheld
-        holders = missing_nodes.snapshot_holders(log_state, local, established)
-        can_restore = withheld.isdisjoint(holders)  # No withheld node has a needed snapshot part.
-        if can_restore and world_sizes.has_alternative(log_state, established, broker_time):
-            return quarantined | withheld
-    return quarantined
+Proposal = WorldChanged | WorkerFailed | JobFinished | ResizeProposal
 
 
 def propose(state: MembershipState, now: float) -> Proposal | None:
@@ -119,7 +56,7 @@ def propose(state: MembershipState, now: float) -> Proposal | None:
 
     match attempt.phase:
         case AttemptPhase.ACTIVE:
-            return _hang_or_growth(state, attempt, now)
+            return _hang_or_resize(state, attempt, now)
         case AttemptPhase.MUST_STOP:
             return _stop_ranks(state, attempt)
         case _:
@@ -201,7 +138,7 @@ def _stop_unsupervised_ranks(
     busy.difference_update(state.log_state.attempts.ready)
     if busy.isdisjoint(live_nodes(state.log_state, state.local, now)):
         return None
-    return _world(state, "paused", attempt.planned_stop_reason, planned=True)
+    return paused_world(state, attempt.planned_stop_reason, planned=True)
 
 
 def _declare_lost_nodes(
@@ -214,16 +151,16 @@ def _declare_lost_nodes(
     if missing_nodes.has_timed_out(state.log_state, state.local, now):
         return _time_out(state, now, lost)
     reason = f"node {lost[0].about} was lost: {lost[0].detail}"
-    return _world(state, "paused", reason, evidence=lost)
+    return paused_world(state, reason, evidence=lost)
 
 
 def _stop_ranks(state: MembershipState, attempt: Attempt) -> WorldChanged:
     if attempt.planned_stop_reason:
-        return _world(state, "paused", attempt.planned_stop_reason, planned=True)
-    return _world(state, "paused", "a rank failed, so all ranks are being stopped")
+        return paused_world(state, attempt.planned_stop_reason, planned=True)
+    return paused_world(state, "a rank failed, so all ranks are being stopped")
 
 
-def _hang_or_growth(state: MembershipState, attempt: Attempt, now: float) -> Proposal | None:
+def _hang_or_resize(state: MembershipState, attempt: Attempt, now: float) -> Proposal | None:
     """Check an attempt that has no reason to stop for a hang, and then for a resize."""
     if state.log_state.stop_request is not None:
         return None
@@ -233,7 +170,7 @@ def _hang_or_growth(state: MembershipState, attempt: Attempt, now: float) -> Pro
         return failure
     if attempt.exits:
         return None  # Once a rank has finished, a restart would repeat the end of the script.
-    return _resize(state, attempt, now)
+    return propose_resize(state, attempt, now)
 
 
 def _detect_hang(state: MembershipState, attempt: Attempt, now: float) -> WorkerFailed | None:
@@ -257,81 +194,11 @@ def _detect_hang(state: MembershipState, attempt: Attempt, now: float) -> Worker
     return hang_failure(attempt, hang)
 
 
-def _resize(state: MembershipState, attempt: Attempt, now: float) -> Proposal | None:
-    """Return the next event of a planned resize, or an event that explains why there is none.
-
-    A resize has one of two causes. Either waiting nodes allow a larger world size, or running nodes
-    have requested to leave or to change their number of ranks (`attempt.plan.requests`). A *layout*
-    lists the nodes of the next attempt in rank order, each with its number of ranks.
-    """
-    log_state = state.log_state
-    broker_time = state.local.broker_time(now)
-    running = attempt.nodes
-    available = available_nodes(log_state, state.local, now)
-    waiting = [report for node, report in available.items() if node not in running]
-    rank_counts = resize_plan.candidates(attempt, waiting, live_nodes(log_state, state.local, now))
-    limits = sizes.in_effect(log_state.attempts.size_limits, broker_time)
-
-    deferred = growth_deferral.deferral(
-        log_state, attempt, [report.node for report in waiting], broker_time
-    )
-    may_grow = deferred is None
-    if limited := size_announcements.announce_limit(
-        log_state, attempt, rank_counts, limits, may_grow=may_grow
-    ):
-        return limited
-
-    selected = node_selection.select(log_state, rank_counts, limits)
-    if sum(selected.values()) <= len(attempt.members):
-        # The job cannot grow. Continue a requested resize, or else withdraw any announced layout,
-        # for example because the joining node has left again.
-        layout = _layout_of(attempt, selected) if attempt.plan.requests else _NO_LAYOUT
-        return _advance_resize(state, attempt, layout, joining=())
-    if deferred is not None:
-        return None if deferred == log_state.growth.announced else deferred
-    joining = [report for report in waiting if report.node in selected]
-    return _advance_resize(state, attempt, _layout_of(attempt, selected), joining)
-
-
-def _layout_of(attempt: Attempt, selected: Mapping[str, int]) -> Layout:
-    ordered = node_selection.keep_positions(selected, attempt.members)
-    return tuple((node, selected[node]) for node in ordered)
-
-
-def _advance_resize(
-    state: MembershipState, attempt: Attempt, layout: Layout, joining: Sequence[NodeReady]
-) -> Proposal | None:
-    """Announce the next layout, and stop the ranks for joining nodes once it is prepared.
-
-    1. If a plan is in progress, or a joining node's processes depend on their ranks, the service
-       announces `layout`, and waits until its nodes have prepared (see `resize_plan`).
-    2. It announces that the plan is ready.
-    3. The ranks are stopped by the nodes that have requested the resize, or else by the service.
-
-    `_NO_LAYOUT` withdraws an announced layout, and lets any requesting nodes proceed unprepared.
-    """
-    plan = attempt.plan
-    if plan.is_active or any(report.depends_on_rank for report in joining):
-        if announcement := resize_plan.propose(attempt, layout, state.log_state.run):
-            return announcement
-        if not plan.ready:
-            return None
-
-    # The nodes that have requested the resize stop the ranks themselves.
-    if plan.requests or not joining:
-        return None
-    noun = "node" if len(joining) == 1 else "nodes"
-    names = format_names(sorted(report.node for report in joining), _MAX_NAMES)
-    return _world(state, "paused", f"{noun} {names} joined", planned=True)
-
-
 def _time_out(state: MembershipState, now: float, lost: Sequence[Evidence] = ()) -> WorldChanged:
     """Return the event with which the run stops waiting for nodes."""
     awaited = missing_nodes.describe_shortage(state.log_state, state.local, now)
     reason = describe_join_timeout(state.log_state.settings.join_timeout, awaited)
-    return msgspec.structs.replace(
-        _world(state, "paused", reason, evidence=lost), missing_nodes=True
-    )
+    return paused_world(state, reason, evidence=lost, missing_nodes=True)
 
 
 def _wait_or_start(state: MembershipState, now: float) -> WorldChanged | None:
@@ -350,7 +217,7 @@ def _wait_or_start(state: MembershipState, now: float) -> WorldChanged | None:
         return _start(state, now)
     if previous.has_failed_size:
         # The failure was attributed to the world size, so a different size needs no pause.
-        usable = missing_nodes.usable_nodes(log_state, local, now)
+        usable = usable_nodes(log_state, local, now)
         if world_sizes.has_alternative(log_state, usable, local.broker_time(now)):
             return _start(state, now)
     return _start_after_pause(state, previous, now)
@@ -366,9 +233,7 @@ def _start_after_pause(
             "the script failed again without progress, so the ranks restart in "
             f"{previous.retry_pause:.0f} s"
         )
-        return msgspec.structs.replace(
-            _world(state, "paused", reason), retry_at=broker_time + previous.retry_pause
-        )
+        return paused_world(state, reason, retry_at=broker_time + previous.retry_pause)
     # A longer remainder means that the broker's clock was set back.
     if 0 < previous.retry_at - broker_time <= previous.retry_pause + quarantine.CLOCK_TOLERANCE:
         return None
@@ -381,28 +246,14 @@ def _start(state: MembershipState, now: float) -> WorldChanged | None:
     local = state.local
     previous = log_state.attempts.latest
     ready = available_nodes(log_state, local, now)
-    responsive = missing_nodes.usable_nodes(log_state, local, now)
+    responsive = usable_nodes(log_state, local, now)
     selected = world_sizes.select_next(log_state, ready, responsive, local.broker_time(now))
     if not selected or awaits_more_nodes(state, set(ready), set(selected), now):
         return None
 
     previous_members = () if previous is None else previous.members
     nodes = node_selection.in_rank_order([ready[node] for node in selected], previous_members)
-    members = tuple(member for report in nodes for member in report.members)
-    size = f"{format_count(len(members), 'rank')} on {format_count(len(nodes), 'node')}"
-    if previous is None:
-        return _world(state, "running", f"started {size}", members)
-
-    cause = previous.failure.error if previous.failure is not None else previous.planned_stop_reason
-    world = _world(
-        state,
-        "running",
-        f"restarted {size}, because {cause}",
-        members,
-        planned=previous.failure is None,
-    )
-    spares = missing_nodes.snapshot_spares(log_state, local, selected, now)
-    return msgspec.structs.replace(world, snapshot_spares=spares)
+    return running_world(state, nodes, snapshot_spares(log_state, local, selected, now))
 
 
 def _announce_waiting(state: MembershipState, now: float) -> WorldChanged | None:
@@ -411,49 +262,4 @@ def _announce_waiting(state: MembershipState, now: float) -> WorldChanged | None
         return None
     if is_recent(state.local.world_at, _ANNOUNCE_AFTER, now):
         return None
-    return _world(state, "paused", "nodes are missing", awaiting=awaiting)
-
-
-def _world(
-    state: MembershipState,
-    status: Literal["running", "paused"],
-    reason: str,
-    members: tuple[Member, ...] = (),
-    *,
-    planned: bool = False,
-    evidence: Sequence[Evidence] = (),
-    awaiting: str = "",
-) -> WorldChanged:
-    """Build the next membership change. Only one that starts ranks has `members`.
-
-    The event repeats the run's totals, so that a reader does not need the earlier attempts.
-    """
-    log_state = state.log_state
-    previous = log_state.attempts.latest
-    before: set[str] = set()
-    suspects: tuple[Member, ...] = ()
-    if previous is not None and members:
-        before = {member.worker for member in previous.members}
-        suspects = previous.suspects
-    spare_announcements = log_state.attempts.spare_announcements if members else ()
-
-    return WorldChanged(
-        generation=log_state.next_generation,
-        run=log_state.run,
-        mode="restart",
-        status=status,
-        members=members,
-        reason=reason,
-        evidence=tuple(evidence),
-        decided_by=state.proposer,
-        added=tuple(member.worker for member in members if member.worker not in before),
-        removed=tuple(member.worker for member in suspects),
-        awaiting=awaiting,
-        restarts=log_state.restarts,
-        spare_announcements=spare_announcements,
-        worked_seconds=log_state.attempts.worked_seconds,
-        restarts_without_progress=log_state.attempts.restarts_without_progress,
-        numerical_checks=log_state.attempts.rollbacks.checks,
-        size_limits=log_state.attempts.size_limits,
-        planned=planned,
-    )
+    return paused_world(state, "nodes are missing", awaiting=awaiting)

@@ -9,7 +9,7 @@ from reknit.services.membership.remediation import due_alerts, request_for
 from reknit.services.membership.state import LogState
 
 from . import growth, world_sizes
-from .reconfiguration import available_nodes
+from .availability import available_nodes
 
 
 def propose(

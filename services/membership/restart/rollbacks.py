@@ -23,7 +23,7 @@ from reknit.services.membership.observations import has_elapsed
 from reknit.services.membership.state import LogState
 
 from . import health
-from .missing_nodes import RETURN_TIMEOUT, live_nodes
+from .node_sets import RETURN_TIMEOUT, live_nodes
 
 # Limits the rollbacks to the same step. For example, a run returns from a NaN at step 105 to step
 # 100. The replay does not reproduce the fault, but a new one occurs at step 108, before a later

@@ -12,13 +12,9 @@ from reknit.services.membership.local_state import LocalObservations
 from reknit.services.membership.observations import quarantined_nodes
 from reknit.services.membership.state import LogState, MembershipState
 
-from . import (
-    growth,
-    health,
-    missing_nodes,
-    node_selection,
-)
-from .missing_nodes import RETURN_TIMEOUT, live_nodes
+from . import growth, health, node_selection
+from .node_sets import RETURN_TIMEOUT, live_nodes
+from .snapshot_locations import snapshot_holders
 
 
 def awaits_more_nodes(
@@ -61,7 +57,7 @@ def _returning_nodes(
     groups would alternate forever.
     """
     survivors = previous.nodes - previous.lost.keys() - growth.withheld_nodes(state.log_state)
-    holders = missing_nodes.snapshot_holders(state.log_state, state.local, selected)
+    holders = snapshot_holders(state.log_state, state.local, selected)
     return _unquarantined_nodes(state, now) & (survivors | holders)
 
 

@@ -32,7 +32,7 @@ from reknit.events import (
 from reknit.job.run.hangs import find_hang
 from reknit.job.run.memory import remember
 from reknit.services.membership.decide import decide
-from reknit.services.membership.restart.missing_nodes import RETURN_TIMEOUT
+from reknit.services.membership.restart.node_sets import RETURN_TIMEOUT
 from reknit.services.membership.restart.progress import PROGRESS_SECONDS
 from reknit.services.membership.restart.rollbacks import MAX_ROLLBACKS_WITHOUT_PROGRESS
 from reknit.services.membership.state import MembershipState

@@ -8,7 +8,7 @@ import itertools
 
 from reknit.events import AgentJoined, NodeHeartbeat
 from reknit.services.membership.local_state import LocalObservations
-from reknit.services.membership.observations import apply_heartbeats
+from reknit.services.membership.observation_updates import apply_heartbeats
 from reknit.services.membership.state import LogState
 from reknit.services.membership.topology import Topology
 from support.membership.fake_cluster import FakeCluster
