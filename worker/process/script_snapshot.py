@@ -135,7 +135,9 @@ def _current_source(file: str) -> bytes | None:
 @functools.cache
 def is_user_file(file: str) -> bool:
     """Return whether a file is outside the standard library and all installed packages."""
-    if "/site-packages/" in os.path.abspath(file):  # noqa: PTH100 - pathlib is slow for the many modules of torch.
+    absolute = os.path.abspath(file)  # noqa: PTH100 - pathlib is slow for the many modules of torch.
+    # Debian has several `dist-packages` directories, and `sysconfig` reports at most one of them.
+    if "/site-packages/" in absolute or "/dist-packages/" in absolute:
         return False
     path = Path(file).absolute()
     if any(path.is_relative_to(directory) for directory in _INSTALLED_DIRS):

@@ -25,7 +25,6 @@ import zlib
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from typing import Any, Literal
-from urllib.parse import urlsplit
 
 import nats.errors
 from nats.aio.client import Client, Server
@@ -549,6 +548,7 @@ class Subscriber:
         self._bounded = bounded
         self._subscription: Subscription | None = None
         self._client: Client | None = None
+        self._stopped = False
 
     async def activate(self, client: Client) -> None:
         """Activate this subscription on a nats-py client.
@@ -571,6 +571,8 @@ class Subscriber:
             pending_bytes_limit=max_bytes,
         )
         self._client = client
+        if self._stopped:  # The owner can call `stop` while a new client connects.
+            await self.stop()
 
     def is_served_by(self, subscription: Subscription) -> bool:
         """Return whether the given nats-py subscription delivers this object's messages."""
@@ -583,6 +585,7 @@ class Subscriber:
 
     async def stop(self) -> None:
         """Cancel the NATS subscription. Its callback receives no further messages."""
+        self._stopped = True
         self._on_stop(self)
         subscription = self._subscription
         self._subscription = None
@@ -607,10 +610,7 @@ def redact_url(url: str) -> str:
 
 
 def _without_credentials(url: str) -> str:
-    credentials, separator, _host = urlsplit(url).netloc.rpartition("@")
-    if not separator:
-        return url
-    return url.replace(f"{credentials}@", "")
+    return re.sub(r"^(\w+://)?.*@", r"\1", url)  # The scheme is optional.
 
 
 def connection_id(server: str, number: int) -> int:

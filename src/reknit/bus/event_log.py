@@ -44,20 +44,18 @@ from .jetstream import (
     JetStreamError,
     StoredMessage,
     StreamUnavailable,
-    call,
     header_lines,
     parse_reply,
     parse_timestamp,
-    stream_info,
 )
 from .replay import PendingReads, is_restricted, replay
+from .stream_api import StreamApi
 from .stream_verifier import StreamState, StreamVerifier
 from .streams import EVENT_LOG, Stream
 
 MSG_ID = "Nats-Msg-Id"
 # Seconds for which the broker deduplicates IDs. Later retries search the log instead.
 DUPLICATE_WINDOW = 120.0
-_REPLY_TIMEOUT = 5.0
 # Seconds to wait for an acknowledgment. The wait doubles with each attempt.
 _FIRST_ACK_TIMEOUT = 1.0
 _MAX_ACK_TIMEOUT = 5.0
@@ -113,13 +111,9 @@ class EventLog:
         self._connection = connection
         self._duplicate_window = duplicate_window
         self._reads = PendingReads() if reads is None else reads
+        self._api = StreamApi(connection, self._reads)
         self._verifier = StreamVerifier(
-            connection,
-            stream,
-            replicas=replicas,
-            duplicate_window=duplicate_window,
-            call=self._call,
-            fetch_info=self._info,
+            connection, self._api, stream, replicas=replicas, duplicate_window=duplicate_window
         )
 
     @property
@@ -302,7 +296,7 @@ class EventLog:
         """Delete the messages of `subject` in incarnation `name`, up to a sequence number."""
         if through > 0:  # The broker would treat the bound 1 as no bound.
             request = {"filter": subject, "seq": through + 1}
-            await self._retry(deadline, lambda: self._call(f"STREAM.PURGE.{name}", request))
+            await self._retry(deadline, lambda: self._api.call(f"STREAM.PURGE.{name}", request))
 
     # Reading
 
@@ -369,7 +363,7 @@ class EventLog:
     async def _get_directly(self, query: dict[str, Any]) -> StoredMessage | None:
         try:
             async with self._reading():
-                message = (await self._call(f"STREAM.MSG.GET.{self.name}", query))["message"]
+                message = (await self._api.call(f"STREAM.MSG.GET.{self.name}", query))["message"]
         except JetStreamError as refused:
             if refused.code in NOT_FOUND:
                 return None
@@ -430,18 +424,6 @@ class EventLog:
                 raise
             self.mark_for_check()
             raise StreamUnavailable("the event log no longer exists") from refused
-
-    async def _info(self, name: str) -> dict[str, Any] | None:
-        try:
-            async with self._reads.track():
-                return await stream_info(self._connection, name, timeout=_REPLY_TIMEOUT)
-        except JetStreamError as refused:
-            if refused.code not in NOT_FOUND:
-                raise
-            return None
-
-    async def _call(self, operation: str, body: dict[str, Any] | None = None) -> dict[str, Any]:
-        return await call(self._connection, operation, body, timeout=_REPLY_TIMEOUT)
 
     async def _retry(self, deadline: float, attempt: Callable[[], Awaitable[T]]) -> T:
         """Retry an operation until it succeeds, is rejected permanently, or times out."""

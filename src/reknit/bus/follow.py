@@ -52,8 +52,11 @@ def subjects(job: str, areas: Sequence[str] | None) -> list[str]:
         return [f"{ROOT}.{job}.>"]
 
     filters = []
-    for selector in areas:
+    # The broker rejects filters that are repeated or that overlap.
+    for selector in dict.fromkeys(areas):
         area, _, name = selector.partition(".")
+        if name and area in areas:
+            continue
         if not name:
             name = ">"
         filters.append(f"{root_of(area)}.{job}.{area}.{name}")
@@ -111,6 +114,50 @@ class _DeliveryCursor:
         }
 
 
+class _LiveBuffer:
+    """The undelivered live messages, ordered by sequence number."""
+
+    def __init__(self) -> None:
+        # The second item breaks ties between duplicates, because messages are not comparable.
+        self._heap: list[tuple[int, int, StoredMessage]] = []
+
+    def __len__(self) -> int:
+        return len(self._heap)
+
+    @property
+    def oldest(self) -> StoredMessage:
+        _, _, stored = self._heap[0]
+        return stored
+
+    def add(self, stored: StoredMessage) -> None:
+        heapq.heappush(self._heap, (stored.seq, id(stored), stored))
+
+    def remove_oldest(self) -> None:
+        heapq.heappop(self._heap)
+
+    def clear(self) -> None:
+        self._heap.clear()
+
+
+class _ForeignMessages:
+    """Logs rate-limited warnings about live messages that did not come from the event log."""
+
+    def __init__(self) -> None:
+        self._count = 0
+        self._logged_at = 0.0
+
+    def report(self, subject: str) -> None:
+        self._count += 1
+        now = time.monotonic()
+        if self._count == 1 or now - self._logged_at >= _WARNING_INTERVAL:
+            self._logged_at = now
+            _log.warning(
+                "ignored a live message that did not come from the event log",
+                subject=subject,
+                so_far=self._count,
+            )
+
+
 class LogSubscription:
     """A subscription to the event log, created by `Bus.follow`.
 
@@ -156,16 +203,12 @@ class LogSubscription:
         # `restart` replaces the cursor when the broker has lost its event log and has a new one.
         self._cursor = _DeliveryCursor()
 
-        # A heap of undelivered live messages: (sequence number, tiebreaker, message).
-        self._live_buffer: list[tuple[int, int, StoredMessage]] = []
+        self._live_buffer = _LiveBuffer()
         self._drain_is_due = False
         self._is_replaying = True
         self._replay_requested = asyncio.Event()
         self._first_replay: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-
-        # These limit the warnings about live messages that did not come from the event log.
-        self._foreign_count = 0
-        self._foreign_logged_at = 0.0
+        self._foreign_messages = _ForeignMessages()
 
     @property
     def last(self) -> int:
@@ -225,7 +268,7 @@ class LogSubscription:
         """Buffer a live message, or request a replay after an overflow or a change of stream."""
         stored = live(message)
         if stored is None:
-            self._warn_foreign(message.subject)
+            self._foreign_messages.report(message.subject)
         elif stored.headers.get("Nats-Stream", self._event_log.name) != self._event_log.name:
             self._event_log.mark_for_check()
             self.request_replay()
@@ -238,7 +281,7 @@ class LogSubscription:
                 self._live_buffer.clear()
                 self.request_replay()
                 return
-            heapq.heappush(self._live_buffer, (stored.seq, id(stored), stored))
+            self._live_buffer.add(stored)
             self._schedule_drain()
 
     def _schedule_drain(self) -> None:
@@ -248,24 +291,13 @@ class LogSubscription:
             self._drain_is_due = True
             asyncio.get_running_loop().call_soon(self._drain)
 
-    def _warn_foreign(self, subject: str) -> None:
-        self._foreign_count += 1
-        now = time.monotonic()
-        if self._foreign_count == 1 or now - self._foreign_logged_at >= _WARNING_INTERVAL:
-            self._foreign_logged_at = now
-            _log.warning(
-                "ignored a live message that did not come from the event log",
-                subject=subject,
-                so_far=self._foreign_count,
-            )
-
     def _drain(self) -> None:
         """Deliver the buffered live messages in order, until a gap requires a replay."""
         self._drain_is_due = False
         while self._live_buffer and not self._is_replaying and not self._stopped:
-            _, _, stored = self._live_buffer[0]
+            stored = self._live_buffer.oldest
             if self._cursor.is_delivered(stored):
-                heapq.heappop(self._live_buffer)
+                self._live_buffer.remove_oldest()
             elif self._cursor.follows_gap(stored):
                 _log.info(
                     "missed an event; replaying the event log",
@@ -283,7 +315,7 @@ class LogSubscription:
                         seq=stored.seq,
                         after=self.last,
                     )
-                heapq.heappop(self._live_buffer)
+                self._live_buffer.remove_oldest()
                 self._deliver(stored)
 
         if self._is_replaying or self._connection.clustered:

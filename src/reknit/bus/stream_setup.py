@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 import itertools
 import secrets
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from reknit._utils import log
@@ -26,6 +26,7 @@ from .jetstream import (
     StreamUnavailable,
 )
 from .replay import is_restricted
+from .stream_api import StreamApi
 from .streams import Stream
 
 # Default replica count in a cluster, which tolerates the loss of one broker.
@@ -47,32 +48,29 @@ class StreamSetup:
 
     Args:
         connection: The connection to the broker.
+        api: Sends the requests to JetStream.
         stream: The definition of the stream.
         requested_replicas: The number of replicas, or None to select it automatically.
         duplicate_window: Seconds for which the broker deduplicates message IDs.
         known_name: Returns the name of the incarnation that the client has adopted, if any.
-        call: Sends a request to the JetStream API.
-        fetch_info: Returns the info of the named stream, or None if it does not exist.
     """
 
     def __init__(
         self,
         connection: Connection,
+        api: StreamApi,
         stream: Stream,
         *,
         requested_replicas: int | None,
         duplicate_window: float,
         known_name: Callable[[], str | None],
-        call: Callable[..., Awaitable[dict[str, Any]]],
-        fetch_info: Callable[[str], Awaitable[dict[str, Any] | None]],
     ) -> None:
         self._connection = connection
         self._stream = stream
         self._requested_replicas = requested_replicas
         self._duplicate_window = duplicate_window
         self._known_name = known_name
-        self._call = call
-        self._fetch_info = fetch_info
+        self._api = api
 
     @property
     def _replicas(self) -> int:
@@ -84,14 +82,14 @@ class StreamSetup:
         """Return the info of the current incarnation, or None if there is no stream."""
         known_name = self._known_name()
         if known_name is not None:
-            info = await self._fetch_info(known_name)
+            info = await self._api.fetch_info(known_name)
             if info is not None:
                 return info
 
-        reply = await self._call("STREAM.NAMES", {"subject": self._stream.lookup_subject})
+        reply = await self._api.call("STREAM.NAMES", {"subject": self._stream.lookup_subject})
         if not reply["streams"]:
             return None
-        return await self._fetch_info(min(reply["streams"]))
+        return await self._api.fetch_info(min(reply["streams"]))
 
     async def create(self) -> dict[str, Any]:
         """Create a new incarnation, and return its info, even if another client was faster."""
@@ -117,7 +115,7 @@ class StreamSetup:
 
         # From now on, the broker rejects any other name, because the subjects are in use.
         with contextlib.suppress(JetStreamError):
-            await self._call(f"STREAM.DELETE.{self._stream.proposal}")
+            await self._api.call(f"STREAM.DELETE.{self._stream.proposal}")
         if (info := await self.find()) is None:
             raise StreamUnavailable("another stream stores some subjects of the event log")
         return info
@@ -130,12 +128,12 @@ class StreamSetup:
         """
         name = f"{self._stream.prefix}-{secrets.token_hex(8)}"
         await self._create_stream({"name": self._stream.proposal, "description": name})
-        if (proposal := await self._fetch_info(self._stream.proposal)) is None:
+        if (proposal := await self._api.fetch_info(self._stream.proposal)) is None:
             raise StreamUnavailable("another client has just created the event log")
         # A proposal with the name of the lost log is a leftover from the creation of that log.
         if proposal["config"]["description"] == self._known_name():
             with contextlib.suppress(JetStreamError):
-                await self._call(f"STREAM.DELETE.{self._stream.proposal}")
+                await self._api.call(f"STREAM.DELETE.{self._stream.proposal}")
             raise StreamUnavailable("the proposed name of the event log was already used")
         return str(proposal["config"]["description"])
 
@@ -172,14 +170,14 @@ class StreamSetup:
         *preferred, last_resort = sizes
         for size in preferred:
             try:
-                await self._call(operation, config | size)
+                await self._api.call(operation, config | size)
             except JetStreamError as refused:
                 # A cluster without enough storage also reports missing peers.
                 if refused.code not in (NO_PEERS, NO_STORAGE):
                     raise
             else:
                 return
-        await self._call(operation, config | last_resort)
+        await self._api.call(operation, config | last_resort)
 
     def check_version(self, info: dict[str, Any]) -> None:
         """Raise `UsageError` if an incompatible version of reknit has created the stream."""
@@ -220,7 +218,7 @@ class StreamSetup:
             "num_replicas": self._replicas if lacks_replicas else replicas,
         }
         try:
-            return await self._call(f"STREAM.UPDATE.{config['name']}", config | changes)
+            return await self._api.call(f"STREAM.UPDATE.{config['name']}", config | changes)
         except JetStreamError as refused:
             if missing_subjects:
                 raise

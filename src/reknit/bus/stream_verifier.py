@@ -15,7 +15,7 @@ from __future__ import annotations
 import asyncio
 import enum
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
@@ -33,6 +33,7 @@ from .jetstream import (
     unsupported_broker_error,
 )
 from .replay import is_restricted
+from .stream_api import StreamApi
 from .stream_setup import StreamSetup
 from .streams import Stream
 
@@ -78,25 +79,22 @@ class StreamVerifier:
     def __init__(
         self,
         connection: Connection,
+        api: StreamApi,
         stream: Stream,
         *,
         replicas: int | None,
         duplicate_window: float,
-        call: Callable[..., Awaitable[dict[str, Any]]],
-        fetch_info: Callable[[str], Awaitable[dict[str, Any] | None]],
     ) -> None:
-        self._call = call
-        self._info = fetch_info
+        self._api = api
         self._connection = connection
         self._stream = stream
         self._setup = StreamSetup(
             connection,
+            api,
             stream,
             requested_replicas=replicas,
             duplicate_window=duplicate_window,
             known_name=lambda: self.name or None,
-            call=self._call,
-            fetch_info=self._info,
         )
         # The name of the stream, which is empty until the stream has been opened.
         self.name = ""
@@ -185,7 +183,7 @@ class StreamVerifier:
 
         for _ in range(_LEADER_SETTLE_CHECKS):
             await asyncio.sleep(1.0)
-            current_info = await self._info(self.name)
+            current_info = await self._api.fetch_info(self.name)
             if current_info is None:
                 raise StreamUnavailable("the event log no longer exists")
             if current_info["state"]["last_seq"] >= known_seq:
@@ -204,7 +202,7 @@ class StreamVerifier:
 
         seq, stored_at = self._witness
         try:
-            message = (await self._call(f"STREAM.MSG.GET.{self.name}", {"seq": seq}))["message"]
+            message = (await self._api.call(f"STREAM.MSG.GET.{self.name}", {"seq": seq}))["message"]
         except JetStreamError as refused:
             if refused.transient:
                 raise
@@ -226,7 +224,7 @@ class StreamVerifier:
             "the broker has lost acknowledged events; starting a new event log", stream=self.name
         )
         try:
-            await self._call(f"STREAM.DELETE.{self.name}")
+            await self._api.call(f"STREAM.DELETE.{self.name}")
         except JetStreamError as refused:
             raise StreamUnavailable(
                 f"failed to delete the stream {self.name}: {refused}"

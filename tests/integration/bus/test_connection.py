@@ -321,3 +321,16 @@ async def test_reconnects_do_not_leak_resources(broker: Broker) -> None:
                 )
             assert counts[-1][0] <= counts[4][0] + 4
             assert counts[-1][1] <= counts[4][1] + 6
+
+
+def test_url_without_a_scheme_is_redacted() -> None:
+    assert redact_url("nats://u:secret@h:1,u:secret@i:2") == "nats://h:1,i:2"
+
+
+async def test_activation_does_not_revive_a_stopped_subscriber(endpoint: Endpoint) -> None:
+    async with opened(endpoint) as connection:
+        before = set(connection._client._subs)
+        subscriber = await connection.subscribe(connection.new_inbox(), lambda _: None)
+        await subscriber.stop()
+        await subscriber.activate(connection._client)
+        assert set(connection._client._subs) == before

@@ -145,7 +145,7 @@ async def test_append_recreates_deleted_stream(endpoint: Endpoint) -> None:
     stream again.
     """
     async with Proxy(port_of(endpoint)) as proxy, event_logs(endpoint, proxy) as (direct, _):
-        await direct._call(f"STREAM.DELETE.{direct.name}")
+        await direct._api.call(f"STREAM.DELETE.{direct.name}")
         with pytest.raises(LogReplaced):
             await direct.append(WORLD, b"x", {MSG_ID: "a"}, deadline=soon())
         assert await direct.append(WORLD, b"x", {MSG_ID: "a"}, deadline=soon()) == 1
@@ -153,7 +153,7 @@ async def test_append_recreates_deleted_stream(endpoint: Endpoint) -> None:
 
 async def test_concurrent_stream_creation_yields_one_stream(endpoint: Endpoint) -> None:
     async with Proxy(port_of(endpoint)) as proxy, event_logs(endpoint, proxy) as (direct, other):
-        await direct._call(f"STREAM.DELETE.{direct.name}")
+        await direct._api.call(f"STREAM.DELETE.{direct.name}")
         await asyncio.gather(*((direct, other)[n % 2].ensure(soon()) for n in range(20)))
         assert direct.name == other.name
 
@@ -256,7 +256,7 @@ async def test_replay_deletes_its_consumer(endpoint: Endpoint) -> None:
         # deletion. The timeout is far below the 30 seconds after which the broker removes an idle
         # consumer itself.
         async with asyncio.timeout(5.0):
-            while (await direct._call(f"STREAM.INFO.{direct.name}"))["state"]["consumer_count"]:  # noqa: ASYNC110
+            while (await direct._api.call(f"STREAM.INFO.{direct.name}"))["state"]["consumer_count"]:  # noqa: ASYNC110
                 await asyncio.sleep(0.01)
 
 

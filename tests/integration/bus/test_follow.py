@@ -422,3 +422,8 @@ async def test_client_reconnects_after_a_long_outage(
         broker.start()
         await until(lambda: len(received) == 2, "the event")
         broker.stop()
+
+
+def test_overlapping_areas_result_in_one_filter() -> None:
+    areas = ["worker.failed", "worker", "worker"]
+    assert follow_module.subjects("j", areas) == ["reknit.j.worker.>"]

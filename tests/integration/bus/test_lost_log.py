@@ -61,7 +61,7 @@ async def test_broker_rejects_a_compare_and_set_that_expects_the_lost_log(broker
     """
     async with joined(broker.endpoint) as stale:
         seq = await stale.publish("j", numbered(0))
-        await stale._event_log._call(f"STREAM.DELETE.{stale.event_log_id}")
+        await stale._event_log._api.call(f"STREAM.DELETE.{stale.event_log_id}")
         async with joined(broker.endpoint) as current:
             assert await current.publish("j", numbered(1)) == seq
             with pytest.raises(LogReplaced):
@@ -94,7 +94,7 @@ async def test_leftover_proposal_does_not_repeat_an_incarnation(broker: Broker) 
         await bus._event_log._verifier._setup._create_stream(
             {"name": "REKNIT-NEXT", "description": lost}
         )
-        await bus._event_log._call(f"STREAM.DELETE.{lost}")
+        await bus._event_log._api.call(f"STREAM.DELETE.{lost}")
         await bus.measure_clock_offset()
         assert bus.event_log_id != lost
 
@@ -102,7 +102,7 @@ async def test_leftover_proposal_does_not_repeat_an_incarnation(broker: Broker) 
 async def test_log_of_an_older_version_is_rejected(broker: Broker) -> None:
     async with joined(broker.endpoint) as bus:
         for stream in (bus._event_log, bus._ledger):
-            await stream._call(f"STREAM.DELETE.{stream.name}")
+            await stream._api.call(f"STREAM.DELETE.{stream.name}")
         await bus._event_log._verifier._setup._create_stream(
             {"name": "REKNIT", "subjects": ["reknit.*.world.>", "reknit.*.shards.>"]}
         )
@@ -133,10 +133,10 @@ async def assert_clients_agree(endpoint: Endpoint) -> None:
         )
         try:
             (name,) = (
-                await buses[0]._event_log._call("STREAM.NAMES", {"subject": "reknit.*.job.>"})
+                await buses[0]._event_log._api.call("STREAM.NAMES", {"subject": "reknit.*.job.>"})
             )["streams"]
             assert {bus.event_log_id for bus in buses} == {name}
-            await buses[0]._event_log._call(f"STREAM.DELETE.{name}")
+            await buses[0]._event_log._api.call(f"STREAM.DELETE.{name}")
         finally:
             await asyncio.gather(*(bus.close() for bus in buses))
 

@@ -20,12 +20,11 @@ from reknit.bus.streams import EVENT_LOG
 async def upgrade_stream_without_subjects(call: AsyncMock) -> None:
     setup = StreamSetup(
         Mock(clustered=True, login=None),
+        Mock(call=call),
         EVENT_LOG,
         requested_replicas=None,
         duplicate_window=1.0,
         known_name=lambda: None,
-        call=call,
-        fetch_info=AsyncMock(),
     )
     config = {
         "name": "S",

@@ -17,6 +17,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import enum
+import functools
 import gc
 import json
 import math
@@ -27,7 +28,7 @@ import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import AbstractAsyncContextManager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, replace
 from typing import Any, Generic, TypeVar
 
 from reknit import telemetry
@@ -41,6 +42,7 @@ from reknit.config.child_process_env import ENDPOINT, Endpoint, from_env
 from reknit.events import AnyHeartbeat, JobExpired, JobFinished, JobSubmitted, StepsCommitted
 from reknit.job.run import lifecycle
 
+from .action_queue import ActionQueue
 from .publish_queue import PublishQueue
 from .reducer_types import Decision, Disconnected, Publication, ReducerInput, Tick
 from .tick_scheduler import TickScheduler
@@ -123,6 +125,24 @@ class _ReducerErrors:
 
 
 @dataclass(slots=True)
+class _Position:
+    """The latest delivered sequence numbers of the event log and of the sample ledger."""
+
+    event_seq: int = 0
+    record_seq: int = 0
+
+    def advance_to(self, received: Received) -> None:
+        if isinstance(received.event, StepsCommitted):
+            self.record_seq = received.seq
+        else:
+            self.event_seq = received.seq
+
+    def includes(self, received: Received) -> bool:
+        last = self.record_seq if isinstance(received.event, StepsCommitted) else self.event_seq
+        return received.seq <= last
+
+
+@dataclass(slots=True)
 class _Job(Generic[S]):
     """The reducer's state for one job, and the runner's queues and timers for it."""
 
@@ -133,11 +153,8 @@ class _Job(Generic[S]):
     ended_at: float | None = None
     # The latest `Decision.reason` that was logged, so that ticks do not repeat it.
     last_reason: str = ""
-    actions: asyncio.Queue[Any] = field(default_factory=asyncio.Queue)
-    # The queued and running actions. The runner ignores a repeated request for one of them.
-    pending_actions: set[Any] = field(default_factory=set)
-    # The task that performs `actions`. It starts with the first action.
-    action_task: asyncio.Task[None] | None = None
+    # The queue is created with the first action.
+    actions: ActionQueue | None = None
     # The timer of the extra tick that `Decision.wake` has requested.
     wake_timer: asyncio.TimerHandle | None = None
 
@@ -290,10 +307,7 @@ class Runner(Generic[S]):
         self._log = log.get("service")
         self._jobs: dict[str, _Job[S]] = {}
         self._phase = _Phase.REPLAY
-        # The sequence number of the latest event of the event log.
-        self._seq = 0
-        # The sequence number of the latest record of the sample ledger.
-        self._record_seq = 0
+        self._position = _Position()
         self._history_task: asyncio.Task[None] | None = None
         # The events that arrive during `_replay_all`, or None at other times.
         self._events_during_replay: list[Received] | None = None
@@ -335,7 +349,7 @@ class Runner(Generic[S]):
                 starting.result()
                 self._tick()
                 self._tasks.start(self._clock_sync_loop())
-                self._log.info("ready", jobs=len(self._jobs), seq=self._seq)
+                self._log.info("ready", jobs=len(self._jobs), seq=self._position.event_seq)
             await ending
             starting.cancel()
             self._enter(_Phase.SHUTDOWN)
@@ -397,13 +411,11 @@ class Runner(Generic[S]):
         that this runner has received meanwhile, so that both states cover the same period.
         """
         replica = Runner(self._service, self._bus)
-        last_event = self._seq
-        last_record = self._record_seq
+        end = replace(self._position)
         new_events: list[Received] = []
 
         def replay(received: Received) -> None:
-            last = last_record if isinstance(received.event, StepsCommitted) else last_event
-            if received.seq <= last:
+            if end.includes(received):
                 replica._on_event(received)
 
         self._events_during_replay = new_events
@@ -423,7 +435,7 @@ class Runner(Generic[S]):
 
     def _forget(self, name: str) -> None:
         job = self._jobs.pop(name)
-        for pending in (job.action_task, job.wake_timer):
+        for pending in (job.actions, job.wake_timer):
             if pending is not None:
                 pending.cancel()
 
@@ -431,6 +443,7 @@ class Runner(Generic[S]):
         """Discard everything that was derived from an earlier event log."""
         self._log.info("the broker has a new event log; reading it from the start")
         self._enter(_Phase.REPLAY)
+        self._position = _Position()
         self._publications.clear()
         if self._history_task is not None:
             self._history_task.cancel()
@@ -457,10 +470,7 @@ class Runner(Generic[S]):
     def _on_event(self, received: Received) -> None:
         if self._events_during_replay is not None:
             self._events_during_replay.append(received)
-        if isinstance(received.event, StepsCommitted):
-            self._record_seq = received.seq
-        else:
-            self._seq = received.seq
+        self._position.advance_to(received)
         if isinstance(received.event, JobExpired):
             self._expire(received.job)
             return
@@ -578,32 +588,17 @@ class Runner(Generic[S]):
 
     def _queue_action(self, name: str, job: _Job[S], action: Any) -> bool:
         """Queue an action unless an equal one is pending, and return whether it was queued."""
-        if self._service.act is None or action in job.pending_actions:
+        if self._service.act is None:
             return False
-        job.pending_actions.add(action)
-        job.actions.put_nowait(action)
-        if job.action_task is None:
-            job.action_task = self._tasks.start(self._action_loop(name, job))
-        return True
-
-    async def _action_loop(self, name: str, job: _Job[S]) -> None:
-        assert self._service.act is not None
-        while True:
-            action = await job.actions.get()
-            try:
-                await self._service.act(self._bus, name, action)
-            except Exception as error:  # noqa: BLE001 - a failed action must not block later actions
-                self._log.error(
-                    "action failed", job=name, action=type(action).__name__, exc_info=error
-                )
-            finally:
-                job.pending_actions.discard(action)
-                job.actions.task_done()
+        if job.actions is None:
+            perform = functools.partial(self._service.act, self._bus, name)
+            job.actions = ActionQueue(name, perform, self._tasks)
+        return job.actions.enqueue(action)
 
     async def _drain(self) -> None:
         pending = [
             self._publications.all_done(),
-            *(job.actions.join() for job in self._jobs.values()),
+            *(job.actions.all_done() for job in self._jobs.values() if job.actions is not None),
         ]
         try:
             async with asyncio.timeout(_SHUTDOWN_TIMEOUT):
@@ -621,7 +616,7 @@ class Runner(Generic[S]):
                 "pid": os.getpid(),
                 "ready": self.ready,
                 "loading_history": self._history_task is not None and not self._history_task.done(),
-                "seq": self._seq,
+                "seq": self._position.event_seq,
                 "jobs": sorted(self._jobs),
                 "errors": self._errors.total,
                 **self.about,

@@ -405,7 +405,9 @@ async def test_actions_are_deduplicated_and_their_errors_are_not_fatal(endpoint:
         for n in (1, 2, 3):
             await bus.publish("j", numbered(n))
         await until(lambda: len(done) >= 30, "many actions")
-        assert runner._jobs["j"].actions.qsize() <= 3
+        actions = runner._jobs["j"].actions
+        assert actions is not None
+        assert actions._queue.qsize() <= 3
         assert {number for _, number in done} == {1, 2, 3}
 
 
@@ -477,3 +479,11 @@ async def test_replay_that_ends_during_shutdown_does_not_resume(endpoint: Endpoi
         subscription = await runner._bus.follow(lambda _: None)
     await runner._resume_after_replay(subscription)
     assert not runner.ready
+
+
+async def test_position_is_reset_with_a_new_event_log(endpoint: Endpoint) -> None:
+    async with running(endpoint, lambda state, _: Decision(state)) as runner:
+        await runner._bus.publish("j", numbered(1))
+        await until(lambda: "j" in runner.states, "the event")
+        runner._forget_jobs()
+        assert json.loads(await runner._reply_to_ping(b""))["seq"] == 0

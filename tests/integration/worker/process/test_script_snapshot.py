@@ -138,3 +138,7 @@ assert editable.value == 1
 def test_save_ignores_an_unusable_directory(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
     script_snapshot.save(tmp_path / "file" / "kept", {})
+
+
+def test_debian_packages_are_not_user_files() -> None:
+    assert not script_snapshot.is_user_file("/usr/lib/python3/dist-packages/yaml/__init__.py")
