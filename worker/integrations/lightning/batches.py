@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import collections
 import dataclasses
+import functools
 import operator
 import sys
 from collections.abc import Callable, Mapping
@@ -25,19 +26,26 @@ def pack(batch: Any) -> tuple[Any, ...]:
     A ``defaultdict`` loses its factory, because code is not saved. ``extras`` is the state of a
     dataclass besides its fields. It is None for other containers, or if it cannot be saved.
     """
+    return _pack(batch, enclosing_ids=frozenset())
+
+
+def _pack(batch: Any, enclosing_ids: frozenset[int]) -> tuple[Any, ...]:
     kind = type(batch)
-    if not _is_container(kind):
+    # An attribute may refer back to its batch. It becomes a leaf, which `_can_save` rejects.
+    if not _is_container(kind) or id(batch) in enclosing_ids:
         return (batch,)
 
+    pack_child = functools.partial(_pack, enclosing_ids=enclosing_ids | {id(batch)})
     contents = _contents(batch)
     extras = None
     if dataclasses.is_dataclass(kind):
         attributes = getattr(batch, "__dict__", {})
         non_fields = {name: value for name, value in attributes.items() if name not in contents}
         items = dict(batch) if isinstance(batch, dict) else {}
-        if _can_save((non_fields, items)):
-            extras = pack((non_fields, items))
-    return kind.__module__, kind.__qualname__, _map(pack, contents), extras
+        packed = pack_child((non_fields, items))
+        if _can_save(packed):
+            extras = packed
+    return kind.__module__, kind.__qualname__, _map(pack_child, contents), extras
 
 
 def unpack(packed: tuple[Any, ...]) -> Any:
@@ -76,10 +84,10 @@ def _map(function: Callable[[Any], Any], contents: dict[Any, Any] | list[Any]) -
     return [function(value) for value in contents]
 
 
-def _can_save(value: Any) -> bool:
+def _can_save(packed: tuple[Any, ...]) -> bool:
     try:
-        Encoder(lambda _tensor, _path: 0).encode(pack(value), "batch")
-    except (StateError, RecursionError):  # An attribute may refer back to its batch.
+        Encoder(lambda _tensor, _path: 0).encode(packed, "batch")
+    except StateError:
         return False
     return True
 

@@ -91,3 +91,17 @@ def test_batch_that_cannot_be_reproduced_is_rejected() -> None:
     }.items():
         with pytest.raises(StateError, match=cause):
             batches.unpack(batches.pack(batch))
+
+
+@dataclasses.dataclass
+class Cyclic:
+    value: int
+
+    def __post_init__(self) -> None:
+        self.stores = [self]
+
+
+def test_constructor_recreates_an_attribute_that_refers_to_its_batch() -> None:
+    restored = batches.unpack(batches.pack(Cyclic(3)))
+    assert restored.value == 3
+    assert restored.stores[0] is restored
