@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 from reknit.network.reduction.block_sum import SlotSum
-from reknit.worker.ring.collective.step_agreement import (
-    StepRequests,
-)
+from reknit.worker.ring.collective.step_agreement import StepRequests
 
 from . import events as ev
 from .audit_state import AuditState

@@ -6,10 +6,7 @@ import time
 from collections.abc import Callable
 
 from reknit._utils import log
-from reknit._utils.errors import (
-    CheckpointError,
-    StoreUnreachable,
-)
+from reknit._utils.errors import CheckpointError, StoreUnreachable
 from reknit.checkpoint import restore
 from reknit.checkpoint.deadline import list_within
 from reknit.checkpoint.latest import RunSelection, candidates

@@ -19,11 +19,7 @@ import xxhash
 from reknit._utils.errors import UsageError
 from reknit.checkpoint import policy
 from reknit.config.child_process_env import WorkerContext
-from reknit.events import (
-    EvaluationFinished,
-    EvaluationPart,
-    Scores,
-)
+from reknit.events import EvaluationFinished, EvaluationPart, Scores
 from reknit.worker.process import script_misuse
 from reknit.worker.process.global_generators import seed_all
 from reknit.worker.ring.collective.means import Sums, ordered_means

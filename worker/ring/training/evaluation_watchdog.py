@@ -12,9 +12,7 @@ from typing import NamedTuple, NoReturn
 
 from reknit._compat import stdlib_internals
 from reknit.bus.bus_thread import BusThread
-from reknit.events import (
-    WorkerFailed,
-)
+from reknit.events import WorkerFailed
 from reknit.worker.ring.runtime.driver import RingDriver
 
 _FLUSH_TIMEOUT = 3.0

@@ -13,11 +13,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from reknit._utils.errors import (
-    ControlPlaneUnreachable,
-    StateError,
-    StoreUnreachable,
-)
+from reknit._utils.errors import ControlPlaneUnreachable, StateError, StoreUnreachable
 from reknit.bus.bus_thread import BusThread
 from reknit.checkpoint.manifest import Manifest
 from reknit.checkpoint.restore import CheckpointReader

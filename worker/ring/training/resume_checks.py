@@ -6,10 +6,7 @@ import dataclasses
 
 from torch.optim.lr_scheduler import LRScheduler
 
-from reknit._utils.errors import (
-    CheckpointError,
-    UsageError,
-)
+from reknit._utils.errors import CheckpointError, UsageError
 from reknit.checkpoint.manifest import Manifest
 from reknit.job.sampling.sample_order import SampleSchedule, schedule_of
 from reknit.worker.process import script_misuse

@@ -5,9 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Container
 
-from reknit.events import (
-    Scores,
-)
+from reknit.events import Scores
 from reknit.worker.ring.collective.means import Sums
 
 from .evaluation_scores import pack
