@@ -16,8 +16,8 @@ from reknit._utils.errors import (
 from reknit.deploy import process_supervisor
 from reknit.deploy.control_plane import ControlPlane
 
-from .departure import StopCauses
 from .observer import RunObserver
+from .stop_causes import StopCauses
 
 # Seconds to wait for an event that explains a nonzero exit code of the agent.
 _EXIT_EVENT_TIMEOUT = 1.0

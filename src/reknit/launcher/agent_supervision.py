@@ -16,8 +16,8 @@ from reknit.deploy import process_supervisor
 from .agent_command import (
     AGENT,
 )
-from .departure import StopCauses
 from .run_display import RunDisplay
+from .stop_causes import StopCauses
 
 # Seconds between status checks.
 _POLL_INTERVAL = 0.25

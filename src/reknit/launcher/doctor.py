@@ -88,7 +88,8 @@ def check_machine(read_settings: Callable[[], Settings]) -> list[CheckResult]:
     results += [_run_check(name, check) for name, check in checks.items()]
     results += _check_torch_features()
     if home is not None:
-        results += [_check_home(home), _check_disk(home)]
+        results.append(_run_check("home", functools.partial(_check_home, home)))
+        results.append(_run_check("disk", functools.partial(_check_disk, home)))
     if nats:
         results.append(_run_check("broker", functools.partial(_check_broker, nats)))
     for variable, suggestion in unknown_env(os.environ):

@@ -24,6 +24,7 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from reknit._utils.errors import UsageError
+from reknit.checkpoint.deadline import in_thread
 from reknit.config import host_list
 from reknit.config.host_discovery import HostSource
 from reknit.events import ListedHost
@@ -47,7 +48,8 @@ async def read(source: HostSource, timeout: float = READ_TIMEOUT) -> dict[str, i
         if source.kind == "script":
             text = await _run_script(source.path, timeout)
         else:
-            text = _read_file(source.path)
+            # A network file system that hangs must not block the launcher's event loop.
+            text = await in_thread(_read_file, source.path)
         return host_list.parse(text)
     except UsageError as error:
         raise UsageError(f"{source}: {error}", hint=error.hint) from error

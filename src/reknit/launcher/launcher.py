@@ -31,13 +31,12 @@ from reknit._utils.errors import (
 )
 from reknit._utils.output import Color, Screen
 from reknit.bus.bus import Bus, Received
-from reknit.config.child_process_env import ROLE_OF_KEY
+from reknit.bus.follow import LogSubscription
 from reknit.config.home import JobDirectory, NodeRun, ProcessId
 from reknit.config.settings import usable_cores
-from reknit.deploy import process_supervisor, reduction_servers, rendezvous
+from reknit.deploy import process_supervisor, reduction_servers
 from reknit.deploy.control_plane import ControlPlane
 from reknit.deploy.job_reader import ACTIVE_RUN, run_service
-from reknit.deploy.local_addresses import route_to
 from reknit.events import (
     CheckpointFailed,
     DrainRequested,
@@ -57,8 +56,9 @@ from reknit.telemetry import environment
 from .agent_command import AGENT, agent_program, count_node_workers
 from .agent_exit import AgentExitPolicy
 from .agent_supervision import AgentSupervision, BrokerTimeout
+from .broker_access import BrokerAccess
 from .control_plane_location import ControlPlaneLocation
-from .departure import FINISH_EVENT_TIMEOUT, Departure, StopCauses
+from .departure import FINISH_EVENT_TIMEOUT, Departure
 from .final_report import print_summary, report_finished_run, update_status_from_storage
 from .host_list_reporter import HostListReporter
 from .log_recovery import LogRecovery
@@ -69,6 +69,7 @@ from .preflight import check_transport, oversubscription_warning
 from .run_display import RunDisplay
 from .run_file import RunFileWriter
 from .run_spec import LaunchSpec, new_run_id
+from .stop_causes import StopCauses
 from .stop_signals import SignalAction, action_for, handled_signals
 from .storage_watchdog import stop_if_storage_stalls
 from .submission import JoinedRun, Submission
@@ -76,7 +77,7 @@ from .summary import (
     RunSummary,
     summarize_outcome,
 )
-from .term_lease import RunView, TermLease, broker_key
+from .term_lease import RunView, TermLease
 
 LAUNCHER = "launcher"
 # Seconds that the remaining processes may take to exit after the agent.
@@ -95,7 +96,7 @@ class Launcher:
 
     `run` is called once, on the main thread, and passes through these phases:
 
-    1. `_connect` starts or finds the broker.
+    1. `_start_control_plane` starts or finds the broker and the membership service.
     2. `_request_or_join_run` determines `_joined_spec` and `_node`.
     3. `_execute_run` claims the run's term (its right to write checkpoints; see
        docs/design/runs.md), and supervises the agent until its final exit. If a competing run
@@ -121,7 +122,6 @@ class Launcher:
     ) -> None:
         self._launch = launch
         self._directory = directory
-        self._location = location
         self._screen = screen
         self._started_at = time.monotonic()
         self._started_unix_time = time.time()
@@ -136,6 +136,7 @@ class Launcher:
             self._notify,
             restart_mode_only=launch.spec.mode != "ring",
         )
+        self._broker = BrokerAccess(location, self._plane, launch.node_settings.host)
         self._host_reporter: HostListReporter | None = None
         if launch.hosts is not None:
             self._host_reporter = HostListReporter(launch.hosts, notify=self._notify)
@@ -204,17 +205,7 @@ class Launcher:
             await self._host_reporter.check()
         await check_transport(self._launch.spec.transport, self._node)
 
-        bus = await self._connect()
-        self._bus = bus
-        if self._location.endpoint is not None:
-            await self._plane.require_membership_service(
-                bus, self._joined_spec.join_timeout or None
-            )
-        # Opening a run needs only this service. The other services start later, so that they do
-        # not compete with it for the CPU.
-        await self._plane.serve(("membership",))
-        self._background.start(self._plane.watch(bus, self._record_processes))
-
+        bus = await self._start_control_plane()
         while True:
             joined_run = await self._request_or_join_run(bus)
             if joined_run.finished is not None:
@@ -228,12 +219,21 @@ class Launcher:
             self._launch = dataclasses.replace(self._launch, spec=spec)
         return await self._conclude(bus)
 
-    @property
-    def _broker_key(self) -> str:
-        role = self._location.rendezvous_role
-        if role is None:
-            return broker_key(self._plane.endpoint.url)
-        return broker_key(f"nats://{role.rendezvous}")
+    async def _start_control_plane(self) -> Bus:
+        """Connect to the broker, and start or find the membership service."""
+        bus = await self._broker.connect(self._launch.job, f"{LAUNCHER}/{self._node}")
+        if not self._plane.hosts_broker:
+            self._directory.save_endpoint(self._plane.endpoint)
+        self._bus = bus
+        if self._broker.is_external:
+            await self._plane.require_membership_service(
+                bus, self._joined_spec.join_timeout or None
+            )
+        # Opening a run needs only this service. The other services start later, so that they do
+        # not compete with it for the CPU.
+        await self._plane.serve(("membership",))
+        self._background.start(self._plane.watch(bus, self._record_processes))
+        return bus
 
     @property
     def _is_leaving(self) -> bool:
@@ -251,7 +251,7 @@ class Launcher:
             self._directory,
             self._node_name_lock,
             self._screen,
-            broker=self._broker_key,
+            broker=self._broker.key,
             hosts_broker=self._plane.hosts_broker,
         )
         async with Tasks() as tasks:
@@ -288,16 +288,7 @@ class Launcher:
             # The event log was replaced before the callback above was installed.
             register()
 
-        # The launcher that runs the broker must know whether the workers of other nodes are still
-        # leaving.
-        areas = (
-            None if self._plane.hosts_broker else subscriptions.for_launcher(self._joined_spec.mode)
-        )
-        subscription = await bus.follow(
-            self._on_event, job=self._launch.job, areas=areas, abridged=True
-        )
-        self._observer.finish_replay(is_abridged=subscription.is_abridged)
-
+        subscription = await self._follow_events(bus)
         await lease.wait_for_claim()
         if is_first_run:
             await self._start_helpers(bus)
@@ -318,6 +309,19 @@ class Launcher:
         await lease.release()
         return _RunResult.DISPLACED
 
+    async def _follow_events(self, bus: Bus) -> LogSubscription:
+        """Replay the job's stored events, and subscribe to the later ones."""
+        # The launcher that runs the broker must know whether the workers of other nodes are still
+        # leaving.
+        areas = (
+            None if self._plane.hosts_broker else subscriptions.for_launcher(self._joined_spec.mode)
+        )
+        subscription = await bus.follow(
+            self._on_event, job=self._launch.job, areas=areas, abridged=True
+        )
+        self._observer.finish_replay(is_abridged=subscription.is_abridged)
+        return subscription
+
     def _start_lease(self, bus: Bus) -> TermLease:
         def observe() -> RunView:
             return RunView(self._observer.spec, self._observer.event_log, self._lease_state(bus))
@@ -325,7 +329,7 @@ class Launcher:
         return TermLease(
             self._launch,
             self._node,
-            self._broker_key,
+            self._broker.key,
             observe=observe,
             on_superseded=lambda: self._request_end(bus),
             notify=self._notify,
@@ -344,7 +348,9 @@ class Launcher:
         await self._plane.serve()
         await self._start_reduction_servers()
         if self._host_reporter is not None:
-            self._background.start(self._host_reporter.run(bus, self._observer, self._address))
+            self._background.start(
+                self._host_reporter.run(bus, self._observer, self._broker.node_address)
+            )
         self._background.start(self._handle_preemption())
         self._background.start(
             stop_if_storage_stalls(bus, self._launch.job, self._plane, self._stop_causes)
@@ -384,28 +390,6 @@ class Launcher:
             )
             bus.post(self._launch.job, request, id=f"superseded/{request.run}")
 
-    async def _connect(self) -> Bus:
-        """Start or find the broker, and connect to it."""
-        role = self._location.rendezvous_role
-        source = f"{LAUNCHER}/{self._node}"
-        if role is not None:
-            bus = await rendezvous.connect(role, self._plane, source)
-        else:
-            if self._location.endpoint is not None:
-                self._plane.use_external_broker(self._location.endpoint)
-            else:
-                await self._plane.start_or_join(
-                    "run", host=self._location.host, port=self._location.port
-                )
-            bus = await Bus.connect(
-                self._plane.endpoint.acting_as(ROLE_OF_KEY, self._launch.job),
-                source=source,
-                timeout=5.0,
-            )
-        if not self._plane.hosts_broker:
-            self._directory.save_endpoint(self._plane.endpoint)
-        return bus
-
     async def _start_reduction_servers(self) -> None:
         for number in range(self._launch.node_settings.reduction_servers):
             program = reduction_servers.server_program(
@@ -413,7 +397,7 @@ class Launcher:
                 self._directory,
                 self._launch.node_settings,
                 endpoint=self._plane.endpoint,
-                host=self._address,
+                host=self._broker.node_address,
                 secret=self._launch.secret,
             )
             await self._supervisor.start(program, reduction_servers.has_drained)
@@ -425,13 +409,6 @@ class Launcher:
             return b""
         return self._joined_spec.run.encode()
 
-    @property
-    def _address(self) -> str:
-        """The address at which other nodes can reach this node."""
-        if self._location.rendezvous_role is not None:
-            return self._location.rendezvous_role.address
-        return self._launch.node_settings.host or route_to(self._plane.endpoint.url)
-
     async def _run_agent(self, bus: Bus) -> None:
         """Start this node's agent, unless a stop was requested, and wait for its final exit."""
         if self._stop_causes.requested.is_set():
@@ -441,7 +418,7 @@ class Launcher:
             self._joined_spec,
             node=self._node,
             endpoint=self._plane.endpoint,
-            host=self._address,
+            host=self._broker.node_address,
             directory=self._directory,
         )
         await self._supervisor.start(agent, self._exit_policy.handle_exit)
@@ -477,14 +454,11 @@ class Launcher:
         """Return whether this node must exit if the broker stays unreachable."""
         if self._lease is not None and self._lease.is_superseded:
             return True
-        is_embedded = self._location.endpoint is None
-        return is_embedded and self._joined_spec.mode != "ring"
+        return not self._broker.is_external and self._joined_spec.mode != "ring"
 
     def _give_up_on_broker(self, timeout: float) -> None:
-        role = self._location.rendezvous_role
-        address = self._plane.endpoint.url if role is None else role.rendezvous
         self._stop_causes.record_broker_loss(
-            f"the broker at {address} was unreachable for {timeout:g} s"
+            f"the broker at {self._broker.address} was unreachable for {timeout:g} s"
         )
 
     async def _handle_preemption(self) -> None:

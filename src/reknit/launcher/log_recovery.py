@@ -13,8 +13,8 @@ from reknit.events import RunRemembered
 from reknit.events.job import JOIN_TIMEOUT
 from reknit.job.run.terms import decide_registration
 
-from .departure import StopCauses
 from .observer import RunObserver
+from .stop_causes import StopCauses
 from .term_lease import read_own_record
 
 

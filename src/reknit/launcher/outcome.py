@@ -180,15 +180,21 @@ class Failures:
             )
 
         if self.finished is not None:
-            for failure in self.all:
-                if failure.worker == self.finished.root_worker:
+            named = [failure for failure in self.all if failure.worker == self.finished.root_worker]
+            # The worker may have recovered from earlier failures. The event has no incarnation,
+            # but its reason quotes the fatal error.
+            for failure in named:
+                if failure.description in self.finished.reason:
                     return failure
+            if named:
+                return named[0]
         return self.all[0] if self.all else None
 
     @property
     def secondary_failures(self) -> list[WorkerFailure]:
         """All worker failures of the run except the root cause, in chronological order."""
-        return [failure for failure in self.all if failure is not self.root]
+        root = self.root
+        return [failure for failure in self.all if failure is not root]
 
 
 class LocalOutcome(NamedTuple):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from reknit._utils.formatting import format_count
 from reknit._utils.output import Color
 from reknit.checkpoint import naming
 from reknit.events import (
@@ -251,8 +252,11 @@ def _starting_line(status: Status) -> str:
         line += f": {format_worker_counts(len(joining))}, {ready} ready"
     if status.committed:
         # Scripts in restart mode do not report a total.
-        total = f" of {status.steps}" if status.steps else ""
-        line += f"; {status.committed}{total} steps already committed"
+        if status.steps:
+            steps = f"{status.committed} of {format_count(status.steps, 'step')}"
+        else:
+            steps = format_count(status.committed, "step")
+        line += f"; {steps} already committed"
     return line
 
 

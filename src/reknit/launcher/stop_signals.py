@@ -14,7 +14,7 @@ from collections.abc import Collection
 from reknit.deploy import process_supervisor
 from reknit.events import Mode
 
-from .departure import StopCauses
+from .stop_causes import StopCauses
 
 
 class SignalAction(enum.Enum):

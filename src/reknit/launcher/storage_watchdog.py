@@ -11,7 +11,7 @@ from reknit.deploy.control_plane import ControlPlane
 from reknit.events import AnyHeartbeat
 from reknit.job.run.storage_wait import STORAGE_TIMEOUT, StorageWait
 
-from .departure import StopCauses
+from .stop_causes import StopCauses
 
 # Seconds between checks of whether the local broker can store events.
 _STORAGE_CHECK_INTERVAL = 5.0

@@ -314,9 +314,9 @@ def _ring_mode_facts(summary: RunSummary) -> list[str]:
     facts = []
     steps = _committed_steps(status)
     if 0 < steps < status.steps:
-        facts.append(f"{steps} steps of {status.steps}")
+        facts.append(f"{format_count(steps, 'step')} of {status.steps}")
     elif steps:
-        facts.append(f"{steps} steps")
+        facts.append(format_count(steps, "step"))
     if summary.seconds:
         facts.append(f"{summary.seconds:.1f} s")
     # The initial formation of the ring adds workers too, but is not counted as a change.
@@ -445,4 +445,5 @@ def _no_checkpoint_warning(saving: SavingStatus, steps: int) -> str:
             f"no checkpoint was written: --resume latest will resume from step {saving.restored} "
             "again"
         )
-    return f"no checkpoint was written: the {steps} steps of this run cannot be resumed"
+    unsaved = format_count(steps, "step")
+    return f"no checkpoint was written: the {unsaved} of this run cannot be resumed"

@@ -149,3 +149,14 @@ def test_summary_counts_the_unsaved_steps(
 def test_checkpoint_that_exceeds_the_grace_period_causes_a_warning() -> None:
     assert grace_warning(committed("a", 20), grace=30) is None
     assert "--grace" in grace_warning(committed("a", 20), grace=0.05)
+
+
+def test_summary_uses_the_singular_for_one_step() -> None:
+    stopped = status(finished(1, "stopped"))
+    lines = final_summary(RunSummary("stopped", "SIGTERM", 1.0, stopped, Failures()))
+    text = "\n".join(line for line, _ in lines)
+    assert "1 step" in text
+    assert "1 steps" not in text
+    assert checkpoint_warning(stopped, "stopped") == (
+        "no checkpoint was written: the 1 step of this run cannot be resumed"
+    )

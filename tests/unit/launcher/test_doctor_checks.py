@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import subprocess
+from pathlib import Path
 
 import pytest
 
+from reknit.config.resolve import resolve
 from reknit.launcher import doctor
 from reknit.launcher.doctor import CheckResult, _run_check
 
@@ -22,3 +24,17 @@ def test_torch_probe_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
     assert doctor._check_torch_features() == [
         CheckResult("torch features", "fail", "the probes timed out after 0 s")
     ]
+
+
+def test_inaccessible_home_is_a_failed_check(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def deny(_home: object) -> CheckResult:
+        raise PermissionError("denied")
+
+    monkeypatch.setattr(doctor, "_check_torch_features", list)
+    monkeypatch.setattr(doctor, "_check_home", deny)
+    monkeypatch.setattr(doctor, "_check_disk", deny)
+    results = doctor.check_machine(lambda: resolve({}, {}, tmp_path))
+    assert CheckResult("home", "fail", "denied") in results
+    assert CheckResult("disk", "fail", "denied") in results

@@ -1,12 +1,15 @@
-"""Tests how a failure of the host discovery script is reported."""
+"""Tests for failures of the host discovery script and of the host file."""
 
+import asyncio
+import threading
 from pathlib import Path
 
 import pytest
 
 from harness.waiting import TIMEOUT
 from reknit._utils.errors import UsageError
-from reknit.launcher.host_list_watcher import _run_script
+from reknit.config.host_discovery import HostSource
+from reknit.launcher.host_list_watcher import _run_script, read
 
 
 async def test_signal_without_a_name_is_reported_by_number(tmp_path: Path) -> None:
@@ -15,3 +18,15 @@ async def test_signal_without_a_name_is_reported_by_number(tmp_path: Path) -> No
     script.chmod(0o700)
     with pytest.raises(UsageError, match="killed by signal 40"):
         await _run_script(str(script), TIMEOUT)
+
+
+async def test_slow_host_file_does_not_block_event_loop(monkeypatch: pytest.MonkeyPatch) -> None:
+    loop_has_run = threading.Event()
+
+    def read_slowly(_path: str) -> str:
+        assert loop_has_run.wait(TIMEOUT)
+        return "a:2"
+
+    monkeypatch.setattr("reknit.launcher.host_list_watcher._read_file", read_slowly)
+    asyncio.get_running_loop().call_soon(loop_has_run.set)
+    assert await read(HostSource(kind="file", path="hosts")) == {"a": 2}

@@ -103,6 +103,13 @@ def test_root_worker_of_job_finished_overrides_event_order() -> None:
     assert found.root.worker == "w2"
 
 
+def test_root_cause_is_not_a_failure_from_which_the_worker_recovered() -> None:
+    end = JobFinished(run="r", outcome="failed", reason="w: ValueError: boom", root_worker="w")
+    found = failures(submitted(), exited("w", -9, incarnation=0), failed("w"), end)
+    assert found.root is not None
+    assert found.root.description == "ValueError: boom"
+
+
 def test_expected_exits_and_previous_runs_are_not_failures() -> None:
     found = failures(
         submitted("old"),

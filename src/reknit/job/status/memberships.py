@@ -40,39 +40,16 @@ def apply_ring_change(status: Status, world: WorldChanged, now: float, wall: flo
     """Apply a membership change in ring mode, and update the state of each worker."""
     if world.run != status.run:
         status = Status(status.job, run=world.run, nodes=status.nodes, **alerts_of(status))
-    if status.world is not None and world.generation <= status.world.generation:
+    if _is_stale(status, world):
         return status
-    members = {member.worker for member in world.members}
-    if status.world:
-        before = {member.worker: member.incarnation for member in status.world.members}
-    else:
-        before = {}
+    status = _with_removals(status, world)
     workers = dict(status.workers)
-    lost = dict(status.lost)
-    for name in world.removed:
-        worker = workers.get(name)
-        if worker is None:
-            continue
-        if worker.incarnation > before.get(name, worker.incarnation):
-            # The agent restarted the worker before this event removed the old process. Record the
-            # loss, but do not mark the new process as dead.
-            lost[name] = world.reason
-        elif worker.state not in ("leaving", "finished"):
-            lost[name] = world.reason
-            state: WorkerState = "dead" if worker.exit else "lost"
-            workers[name] = frozen.replace(
-                worker, state=state, note=world.reason, has_current_state=False
-            )
     workers.update(_updated_members(workers, world, now))
 
     running_since = status.running_since
     if world.status == "running" and not status.has_running_world:
         running_since = now
-    # A loss is reported until the worker has rejoined, or other workers have replaced it.
-    lost = {name: reason for name, reason in lost.items() if name not in members}
-    is_full = 0 < status.requested_workers <= len(members)
-    if is_full or world.status == "finished":
-        lost = {}
+    lost = _unreplaced_losses(status, world)
     status = frozen.replace(
         status,
         world=world,
@@ -84,6 +61,42 @@ def apply_ring_change(status: Status, world: WorldChanged, now: float, wall: flo
         worlds=_extend_records(status, world, wall),
     )
     return _update_joining_workers(status)
+
+
+def _is_stale(status: Status, world: WorldChanged) -> bool:
+    return status.world is not None and world.generation <= status.world.generation
+
+
+def _with_removals(status: Status, world: WorldChanged) -> Status:
+    """Record the loss of each worker that `world` removes, unless it left gracefully."""
+    previous_members = status.world.members if status.world else ()
+    incarnations = {member.worker: member.incarnation for member in previous_members}
+    workers = dict(status.workers)
+    lost = dict(status.lost)
+    for name in world.removed:
+        worker = workers.get(name)
+        if worker is None:
+            continue
+        if worker.incarnation > incarnations.get(name, worker.incarnation):
+            # The agent restarted the worker before this event removed the old process. Record the
+            # loss, but do not mark the new process as dead.
+            lost[name] = world.reason
+        elif worker.state not in ("leaving", "finished"):
+            lost[name] = world.reason
+            state: WorkerState = "dead" if worker.exit else "lost"
+            workers[name] = frozen.replace(
+                worker, state=state, note=world.reason, has_current_state=False
+            )
+    return frozen.replace(status, workers=workers, lost=lost)
+
+
+def _unreplaced_losses(status: Status, world: WorldChanged) -> dict[str, str]:
+    """Return the lost workers that have neither rejoined nor been replaced in `world`."""
+    members = {member.worker for member in world.members}
+    is_full = 0 < status.requested_workers <= len(members)
+    if is_full or world.status == "finished":
+        return {}
+    return {name: reason for name, reason in status.lost.items() if name not in members}
 
 
 def _extend_records(
@@ -179,7 +192,7 @@ def apply_attempt_change(status: Status, world: WorldChanged, now: float, wall: 
     The workers of the nodes that the evidence names are lost. When an attempt starts, its ranks
     become active, and all other ready processes become spares.
     """
-    if status.world is not None and world.generation <= status.world.generation:
+    if _is_stale(status, world):
         return status
     lost_nodes = {evidence.about for evidence in world.evidence}
     lost = [worker for worker in status.workers.values() if worker.node in lost_nodes]
