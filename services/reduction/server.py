@@ -119,6 +119,78 @@ class _ActiveRound:
     arrived: int = 0
     finished: threading.Event = dataclasses.field(default_factory=threading.Event)
 
+    def disconnect_workers(self) -> None:
+        """Close the connections of all workers, so that none of them waits for this round."""
+        for client in self.clients.values():
+            peer_connection.shutdown(client.sock)
+
+
+class _Rendezvous:
+    """Tracks the connected workers, and collects the workers of each round. It is thread-safe.
+
+    Either the last `arrive` or one `cancel` removes a round, and that caller becomes responsible
+    for finishing it.
+    """
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()  # Also guards each round's `arrived`.
+        self._clients: dict[int, _Client] = {}
+        # The rounds that some of their workers have not sent yet.
+        self._incomplete: list[_ActiveRound] = []
+
+    @property
+    def workers(self) -> int:
+        return len(self._clients)
+
+    def add(self, client: _Client) -> None:
+        with self._lock:
+            self._clients[client.id] = client
+
+    def remove(self, client: _Client) -> list[_ActiveRound]:
+        """Remove a worker, and return the incomplete rounds that include it."""
+        with self._lock:
+            del self._clients[client.id]
+            return [active for active in self._incomplete if client.id in active.clients]
+
+    def arrive(self, client: _Client, described: Round) -> tuple[_ActiveRound, bool]:
+        """Count a worker as arrived. Return its round, and whether it was the last worker."""
+        with self._lock:
+            active = self._find_or_create_round(client, described)
+            if active.round != described:
+                raise WireError(
+                    f"round {described.number} differs from the round that the other workers have "
+                    "sent"
+                )
+            active.arrived += 1
+            is_last = active.arrived == len(active.clients)
+            if is_last:
+                self._incomplete.remove(active)
+            return active, is_last
+
+    def cancel(self, active: _ActiveRound) -> bool:
+        """Remove an incomplete round. Return False if it is already complete or cancelled."""
+        with self._lock:
+            if active not in self._incomplete:
+                return False
+            self._incomplete.remove(active)
+            return True
+
+    def _find_or_create_round(self, client: _Client, described: Round) -> _ActiveRound:
+        """Return the incomplete round that includes a worker. The caller must hold the lock."""
+        for active in self._incomplete:
+            if client.id in active.clients:
+                return active
+
+        clients = {key: self._clients[key] for key in described.connections if key in self._clients}
+        # The connections of the remaining workers are closed when they send the round.
+        if len(clients) < len(described.connections):
+            raise WireError(
+                f"round {described.number} is stale: one of its workers has disconnected"
+            )
+        active = _ActiveRound(described, clients)
+        self._incomplete.append(active)
+        return active
+
 
 class ReductionServer:
     """A TCP server that adds the workers' gradients and returns the sums.
@@ -158,11 +230,8 @@ class ReductionServer:
         # Once this is set, the server asks the workers to disconnect after their current round.
         self.draining = False
         self._on_round = on_round
-        # Guards changes to `counters`, `_clients`, `_incomplete` and each round's `arrived`.
-        self._lock = threading.Lock()
-        self._clients: dict[int, _Client] = {}
-        # The rounds that some of their workers have not sent yet.
-        self._incomplete: list[_ActiveRound] = []
+        self._counters_lock = threading.Lock()
+        self._rendezvous = _Rendezvous()
         self._connections = SideServer(PURPOSE, self._serve, limit=_MAX_WORKERS)
         self._listener = Listener(
             job, name, secret, host, self._on_connection, share_memory=False, tls=tls, log_all=True
@@ -172,7 +241,7 @@ class ReductionServer:
     @property
     def workers(self) -> int:
         """The number of connected workers."""
-        return len(self._clients)
+        return self._rendezvous.workers
 
     def close(self) -> None:
         """Close all connections, and wait for their threads."""
@@ -192,8 +261,7 @@ class ReductionServer:
         sock.settimeout(None)
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, _UNACKNOWLEDGED_MILLISECONDS)
         client = _Client(sock)
-        with self._lock:
-            self._clients[client.id] = client
+        self._rendezvous.add(client)
 
         try:
             peer_connection.send(sock, {"connection": client.id})
@@ -202,10 +270,7 @@ class ReductionServer:
         except WireError as error:
             self._reject(client, error)
         finally:
-            with self._lock:
-                del self._clients[client.id]
-                waiting = [active for active in self._incomplete if client.id in active.clients]
-            for active in waiting:
+            for active in self._rendezvous.remove(client):
                 self._abort(active)
 
     def _keep_alive(self, client: _Client) -> None:
@@ -241,7 +306,9 @@ class ReductionServer:
 
     def _take_part(self, client: _Client, described: Round) -> None:
         """Add a worker to a round, and keep its connection alive until the round has ended."""
-        active = self._join(client, described)
+        active, is_last = self._rendezvous.arrive(client, described)
+        if is_last:
+            self._start(active)
         try:
             while not active.finished.wait(KEEPALIVE):
                 self._keep_alive(client)
@@ -251,51 +318,22 @@ class ReductionServer:
             active.finished.wait()
             raise
 
-    def _join(self, client: _Client, described: Round) -> _ActiveRound:
-        """Count a worker as arrived. The last worker to arrive starts the thread of the round."""
-        with self._lock:
-            active = self._find_or_create_round(client, described)
-            if active.round != described:
-                raise WireError(
-                    f"round {described.number} differs from the round that the other workers have "
-                    "sent"
-                )
-            active.arrived += 1
-            if active.arrived == len(active.clients):
-                self._incomplete.remove(active)
-                threading.Thread(
-                    target=self._run, args=(active,), name="round", daemon=True
-                ).start()
-            return active
-
-    def _find_or_create_round(self, client: _Client, described: Round) -> _ActiveRound:
-        """Return the incomplete round that includes a worker. The caller must hold the lock."""
-        for active in self._incomplete:
-            if client.id in active.clients:
-                return active
-
-        clients = {key: self._clients[key] for key in described.connections if key in self._clients}
-        # The connections of the remaining workers are closed when they send the round.
-        if len(clients) < len(described.connections):
-            raise WireError(
-                f"round {described.number} is stale: one of its workers has disconnected"
-            )
-        active = _ActiveRound(described, clients)
-        self._incomplete.append(active)
-        return active
+    def _start(self, active: _ActiveRound) -> None:
+        try:
+            threading.Thread(target=self._run, args=(active,), name="round", daemon=True).start()
+        except RuntimeError as error:  # The process has reached its thread limit.
+            _log.warning("failed to start a round", round=active.round.number, reason=str(error))
+            active.disconnect_workers()
+            self._finish(active, failed=True)
 
     def _abort(self, active: _ActiveRound) -> None:
-        """Close the connections of all workers in a round, so that none of them waits for it."""
-        for client in active.clients.values():
-            peer_connection.shutdown(client.sock)
-        with self._lock:
-            if active in self._incomplete:
-                self._incomplete.remove(active)
-                self.counters.failed_rounds += 1
-                active.finished.set()
+        """Make a round fail. If the round has started, its thread then finishes it."""
+        active.disconnect_workers()
+        if self._rendezvous.cancel(active):
+            self._finish(active, failed=True)
 
     def _reject(self, client: _Client, error: WireError) -> None:
-        with self._lock:
+        with self._counters_lock:
             self.counters.rejected += 1
         _log.warning(
             "rejected a frame and closed its connection", host=client.host, reason=str(error)
@@ -319,9 +357,8 @@ class ReductionServer:
             )
         finally:
             if failure:
-                self._abort(active)
-            self._count(active.round, failed=bool(failure))
-            active.finished.set()
+                active.disconnect_workers()
+            self._finish(active, failed=bool(failure))
         self._on_round(RoundReport(active.round, start, time.time_ns(), failure))
 
     @np.errstate(invalid="ignore", over="ignore")  # Nonfinite values are reduced like others.
@@ -354,10 +391,15 @@ class ReductionServer:
                 raise
             yield term.slots, values
 
+    def _finish(self, active: _ActiveRound, *, failed: bool) -> None:
+        """Count a round, and return its sockets to the threads of their connections."""
+        self._count(active.round, failed=failed)
+        active.finished.set()
+
     def _count(self, described: Round, *, failed: bool) -> None:
         size = sum(size for _, size in described.chunks)
         counters = self.counters
-        with self._lock:
+        with self._counters_lock:
             if failed:
                 counters.failed_rounds += 1
             elif not described.probe:

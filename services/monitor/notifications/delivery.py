@@ -210,9 +210,7 @@ def recipients(settings: MonitorSettings) -> list[Sender]:
     senders = []
     if url:
         format_ = FORMATS[name]
-        batch_seconds = None
-        if format_.batched:
-            batch_seconds = GROUP_SECONDS if format_.waits else 0.0
+        batch_seconds = {"single": None, "queued": 0.0, "delayed": GROUP_SECONDS}[format_.batching]
         senders.append(
             Sender(
                 "webhook",

@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 import datetime
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, Literal
 from urllib.parse import urlsplit
 
 import xxhash
@@ -29,14 +29,13 @@ class Format:
 
     Attributes:
         body: Converts the ordered notifications of one job to a JSON value.
-        batched: Whether one payload can hold several notifications.
-        waits: Whether to wait for further notifications, so that people receive fewer messages.
+        batching: Whether a payload holds a `single` notification, all that are already `queued`,
+            or is `delayed` for further notifications, so that people receive fewer messages.
         needs_renewal: Whether active alerts must be sent again periodically.
     """
 
     body: Callable[[Sequence[Notification]], Any]
-    batched: bool = True
-    waits: bool = True
+    batching: Literal["single", "queued", "delayed"] = "delayed"
     needs_renewal: bool = False
 
 
@@ -113,9 +112,9 @@ def alertmanager_webhook(notifications: Sequence[Notification]) -> Any:
 
 
 FORMATS = {
-    "json": Format(flat_json, batched=False),
+    "json": Format(flat_json, batching="single"),
     "slack": Format(slack),
-    "alertmanager": Format(alertmanager, waits=False, needs_renewal=True),
+    "alertmanager": Format(alertmanager, batching="queued", needs_renewal=True),
     "alertmanager-webhook": Format(alertmanager_webhook),
 }
 

@@ -7,6 +7,7 @@ times equal. A node with a label such as `speed=0.5` is compared with the speed 
 from __future__ import annotations
 
 import bisect
+import dataclasses
 from collections.abc import Iterable
 
 from reknit._utils.formatting import format_count
@@ -30,64 +31,64 @@ HOLD = 10.0
 RELEASE = 5.0
 # Smaller differences in the compute time per slot are treated as noise.
 NOISE_SECONDS = 0.002
-# Fraction of the compute time that workers must be idle for a load imbalance alert.
-IDLE_FRACTION = 0.25
-# An active alert uses this lower fraction, so that it does not flap.
-CLEAR_IDLE_FRACTION = IDLE_FRACTION / 2
-# Minimum idle seconds per step for that alert.
-MIN_IDLE_SECONDS = 0.02
-# Suggest draining the slowest worker if that cuts the step's compute time to this fraction.
-DRAIN_THRESHOLD = 0.8
-# The factors by which an alert may suggest multiplying the number of slots.
-SLOT_FACTORS = range(2, 9)
 
 
-def _compute_times(view: View, now: float) -> dict[str, tuple[float, float]]:
-    """Return each worker's actual and expected seconds per micro-batch.
+@dataclasses.dataclass(frozen=True, slots=True)
+class _ComputeTime:
+    """A worker's seconds per micro-batch."""
 
-    Empty if there is only one worker.
+    actual: float
+    expected: float  # The other workers' median, adjusted for the declared speeds of the nodes.
 
-    The expected time is the median of the other workers, adjusted for the declared speeds of the
-    nodes.
-    """
+    @property
+    def slowness(self) -> float:
+        """The ratio of the actual to the expected time, or 1 unless it is measurably higher."""
+        return self.actual / self.expected if self.actual - self.expected >= NOISE_SECONDS else 1.0
+
+    def exceeds(self, factor: float) -> bool:
+        """Return whether the worker is measurably slow, and by more than `factor`."""
+        return self.slowness > 1 and self.actual > factor * self.expected
+
+
+def _compute_times(view: View, now: float) -> dict[str, _ComputeTime]:
+    """Return each worker's compute time, or nothing if there is only one worker."""
     seconds = _seconds_per_micro_batch(view, now)
     speeds = {worker: _declared_speed(view, worker) for worker in seconds}
     ordered = sorted(actual * speeds[worker] for worker, actual in seconds.items())
     if len(ordered) < 2:
         return {}
     return {
-        worker: (actual, median_without(ordered, actual * speeds[worker]) / speeds[worker])
+        worker: _ComputeTime(
+            actual, median_without(ordered, actual * speeds[worker]) / speeds[worker]
+        )
         for worker, actual in seconds.items()
     }
 
 
 def slowness(view: View, now: float) -> dict[str, float]:
     """Return each worker's ratio of actual to expected compute time, or 1 within the noise."""
-    ratios = {}
-    for worker, (actual, expected) in _compute_times(view, now).items():
-        ratios[worker] = actual / expected if actual - expected >= NOISE_SECONDS else 1.0
-    return ratios
+    return {worker: time.slowness for worker, time in _compute_times(view, now).items()}
 
 
 def _straggler(view: View, now: float) -> Iterable[Finding]:
     """Report workers that compute much more slowly than the others."""
-    for worker, (actual, expected) in _compute_times(view, now).items():
+    for worker, time in _compute_times(view, now).items():
         limit = CLEAR_AT if view.is_raised(AlertType.STRAGGLER, worker) else RAISE_AT
-        if actual <= limit * expected or actual - expected < NOISE_SECONDS:
+        if not time.exceeds(limit):
             continue
         node = view.status.workers[worker].node
         speed = _declared_speed(view, worker)
-        comparison = f"{actual / expected:.1f} times as long"
+        comparison = f"{time.slowness:.1f} times as long"
         if speed != 1:
             comparison += f" as expected for speed={speed:g}"
         reason = (
-            f"{worker} on {node} takes {actual * 1e3:.0f} ms per micro-batch, and the other "
-            f"workers take {expected * speed * 1e3:.0f} ms ({comparison})"
+            f"{worker} on {node} takes {time.actual * 1e3:.0f} ms per micro-batch, and the "
+            f"other workers take {time.expected * speed * 1e3:.0f} ms ({comparison})"
         )
         hint = (
             f"check what else runs on {node}; the worker is assigned fewer micro-batches in the "
             "meantime. If the machine is simply slower, start it with --label "
-            f"speed={speed * expected / actual:.1g}"
+            f"speed={speed * time.expected / time.actual:.1g}"
         )
         yield Finding(AlertType.STRAGGLER, worker, reason, hint, hold=HOLD, release=RELEASE)
 
@@ -109,18 +110,54 @@ def _declared_speed(view: View, worker: str) -> float:
     return speed_of(node.labels) or 1.0
 
 
-def _split_factor(
-    slots: int, samples: int, durations: list[float], target_seconds: float
-) -> int | None:
-    """Return into how many parts a micro-batch must be split to reach a step time, if possible."""
-    if not samples:
-        return None
-    for factor in SLOT_FACTORS:
-        if samples % factor:
-            continue
-        if optimal_step_seconds(factor * slots, durations) / factor < target_seconds:
-            return factor
-    return None
+def median_without(ordered: list[float], value: float) -> float:
+    """Return the median of at least two sorted values, excluding one occurrence of `value`."""
+    excluded = bisect.bisect_left(ordered, value)
+    count = len(ordered) - 1
+
+    def nth(i: int) -> float:
+        return ordered[i] if i < excluded else ordered[i + 1]
+
+    return (nth((count - 1) // 2) + nth(count // 2)) / 2
+
+
+# ----------------------------------------------------------------------------------- Load imbalance
+
+
+# Fraction of the compute time that workers must be idle for a load imbalance alert.
+IDLE_FRACTION = 0.25
+# An active alert uses this lower fraction, so that it does not flap.
+CLEAR_IDLE_FRACTION = IDLE_FRACTION / 2
+# Minimum idle seconds per step for that alert.
+MIN_IDLE_SECONDS = 0.02
+# Suggest draining the slowest worker if that cuts the step's compute time to this fraction.
+DRAIN_THRESHOLD = 0.8
+# The factors by which an alert may suggest multiplying the number of slots.
+SLOT_FACTORS = range(2, 9)
+# Seconds for which an imbalance must last, or be absent, before its alert is raised or cleared.
+IMBALANCE_HOLD = 3 * HOLD
+
+
+class _StepEstimate:
+    """The compute time of a step with the best possible assignment of its slots."""
+
+    def __init__(self, slots: int, seconds_per_slot: dict[str, float]) -> None:
+        self.slots = slots
+        self.seconds_per_slot = seconds_per_slot
+        self._durations = list(seconds_per_slot.values())
+        self.seconds = optimal_step_seconds(slots, self._durations)
+        # The ideal time assumes that slots can be divided freely. Two workers that need 10 ms per
+        # slot compute three slots in 20 ms, but ideally in 15 ms.
+        self.ideal_seconds = slots / sum(1 / duration for duration in self._durations)
+
+    def seconds_if_split(self, factor: int) -> float:
+        """Return the compute time if each micro-batch were split into `factor` parts."""
+        return optimal_step_seconds(factor * self.slots, self._durations) / factor
+
+    def seconds_without(self, worker: str) -> float:
+        """Return the compute time if a worker were drained."""
+        remaining = [seconds for name, seconds in self.seconds_per_slot.items() if name != worker]
+        return optimal_step_seconds(self.slots, remaining)
 
 
 def _load_imbalance(view: View, now: float) -> Iterable[Finding]:
@@ -133,62 +170,55 @@ def _load_imbalance(view: View, now: float) -> Iterable[Finding]:
     if sum(heartbeat.slots for heartbeat in view.recent_heartbeats(now)) != slots:
         return  # The heartbeats of some workers are missing.
 
-    durations = list(seconds.values())
-    step_seconds = optimal_step_seconds(slots, durations)
-    # The ideal step time assumes that slots can be divided freely. Two workers that need 10 ms per
-    # slot compute three slots in 20 ms, but ideally in 15 ms.
-    slots_per_second = sum(1 / duration for duration in durations)
-    ideal = slots / slots_per_second
+    step = _StepEstimate(slots, seconds)
     is_raised = view.is_raised(AlertType.LOAD_IMBALANCE, view.job)
     idle_limit = CLEAR_IDLE_FRACTION if is_raised else IDLE_FRACTION
-    if step_seconds - ideal < max(MIN_IDLE_SECONDS, idle_limit * step_seconds):
+    if step.seconds - step.ideal_seconds < max(MIN_IDLE_SECONDS, idle_limit * step.seconds):
         return
 
-    samples = terms.micro_batch
-    # Smaller micro-batches are worth suggesting only if they remove over half of the idle time.
-    factor = _split_factor(slots, samples, durations, target_seconds=(step_seconds + ideal) / 2)
-    slowest = max(seconds, key=lambda worker: (seconds[worker], worker))
-    drained_seconds = optimal_step_seconds(
-        slots, [duration for worker, duration in seconds.items() if worker != slowest]
-    )
-    hints = []
-    if factor:
-        size = f"a micro-batch size of {samples // factor} instead of {samples}"
-        hints.append(
-            f"split the same batch into smaller micro-batches: use --slots {factor * slots} and "
-            f"{size}"
-        )
-    if drained_seconds < DRAIN_THRESHOLD * step_seconds:
-        hints.append(
-            f"run `reknit drain {slowest}`, which would reduce the compute time to "
-            f"{drained_seconds * 1e3:.0f} ms"
-        )
+    hints = [hint for hint in (_split_hint(step, terms.micro_batch), _drain_hint(step)) if hint]
     if hints:
         reason = (
             f"{format_count(slots, 'slot')} cannot be balanced across these "
-            f"{format_count(len(durations), 'worker')}, which are idle for "
-            f"{1 - ideal / step_seconds:.0%} of the {step_seconds * 1e3:.0f} ms of compute time "
-            "per step"
+            f"{format_count(len(seconds), 'worker')}, which are idle for "
+            f"{1 - step.ideal_seconds / step.seconds:.0%} of the {step.seconds * 1e3:.0f} ms of "
+            "compute time per step"
         )
         yield Finding(
             AlertType.LOAD_IMBALANCE,
             view.job,
             reason,
             "; or ".join(hints),
-            hold=3 * HOLD,
-            release=3 * HOLD,
+            hold=IMBALANCE_HOLD,
+            release=IMBALANCE_HOLD,
         )
 
 
-def median_without(ordered: list[float], value: float) -> float:
-    """Return the median of at least two sorted values, excluding one occurrence of `value`."""
-    excluded = bisect.bisect_left(ordered, value)
-    count = len(ordered) - 1
+def _split_hint(step: _StepEstimate, micro_batch_size: int) -> str | None:
+    """Suggest smaller micro-batches, if they would remove over half of the idle time."""
+    if not micro_batch_size:
+        return None
+    target_seconds = (step.seconds + step.ideal_seconds) / 2
+    for factor in SLOT_FACTORS:
+        if micro_batch_size % factor == 0 and step.seconds_if_split(factor) < target_seconds:
+            return (
+                "split the same batch into smaller micro-batches: use --slots "
+                f"{factor * step.slots} and a micro-batch size of {micro_batch_size // factor} "
+                f"instead of {micro_batch_size}"
+            )
+    return None
 
-    def nth(i: int) -> float:
-        return ordered[i] if i < excluded else ordered[i + 1]
 
-    return (nth((count - 1) // 2) + nth(count // 2)) / 2
+def _drain_hint(step: _StepEstimate) -> str | None:
+    """Suggest draining the slowest worker, if that would shorten the step enough."""
+    slowest = max(step.seconds_per_slot, key=lambda worker: (step.seconds_per_slot[worker], worker))
+    drained_seconds = step.seconds_without(slowest)
+    if drained_seconds >= DRAIN_THRESHOLD * step.seconds:
+        return None
+    return (
+        f"run `reknit drain {slowest}`, which would reduce the compute time to "
+        f"{drained_seconds * 1e3:.0f} ms"
+    )
 
 
 # ----------------------------------------------------------------------------- Worsening stragglers

@@ -21,8 +21,9 @@ import inspect
 import json
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from typing import Any
 
 from reknit._utils.errors import UsageError
@@ -158,29 +159,32 @@ def _hash_store() -> Any:
     return importlib.import_module("torch.distributed").HashStore()
 
 
-def _probe_group_timeout() -> None:
+@contextmanager
+def _single_rank_group() -> Iterator[None]:
     import torch.distributed as dist
 
     dist.init_process_group("gloo", store=_hash_store(), rank=0, world_size=1, timeout=_TIMEOUT)
     try:
-        _expect("the timeout of a process group", torch_internals.default_group_timeout(), _TIMEOUT)
+        yield
     finally:
         dist.destroy_process_group()
+
+
+def _probe_group_timeout() -> None:
+    with _single_rank_group():
+        _expect("the timeout of a process group", torch_internals.default_group_timeout(), _TIMEOUT)
 
 
 def _probe_collective_errors() -> None:
     import torch.distributed as dist
 
-    dist.init_process_group("gloo", store=_hash_store(), rank=0, world_size=1, timeout=_TIMEOUT)
-    try:
+    with _single_rank_group():
         dist.new_group()
         errors = {
             name: torch_internals.backend_error(backend)
             for name, backend in torch_internals.accelerator_backends()
         }
         _expect("the errors of two process groups", list(errors.values()), [None, None])
-    finally:
-        dist.destroy_process_group()
     if dist.is_nccl_available():
         _expect("the error state of NCCL", torch_internals.can_read_nccl_errors(), True)
 
@@ -248,8 +252,7 @@ def _probe_unreduced_gradients() -> None:
     import torch.distributed as dist
     from torch.distributed.fsdp import fully_shard
 
-    dist.init_process_group("gloo", store=_hash_store(), rank=0, world_size=1, timeout=_TIMEOUT)
-    try:
+    with _single_rank_group():
         layer = torch.nn.Linear(1, 1)
         sharded = fully_shard(layer, mesh=dist.device_mesh.init_device_mesh("cpu", (1,)))
         for sync in (False, True):
@@ -260,8 +263,6 @@ def _probe_unreduced_gradients() -> None:
                 torch_internals.has_unreduced_gradients(layer),
                 not sync,
             )
-    finally:
-        dist.destroy_process_group()
 
 
 def _probe_bucket_order() -> None:
@@ -271,11 +272,9 @@ def _probe_bucket_order() -> None:
     ("1 0"). The second model is given two buckets ("0, 1"), and must not rebuild them again.
     """
     import torch
-    import torch.distributed as dist
 
     _expect("recognizing a view", torch_internals.is_view(torch.ones(1).view(1, 1)), True)
-    dist.init_process_group("gloo", store=_hash_store(), rank=0, world_size=1, timeout=_TIMEOUT)
-    try:
+    with _single_rank_group():
         for static_graph, order in ((False, ""), (True, "0, 1")):
             model = torch.nn.parallel.DistributedDataParallel(
                 torch.nn.Linear(1, 1), static_graph=static_graph
@@ -294,8 +293,6 @@ def _probe_bucket_order() -> None:
             )
             _expect("rebuilding the buckets", torch_internals.rebuild_buckets(model), not order)
             _expect("the rebuilt bucket order", torch_internals.bucket_order(model), order or "1 0")
-    finally:
-        dist.destroy_process_group()
 
 
 def _probe_wrapper_names() -> None:

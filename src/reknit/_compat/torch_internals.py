@@ -459,9 +459,7 @@ def process_group_settings() -> list[GroupSettings]:
     for group, ranks in _ranks_by_group().items():
         if not isinstance(group, dist.ProcessGroup) or not group._device_types:
             continue
-        wrappers = [group._get_backend(device) for device in group._device_types]
-        # TORCH_DISTRIBUTED_DEBUG adds a wrapper.
-        backends = [getattr(wrapper, "wrapped_pg", wrapper) for wrapper in wrappers]
+        backends = [_backend(group, device) for device in group._device_types]
         observable = [
             backend for backend in backends if type(backend).__name__ in _OBSERVABLE_BACKENDS
         ]
@@ -478,6 +476,12 @@ def process_group_settings() -> list[GroupSettings]:
     return settings
 
 
+def _backend(group: Any, device: torch.device) -> Any:
+    """Return a group's backend without the wrapper that ``TORCH_DISTRIBUTED_DEBUG`` adds."""
+    backend = group._get_backend(device)
+    return getattr(backend, "wrapped_pg", backend)
+
+
 def _ranks_by_group() -> dict[Any, dict[int, int]]:
     # The script's threads may change the original.
     return dict(sys.modules["torch.distributed"].distributed_c10d._world.pg_group_ranks)
@@ -487,7 +491,7 @@ def default_group_timeout() -> datetime.timedelta | None:
     """Return the timeout of ``init_process_group``, or None if torch does not expose it."""
     world = sys.modules["torch.distributed"].group.WORLD
     try:
-        backends = [world._get_backend(device) for device in world._device_types]
+        backends = [_backend(world, device) for device in world._device_types]
     except (AttributeError, TypeError):
         return None
     return max(_timeouts(backends), default=None)
@@ -583,9 +587,7 @@ def accelerator_backends() -> Iterator[tuple[str, Any]]:
     for group, name in list(world.pg_names.items()):
         for device in group._device_types:
             if device.type != "cpu":
-                backend = group._get_backend(device)
-                # TORCH_DISTRIBUTED_DEBUG adds a wrapper.
-                yield name, getattr(backend, "wrapped_pg", backend)
+                yield name, _backend(group, device)
 
 
 def backend_error(backend: Any) -> str | None:

@@ -150,6 +150,16 @@ def test_process_group_functions() -> None:
         dist.destroy_process_group()
 
 
+def test_group_timeout_is_read_through_debug_wrapper(request: pytest.FixtureRequest) -> None:
+    level = dist.get_debug_level()
+    request.addfinalizer(lambda: dist.set_debug_level(level))
+    dist.set_debug_level(dist.DebugLevel.DETAIL)
+    timeout = datetime.timedelta(hours=2)
+    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1, timeout=timeout)
+    request.addfinalizer(dist.destroy_process_group)
+    assert torch_internals.default_group_timeout() == timeout
+
+
 def test_backend_functions() -> None:
     """Only NCCL implements coalescing, so without a GPU this can only check that the methods
     exist.

@@ -11,6 +11,7 @@ import subprocess
 import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from unittest.mock import patch
 
 import numpy as np
 import pytest
@@ -164,6 +165,17 @@ def test_round_is_aborted_for_all_workers_when_one_disconnects(server: Reduction
         clients[0].sock.close()
         for client in clients[1:]:
             client.assert_closed()
+
+
+def test_round_is_aborted_if_its_thread_cannot_start(server: ReductionServer) -> None:
+    with connected(server) as (clients, described):
+        with patch("threading.Thread.start", side_effect=RuntimeError("can't start new thread")):
+            for client in clients:
+                client.begin(described)
+            until(lambda: server.counters.failed_rounds, "the failure of the round")
+        for client in clients:
+            client.assert_closed()
+    assert_adds(server)
 
 
 def test_unauthenticated_clients_are_logged_and_do_not_affect_workers(
