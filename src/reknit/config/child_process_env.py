@@ -309,7 +309,10 @@ def from_env(name: str, kind: type[C]) -> C:
             hint="this process must be started by `reknit run`, `reknit up` or `reknit service`",
         )
     if value.startswith("@"):
-        value = Path(value[1:]).read_text(encoding="utf-8")
+        try:
+            value = Path(value[1:]).read_text(encoding="utf-8")
+        except (OSError, UnicodeDecodeError) as error:
+            raise UsageError(f"failed to read the file in {name}: {error}") from error
     try:
         return from_json(value, kind)
     except ValueError as error:

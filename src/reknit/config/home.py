@@ -90,6 +90,12 @@ class RunFile(msgspec.Struct, frozen=True, kw_only=True):
     # The outcome of the job's latest run. Empty while `reknit run` is running, or if it was killed.
     ended: str = ""
 
+    def live_nodes(self, *, without: str) -> dict[str, NodeRun]:
+        """Return the nodes whose launchers still run, except for the node `without`."""
+        return {
+            name: run for name, run in self.nodes.items() if name != without and run.launcher.alive
+        }
+
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class ControlDirectory:
@@ -245,23 +251,26 @@ class JobDirectory(ControlDirectory):
         """Return the checkpoint directory of the job's latest run on this machine."""
         return self.runs().checkpoint_dir or str(self.checkpoints)
 
-    def update_run_file(
-        self, node: NodeRun | None, name: str, checkpoint_dir: str = "", *, ended: str = ""
-    ) -> None:
-        """Record a node's processes in `run.json`, or remove the entry `name` if `node` is None.
+    def record_node(self, run: NodeRun, checkpoint_dir: str = "") -> None:
+        """Record a node's processes in `run.json`, and the checkpoint directory if one is given."""
+        with self._lock_run_file() as before:
+            nodes = {**before.live_nodes(without=run.node), run.node: run}
+            self._write_run_file(nodes, checkpoint_dir or before.checkpoint_dir, ended="")
 
-        A file lock protects against concurrent updates.
-        """
+    def remove_node(self, name: str, *, ended: str = "") -> None:
+        """Remove a node from `run.json`, and record the run's outcome."""
+        with self._lock_run_file() as before:
+            self._write_run_file(before.live_nodes(without=name), before.checkpoint_dir, ended)
+
+    @contextlib.contextmanager
+    def _lock_run_file(self) -> Iterator[RunFile]:
         with _open_lock_file(self.path / "run.lock") as fd:
             fcntl.flock(fd, fcntl.LOCK_EX)
-            before = self.runs()
-            nodes = {key: run for key, run in before.nodes.items() if run.launcher.alive}
-            nodes.pop(name, None)
-            if node is not None:
-                nodes[name] = node
-            checkpoint_dir = checkpoint_dir or before.checkpoint_dir
-            file = RunFile(job=self.name, nodes=nodes, checkpoint_dir=checkpoint_dir, ended=ended)
-            write_private(self.run_file, to_json(file, indent=2))
+            yield self.runs()
+
+    def _write_run_file(self, nodes: dict[str, NodeRun], checkpoint_dir: str, ended: str) -> None:
+        file = RunFile(job=self.name, nodes=nodes, checkpoint_dir=checkpoint_dir, ended=ended)
+        write_private(self.run_file, to_json(file, indent=2))
 
     @property
     def running(self) -> bool:
@@ -286,9 +295,9 @@ class Home:
     @classmethod
     def at(cls, setting: str = "") -> Home:
         """Return the state directory at the given path, by default `~/.local/state/reknit`."""
-        if setting:
-            return cls(Path(setting).expanduser().absolute())
         try:
+            if setting:
+                return cls(Path(setting).expanduser().absolute())
             return cls(Path.home() / ".local" / "state" / "reknit")
         except RuntimeError as error:
             raise UsageError(

@@ -105,7 +105,7 @@ ONE_NODE = NodeSpan()
 def _node_span(value: Any) -> NodeSpan:
     text = ",".join(map(str, value)) if isinstance(value, list) else str(value)
     counts = _node_counts(text)
-    if not counts or counts[0] < 1:
+    if not counts or counts[0] < 1 or counts[-1] > sys.maxsize:
         raise ValueError(value)
     full_range_size = counts[-1] - counts[0] + 1
     has_gaps = len(counts) < full_range_size

@@ -24,7 +24,8 @@ from reknit.config.child_process_env import Endpoint
 from reknit.config.home import ControlDirectory, Home, JobDirectory, lock, read_endpoint
 from reknit.security.key_file import read_key
 
-from .embedded_broker import Broker, BrokerCredentials
+from .broker_files import BrokerCredentials, BrokerStore
+from .embedded_broker import Broker, PortInUseError
 
 DEFAULT_PORT = 4222
 # Lock holder name of read-only commands. They finish quickly, so other processes wait for them.
@@ -106,26 +107,30 @@ def _endpoint_in_credentials(file: Path) -> Endpoint | None:
 def _parse_address(nats: str) -> Endpoint:
     """Parse the address of a single broker."""
     address = nats if "://" in nats else f"nats://{nats}"
-    url = urllib.parse.urlsplit(address)
     try:
+        url = urllib.parse.urlsplit(address)
         port = url.port or DEFAULT_PORT
     except ValueError:
-        port = None
+        raise _invalid_address_error(nats) from None
 
     has_space = any(character.isspace() for character in nats)
     is_well_formed = url.scheme in {"nats", "tls"} and not url.path.strip("/") and not has_space
-    if not is_well_formed or not url.hostname or port is None:
-        raise UsageError(
-            f"invalid broker address {_without_credentials(nats)!r}",
-            hint=(
-                "use nats://user:password@host:port or host:port, and separate the brokers of a "
-                "cluster with commas"
-            ),
-        )
+    if not is_well_formed or not url.hostname:
+        raise _invalid_address_error(nats)
     return Endpoint(
         url=f"{url.scheme}://{join(url.hostname, port)}",
         user=urllib.parse.unquote(url.username or ""),
         password=urllib.parse.unquote(url.password or ""),
+    )
+
+
+def _invalid_address_error(nats: str) -> UsageError:
+    return UsageError(
+        f"invalid broker address {_without_credentials(nats)!r}",
+        hint=(
+            "use nats://user:password@host:port or host:port, and separate the brokers of a "
+            "cluster with commas"
+        ),
     )
 
 
@@ -194,8 +199,8 @@ def start_broker(
     )
     try:
         broker.start()
-    except UsageError:
-        port_file = directory.store / "port"
+    except PortInUseError:
+        port_file = BrokerStore(directory.store).port_file
         if port or not any_port or not port_file.is_file():
             raise
         port_file.unlink()

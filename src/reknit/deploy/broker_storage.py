@@ -25,8 +25,9 @@ from reknit.bus.streams import LEDGER
 from reknit.config.home import lock
 
 from ._nats_server_compat import has_known_layout, log_files
+from .broker_files import SERVER_LOG
 
-SERVER_LOG = "nats.log"
+_POINTER_FILE = "working-directory"
 # The size of the reserve file, which is enough for the events of three restarts of 512 ranks.
 RESERVE_BYTES = 8 << 20
 # Seconds between two attempts to replace a reserve that was used.
@@ -66,6 +67,39 @@ class _ReserveFile:
             file.write(os.urandom(RESERVE_BYTES))
 
 
+class _WorkingDirectory:
+    """A locked directory in TMPDIR whose events are copied to `store`."""
+
+    def __init__(self, path: Path, store: Path, *, has_pointer: bool) -> None:
+        self.path = path
+        self._pointer_file = store / _POINTER_FILE
+        self._has_pointer = has_pointer
+        self._copy = LogCopy(path, store)
+        self._descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+        # systemd-tmpfiles does not delete old files in a locked directory.
+        with contextlib.suppress(OSError):
+            lock(self._descriptor)
+
+    def claim_store(self) -> None:
+        """Write the pointer file once. Later, raise `OSError` if another broker has changed it."""
+        if not self._has_pointer:
+            with DurableFile(self._pointer_file, 0o600) as file:
+                file.write(os.fsencode(self.path))
+            self._has_pointer = True
+        elif self._pointer_file.read_bytes() != os.fsencode(self.path):
+            raise OSError(errno.EBUSY, "another broker has taken over the directory")
+
+    def copy_to_store(self) -> None:
+        """Copy any new events, or raise `OSError`."""
+        if self._copy.is_outdated():
+            self.claim_store()
+            self._copy.update()
+
+    def unlock(self) -> None:
+        """Release the lock, and keep the files."""
+        os.close(self._descriptor)
+
+
 class BrokerStorage:
     """The directory in which nats-server works, and the lasting copy of its event log in `store`.
 
@@ -80,36 +114,38 @@ class BrokerStorage:
     In both cases, `store` has a `_ReserveFile`.
 
     Attributes:
-        directory: A working directory in TMPDIR, or `store` itself.
         copy_error: Why the latest copy to `store` failed, or None if it succeeded.
     """
 
     def __init__(self, store: Path) -> None:
-        self.directory = store
         self.copy_error: str | None = None
         self._store = store
-        self._pointer_file = store / "working-directory"
-        self._has_written_pointer = False
+        self._pointer_file = store / _POINTER_FILE
         self._reserve_file = _ReserveFile(store)
         # A copy of the state directory has the same pointer file. The hash of the store's path
         # keeps that copy from using the same working directory.
         self._prefix = f"reknit-broker-{xxhash.xxh32_hexdigest(os.fsencode(store.resolve()))}-"
         # None unless the server works in TMPDIR.
-        self._copy: LogCopy | None = None
+        self._working: _WorkingDirectory | None = None
         self._writer = BackgroundWriter("event-log-copy")
-        self._resources = contextlib.ExitStack()
+
+    @property
+    def directory(self) -> Path:
+        """Where nats-server works: a directory in TMPDIR, or the store itself."""
+        working = self._working  # Other threads read this property while the storage closes.
+        return self._store if working is None else working.path
 
     def open(self) -> None:
         """Select and prepare the directory for nats-server.
 
         The caller must hold the lock of the store.
         """
-        if self._copy is not None and self._is_complete(self.directory):
+        if self._working is not None and self._is_complete(self.directory):
             return
 
         self._release()
         working = self._find_previous_directory()
-        self._has_written_pointer = working is not None
+        has_pointer = working is not None
         if working is None:
             # The new server will store events that the old working directory lacks, so no later
             # broker may return to that directory.
@@ -118,14 +154,9 @@ class BrokerStorage:
         if working is None:
             return
 
-        descriptor = os.open(working, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-        self._resources.callback(os.close, descriptor)
-        with contextlib.suppress(OSError):
-            lock(descriptor)  # systemd-tmpfiles does not delete old files in a locked directory.
-        self.directory = working
-        self._copy = LogCopy(working, self._store)
+        self._working = _WorkingDirectory(working, self._store, has_pointer=has_pointer)
         with contextlib.suppress(OSError):  # The next copy tries again, and reports the error.
-            self._write_or_verify_pointer(working)
+            self._working.claim_store()
 
     def maintain(self) -> None:
         """Start to copy new events and to replace a missing reserve, unless that is under way."""
@@ -144,7 +175,7 @@ class BrokerStorage:
         Return a warning if that fails.
         """
         working = self.directory
-        works_in_store = self._copy is None
+        works_in_store = self._working is None
         self._writer.submit(self._reserve_file.delete)
         self._writer.submit(self._copy_events)
         has_finished = self._writer.flush(_FINAL_COPY_TIMEOUT)
@@ -168,9 +199,10 @@ class BrokerStorage:
         )
 
     def _release(self) -> None:
-        self._resources.close()
-        self._copy = None
-        self.directory = self._store
+        working = self._working
+        self._working = None
+        if working is not None:
+            working.unlock()
 
     def _find_previous_directory(self) -> Path | None:
         """Return the working directory of the store's previous broker, if it still exists."""
@@ -206,24 +238,13 @@ class BrokerStorage:
                 return working
         return None
 
-    def _write_or_verify_pointer(self, working: Path) -> None:
-        """Write the pointer file once. Later, raise `OSError` if another broker has changed it."""
-        if not self._has_written_pointer:
-            with DurableFile(self._pointer_file, 0o600) as file:
-                file.write(os.fsencode(working))
-            self._has_written_pointer = True
-        elif self._pointer_file.read_bytes() != os.fsencode(working):
-            raise OSError(errno.EBUSY, "another broker has taken over the directory")
-
     def _copy_events(self) -> None:
         """Copy new events to the store and update `copy_error`. Runs on the background thread."""
-        copy = self._copy
-        if copy is None:
+        working = self._working
+        if working is None:
             return
         try:
-            if copy.is_outdated():
-                self._write_or_verify_pointer(copy.source)
-                copy.update()
+            working.copy_to_store()
             self.copy_error = None
         except OSError as error:
             self.copy_error = error.strerror or str(error)

@@ -14,35 +14,24 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator
-from pathlib import Path
 from typing import NamedTuple
 
-from reknit._utils import state_files
 from reknit._utils.background_tasks import Tasks
 from reknit._utils.background_writer import BackgroundWriter
 from reknit._utils.errors import ControlPlaneUnreachable
 from reknit._utils.prctl import with_parent_death_signal
 from reknit.bus.bus import Bus
-from reknit.bus.service_runner.service import JOB, PING
 from reknit.config import child_process_env
 from reknit.config.child_process_env import Endpoint
 from reknit.config.home import ControlDirectory, JobDirectory, ProcessId
-from reknit.config.resolve import MONITOR_PORT_FILE
-from reknit.security.dashboard_token import TOKEN_FILE
 
 from .broker_watchdog import CHECK_INTERVAL, BrokerWatchdog
-from .dashboard_reader import DASHBOARD_PORT_FILE, DashboardMessage, DashboardReader
+from .dashboard_reader import DashboardMessage, DashboardReader
 from .hosted_broker import BrokerAddress, HostedBroker
-from .job_reader import ping_all
 from .notify import Notify
-from .process_supervisor import ProcessSupervisor, module
-from .service_health import (
-    HEALTHY_PING_INTERVAL,
-    PING_INTERVAL,
-    SERVICES,
-    ServiceMonitor,
-    ping_services,
-)
+from .process_supervisor import ProcessSupervisor
+from .service_health import SERVICES, ServiceMonitor, wait_for_membership_service
+from .service_starter import ServiceStarter
 
 # Seconds between checks of the broker while the connection to it is down.
 _DISCONNECTED_CHECK_INTERVAL = 0.25
@@ -54,14 +43,6 @@ _RESTART_MODE_BROKER_PING_INTERVAL = 5
 _STOP_TIMEOUT = 30.0
 # Seconds to wait for a broker that another process runs.
 _JOIN_TIMEOUT = 10.0
-# Seconds of waiting for an external membership service after which a warning is printed.
-_NOTICE_DELAY = 5.0
-
-_START_SERVICES_HINT = (
-    f"use the broker of `reknit up`, or run `reknit service NAME` for each of {', '.join(SERVICES)}"
-)
-_TRACE_DIR_VARIABLE = "REKNIT_TRACE_DIR"
-_TOKEN_FILE_VARIABLE = "REKNIT_MONITOR_TOKEN_FILE"  # noqa: S105 - a variable name
 
 
 class _PeerBroker(NamedTuple):
@@ -101,7 +82,9 @@ class ControlPlane:
         restart_mode_only: bool = False,
     ) -> None:
         self.directory = directory
-        self._log_directory = logs
+        self._home = logs.home
+        job = directory.name if isinstance(directory, JobDirectory) else None
+        self._services = ServiceStarter(supervisor, logs, job)
         self._supervisor = supervisor
         self._notify = notify
         self._broker_ping_interval = _RESTART_MODE_BROKER_PING_INTERVAL if restart_mode_only else 1
@@ -134,10 +117,6 @@ class ControlPlane:
         """The broker's process, or an empty tuple if another process runs the broker."""
         pid = self._hosted.broker.pid if self._hosted else None
         return (ProcessId.of(pid, "broker"),) if pid else ()
-
-    @property
-    def _dashboard_port_file(self) -> Path:
-        return self._log_directory.path / DASHBOARD_PORT_FILE
 
     def poll_dashboard_message(self) -> DashboardMessage | None:
         """Return the message about the dashboard, if this process runs the monitor service.
@@ -193,7 +172,7 @@ class ControlPlane:
         """Start the services that are not running yet, if this process runs the broker."""
         for name in names:
             if self.hosts_broker and not self._supervisor.was_started(name):
-                await self._start_service(name)
+                await self._services.start(name, self.endpoint)
 
     async def require_membership_service(self, bus: Bus, timeout: float | None) -> None:
         """Wait for an external membership service, which may start later than this node.
@@ -201,55 +180,7 @@ class ControlPlane:
         Raises:
             ControlPlaneUnreachable: If the service does not reply within `timeout` seconds.
         """
-        problem = f"no membership service is responding on the broker {self.endpoint.url}"
-        started = time.monotonic()
-        has_warned = False
-        while not await ping_all(bus, {"membership": ("membership", PING)}, HEALTHY_PING_INTERVAL):
-            if not bus.connected:
-                return  # The next request waits for the broker, and reports it as the cause.
-            waited = time.monotonic() - started
-            if timeout is not None and waited >= timeout:
-                raise ControlPlaneUnreachable(problem, hint=_START_SERVICES_HINT)
-            if waited >= _NOTICE_DELAY and not has_warned:
-                self._notify(f"waiting, because {problem}; {_START_SERVICES_HINT}", warning=True)
-                has_warned = True
-            await asyncio.sleep(PING_INTERVAL)
-
-    async def _start_service(self, name: str) -> None:
-        env = {
-            child_process_env.ENDPOINT: child_process_env.to_env(self.endpoint),
-            _TRACE_DIR_VARIABLE: str(self._log_directory.traces),
-        }
-        if isinstance(self.directory, JobDirectory):  # The job's own broker serves no other jobs.
-            env[JOB] = self.directory.name
-        if name == "monitor":
-            await asyncio.wrap_future(state_files.writer.call(self._remove_dashboard_files))
-            env[MONITOR_PORT_FILE] = str(self._dashboard_port_file)
-            env[_TOKEN_FILE_VARIABLE] = str(self._log_directory.path / TOKEN_FILE)
-            # The monitor reads the workers' log files from there.
-            env["REKNIT_HOME"] = str(self._log_directory.home)
-        await self._supervisor.start(
-            module(name, f"reknit.services.{name}", env, self._log_directory.logs / f"{name}.log")
-        )
-
-    def _remove_dashboard_files(self) -> None:
-        self._dashboard_port_file.unlink(missing_ok=True)
-        if isinstance(self.directory, JobDirectory):
-            # Force a new token. A browser tab that stayed open may have sent the previous one to
-            # another process that took over the port.
-            (self._log_directory.path / TOKEN_FILE).unlink(missing_ok=True)
-
-    async def wait_for_services(self, bus: Bus, timeout: float) -> list[str]:
-        """Wait up to `timeout` seconds for all services to reply.
-
-        Return the names of those that did not.
-        """
-        deadline = time.monotonic() + timeout
-        missing = list(SERVICES)
-        while missing and time.monotonic() < deadline:
-            responding = await ping_services(bus)
-            missing = [name for name in SERVICES if name not in responding]
-        return missing
+        await wait_for_membership_service(bus, self.endpoint.url, timeout, self._notify)
 
     async def watch(self, bus: Bus, on_broker_restart: Callable[[], None]) -> None:
         """Restart the broker and the services whenever they fail, until the task is canceled.
@@ -296,8 +227,7 @@ class ControlPlane:
             )
         except TimeoutError:
             self._notify(
-                f"failed to stop the broker: the state directory {self._log_directory.home} is not "
-                "responding",
+                f"failed to stop the broker: the state directory {self._home} is not responding",
                 warning=True,
             )
 

@@ -11,8 +11,9 @@ from reknit.config.child_process_env import Endpoint
 from reknit.config.home import ControlDirectory
 
 from . import broker_lookup
+from .broker_files import BrokerCredentials
 from .broker_watchdog import BrokerWatchdog
-from .embedded_broker import Broker, BrokerCredentials
+from .embedded_broker import Broker
 from .notify import Notify
 
 # Seconds to wait for the lock on the broker's directory.

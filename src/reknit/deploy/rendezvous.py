@@ -36,8 +36,9 @@ from reknit.config.child_process_env import Endpoint
 from reknit.config.home import Home, stored_secret
 from reknit.config.torchrun_flags import Rendezvous
 
+from .broker_files import BrokerCredentials
 from .control_plane import ControlPlane
-from .embedded_broker import BrokerCredentials, PortInUseError
+from .embedded_broker import PortInUseError
 from .hosted_broker import BrokerAddress, BrokerIdentity
 from .local_addresses import external_address, is_local, is_loopback, node_name, route_to
 

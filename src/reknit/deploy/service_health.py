@@ -1,11 +1,13 @@
-"""Detects services that no longer reply to pings."""
+"""Waits for services to start, and detects those that no longer reply to pings."""
 
 from __future__ import annotations
 
+import asyncio
 import dataclasses
 import signal
 import time
 
+from reknit._utils.errors import ControlPlaneUnreachable
 from reknit.bus.bus import Bus
 from reknit.bus.service_runner.service import PING
 
@@ -24,6 +26,12 @@ PING_INTERVAL = 1.0
 HEALTHY_PING_INTERVAL = 3.0
 # Seconds that a service has to reply to a ping.
 _PING_TIMEOUT = 0.8
+# Seconds of waiting for an external membership service after which a warning is printed.
+_NOTICE_DELAY = 5.0
+
+_START_SERVICES_HINT = (
+    f"use the broker of `reknit up`, or run `reknit service NAME` for each of {', '.join(SERVICES)}"
+)
 
 
 @dataclasses.dataclass(slots=True)
@@ -45,6 +53,38 @@ class _ServiceHealth:
 async def ping_services(bus: Bus) -> set[str]:
     """Ping all services once, and return the names of those that reply."""
     return await ping_all(bus, {name: (name, PING) for name in SERVICES}, _PING_TIMEOUT)
+
+
+async def wait_for_services(bus: Bus, timeout: float) -> list[str]:
+    """Wait up to `timeout` seconds for all services to reply.
+
+    Return the names of those that did not.
+    """
+    deadline = time.monotonic() + timeout
+    missing = list(SERVICES)
+    while missing and time.monotonic() < deadline:
+        responding = await ping_services(bus)
+        missing = [name for name in SERVICES if name not in responding]
+    return missing
+
+
+async def wait_for_membership_service(
+    bus: Bus, url: str, timeout: float | None, notify: Notify
+) -> None:
+    """Wait for the membership service on the broker at `url`, and warn once if it is late."""
+    problem = f"no membership service is responding on the broker {url}"
+    started = time.monotonic()
+    has_warned = False
+    while not await ping_all(bus, {"membership": ("membership", PING)}, HEALTHY_PING_INTERVAL):
+        if not bus.connected:
+            return  # The next request waits for the broker, and reports it as the cause.
+        waited = time.monotonic() - started
+        if timeout is not None and waited >= timeout:
+            raise ControlPlaneUnreachable(problem, hint=_START_SERVICES_HINT)
+        if waited >= _NOTICE_DELAY and not has_warned:
+            notify(f"waiting, because {problem}; {_START_SERVICES_HINT}", warning=True)
+            has_warned = True
+        await asyncio.sleep(PING_INTERVAL)
 
 
 class ServiceMonitor:

@@ -27,7 +27,7 @@ from .control_plane import ControlPlane
 from .dashboard_reader import DASHBOARD_PORT_FILE, read_dashboard_message
 from .hosted_broker import BrokerAddress
 from .local_addresses import check_host
-from .service_health import SERVICES
+from .service_health import SERVICES, wait_for_services
 
 _STARTUP_TIMEOUT = 30.0  # Seconds for all services to start replying.
 # Seconds to wait for the heartbeats of running jobs. Nodes send at least two per second.
@@ -187,7 +187,7 @@ class _Supervisor:
     async def _wait_for_services(self, bus: Bus) -> list[str]:
         """Return the services that do not reply in time, or an empty list after a stop signal."""
         # Time out before `_start_in_background` does, so that it can report the missing services.
-        replies = asyncio.create_task(self._plane.wait_for_services(bus, _STARTUP_TIMEOUT - 5.0))
+        replies = asyncio.create_task(wait_for_services(bus, _STARTUP_TIMEOUT - 5.0))
         stopped = asyncio.create_task(self._stop.wait())
         await asyncio.wait({replies, stopped}, return_when=asyncio.FIRST_COMPLETED)
         stopped.cancel()

@@ -20,15 +20,11 @@ class RunFileWriter:
 
     def record(self, run: NodeRun, checkpoint_dir: str) -> None:
         """Add or replace the entry of a node."""
-        self._submit(lambda: self._directory.update_run_file(run, run.node, checkpoint_dir))
+        self._submit(lambda: self._directory.record_node(run, checkpoint_dir))
 
     def remove(self, node: str, outcome_text: str) -> None:
         """Remove the entry of a node, and record the outcome for `reknit status --all`."""
-        self._submit(
-            lambda: self._directory.update_run_file(
-                None, node, checkpoint_dir="", ended=outcome_text
-            )
-        )
+        self._submit(lambda: self._directory.remove_node(node, ended=outcome_text))
 
     def _submit(self, update: Callable[[], object]) -> None:
         def write() -> None:

@@ -10,8 +10,8 @@ import pytest
 from reknit._utils.errors import UsageError
 from reknit.bus.bus import Bus
 from reknit.bus.connection import Connection
+from reknit.deploy.broker_files import BrokerCredentials, BrokerStore
 from reknit.deploy.broker_lookup import parse_endpoint
-from reknit.deploy.embedded_broker import BrokerCredentials, BrokerStore
 from support.buses import Broker, PlainServer, joined, numbered
 
 

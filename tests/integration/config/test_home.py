@@ -11,7 +11,7 @@ import pytest
 
 from harness.waiting import until
 from reknit._utils.errors import UsageError
-from reknit.config.child_process_env import Endpoint
+from reknit.config.child_process_env import ENDPOINT, Endpoint, from_env
 from reknit.config.home import Home, NodeRun, ProcessId, read_secret, secret_check
 
 HOLD = """
@@ -41,7 +41,7 @@ def test_job_files_are_private_to_owner(home: Home) -> None:
     job.save_endpoint(Endpoint(url="nats://127.0.0.1:1", password="p"))
     assert job.endpoint() == Endpoint(url="nats://127.0.0.1:1", password="p")
     job.secret()
-    job.update_run_file(NodeRun(node="n", run="r", launcher=ProcessId.of(os.getpid())), "n")
+    job.record_node(NodeRun(node="n", run="r", launcher=ProcessId.of(os.getpid())))
     assert {mode(job.path / name) for name in ("endpoint.json", "secret", "run.json")} == {0o600}
     assert {mode(path) for path in (job.path, job.logs, job.traces)} == {0o700}
 
@@ -105,16 +105,14 @@ def test_locks_are_released_when_holder_dies(home: Home) -> None:
 def test_run_file_lists_only_live_launchers(home: Home) -> None:
     job = home.job("j")
     with subprocess.Popen(["sleep", "100"]) as other:
-        job.update_run_file(
-            NodeRun(node="a", run="r", launcher=ProcessId.of(other.pid)), "a", "/somewhere"
-        )
-        job.update_run_file(NodeRun(node="b", run="r", launcher=ProcessId.of(os.getpid())), "b")
+        job.record_node(NodeRun(node="a", run="r", launcher=ProcessId.of(other.pid)), "/somewhere")
+        job.record_node(NodeRun(node="b", run="r", launcher=ProcessId.of(os.getpid())))
         assert set(job.runs().nodes) == {"a", "b"}
         other.kill()
-    job.update_run_file(None, "c")
+    job.remove_node("c")
     assert set(job.runs().nodes) == {"b"}
     assert job.checkpoint_dir() == "/somewhere"
-    job.update_run_file(None, "b", ended="completed")
+    job.remove_node("b", ended="completed")
     assert (job.runs().nodes, job.runs().ended) == ({}, "completed")
 
 
@@ -132,13 +130,11 @@ def test_jobs_are_listed_latest_first(home: Home) -> None:
     for i, name in enumerate(("old", "new", "middle")):
         job = home.job(name)
         job.make()
-        job.update_run_file(None, "n")
+        job.remove_node("n")
         os.utime(job.run_file, (100 + i, (100, 300, 200)[i]))
     os.utime(home.job("j").path, (1, 1))
     assert [job.name for job in home.jobs()] == ["new", "middle", "old", "j"]
-    home.job("old").update_run_file(
-        NodeRun(node="n", run="r", launcher=ProcessId.of(os.getpid())), "n"
-    )
+    home.job("old").record_node(NodeRun(node="n", run="r", launcher=ProcessId.of(os.getpid())))
     os.utime(home.job("old").run_file, (100, 100))
     assert [job.name for job in home.jobs()] == ["old", "new", "middle", "j"], (
         "running jobs must be listed first"
@@ -153,3 +149,14 @@ def test_unwritable_state_directory_is_rejected() -> None:
 def test_invalid_job_name_is_rejected(home: Home) -> None:
     with pytest.raises(UsageError, match="not a valid name"):
         home.job("../other")
+
+
+def test_home_of_unknown_user_is_rejected() -> None:
+    with pytest.raises(UsageError, match="home directory"):
+        Home.at("~no-such-user/state")
+
+
+def test_missing_endpoint_file_is_reported(home: Home, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv(ENDPOINT, f"@{home.up.endpoint_file}")
+    with pytest.raises(UsageError, match=f"failed to read the file in {ENDPOINT}"):
+        from_env(ENDPOINT, Endpoint)

@@ -22,7 +22,7 @@ import pytest
 from harness.waiting import until
 from reknit._utils.errors import ControlPlaneUnreachable, ReknitError, UsageError
 from reknit.deploy import embedded_broker
-from reknit.deploy.embedded_broker import parse_write_error
+from reknit.deploy.broker_files import BrokerCredentials, parse_write_error
 from support.buses import Broker, binary, joined, numbered, numbers
 
 
@@ -318,7 +318,7 @@ def test_stop_terminates_suspended_server(broker: Broker) -> None:
 
 
 def test_probe_fails_when_server_disconnects_during_login() -> None:
-    credentials = embedded_broker.BrokerCredentials(
+    credentials = BrokerCredentials(
         server_name="ours", user="u", password="p", system_user="s", system_password="q"
     )
 

@@ -29,6 +29,7 @@ from reknit.config.torchrun_flags import (
     name_from,
     parse_endpoint,
 )
+from reknit.config.value_types import InvalidValueError, NodeRange, convert
 from reknit.deploy import local_addresses, rendezvous
 from reknit.events import AgentJoined, AgentLeft, Event, JobFinished, JobSubmitted
 from reknit.events.subjects import valid_name
@@ -294,3 +295,8 @@ def test_node_in_a_different_mode_is_rejected(
 ) -> None:
     with pytest.raises(UsageError, match="--ring"):
         decide(JoiningNode(command, "c", rendezvous=rendezvous), alive="a", spec=job)
+
+
+def test_node_range_that_overflows_is_rejected() -> None:
+    with pytest.raises(InvalidValueError):
+        convert(f"1:{2**64}", NodeRange)

@@ -386,7 +386,7 @@ async def _read_services(reader: JobReader) -> dict[str, dict[str, Any]]:
     replies = await reader.bus.micro.ask(_SERVICE_TIMEOUT)
     rows = []
     for instance, info in replies.items():
-        fields = {**info, **info.get("metadata", {})}
+        fields = {**info, **(info.get("metadata") or {})}
         cells = {column: fields.get(column, "") for column in _SERVICE_COLUMNS}
         rows.append({"id": instance, **cells})
     rows.sort(key=lambda row: (str(row["name"]), row["id"]))
