@@ -26,8 +26,8 @@ from reknit.checkpoint.lineage import ancestry
 from reknit.checkpoint.listing import Listed, list_manifests
 from reknit.checkpoint.manifest import MANIFEST, PIN
 from reknit.checkpoint.naming import parse_directory, run_of, run_of_saver_claim
-from reknit.checkpoint.policy import find_deletable, find_expired_abandoned
 from reknit.checkpoint.reports import remove_reports
+from reknit.checkpoint.retention import find_deletable, find_expired_abandoned
 from reknit.checkpoint.run_record import RunRecords
 from reknit.checkpoint.step_record import remove_step_record
 from reknit.checkpoint.storage import StoragePath, exists

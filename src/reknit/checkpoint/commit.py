@@ -79,7 +79,8 @@ def _commit_manifest(
     """
     path = root / draft.job / draft.directory
     if (path / MANIFEST).exists():
-        with contextlib.suppress(CheckpointError):  # A damaged manifest is rewritten.
+        # A damaged manifest is rewritten on a disk. In an object store, it fails the commit below.
+        with contextlib.suppress(CheckpointError):
             existing = read_manifest(path)
             is_same_term = existing.ownership_term == draft.ownership_term
             if is_same_term or not was_committed_late(path, existing):

@@ -103,6 +103,7 @@ def _parse_reference(
 
     directory = Path(reference).expanduser().absolute()
     if directory.is_dir():
+        directory = _resolve_dot_dot(directory)
         if (directory / MANIFEST).exists():
             return directory
         return _locate_job(directory), LATEST
@@ -117,6 +118,15 @@ def _parse_reference(
             hint="list a job's checkpoints with `reknit checkpoints ls`",
         )
     return job(), reference
+
+
+def _resolve_dot_dot(directory: Path) -> Path:
+    """Resolve `..` in the last two components, from which the job's name is taken."""
+    if directory.name == "..":
+        return directory.resolve()
+    if directory.parent.name == "..":
+        return directory.parent.resolve() / directory.name
+    return directory
 
 
 def _find_by_name(location: JobLocation, reference: str) -> Listed:
@@ -168,7 +178,9 @@ def _locate_job(directory: Path) -> JobLocation:
             )
         return str(directory.parent), directory.name
 
-    jobs = [path.name for path in directory.iterdir() if _holds_checkpoints(path)]
+    # The root of a volume has an unreadable `lost+found`.
+    readable = [path for path in directory.iterdir() if os.access(path, os.R_OK)]
+    jobs = [path.name for path in readable if _holds_checkpoints(path)]
     if len(jobs) == 1:
         return str(directory), jobs[0]
     if not jobs:

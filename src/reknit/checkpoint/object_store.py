@@ -75,7 +75,12 @@ class ObjectPath:
 
         address = address.rstrip("/")
         scheme = address.partition("://")[0]
-        options = {"config_kwargs": _S3_CONFIG} if scheme in ("s3", "s3a") else {}
+        options = {}
+        if scheme in ("s3", "s3a"):
+            # An explicit argument replaces the user's configured value, so merge the two.
+            configured = fsspec.config.conf.get("s3", {}).get("config_kwargs")
+            inherited = configured if isinstance(configured, dict) else {}
+            options["config_kwargs"] = {**inherited, **_S3_CONFIG}
         try:
             filesystem, path = fsspec.url_to_fs(address, use_listings_cache=False, **options)
         except ImportError as error:

@@ -145,22 +145,15 @@ class RunRecords:
         record = msgspec.structs.replace(RunRecord.of(spec), event_log=event_log)
         if self.standing(spec, event_log) == "claimable":
             _write(self._path(record.term), _encode(record), overwrite=False)
+        # Read the record back, because a concurrent claim may have created it first.
         standing = self.standing(spec, event_log)
         if standing == "claimable":
             raise CheckpointError(f"{self._path(record.term)} was written, but is not visible yet")
         if standing == "superseded":
             return False
 
-        for term in self._open_terms(before=record.term):
-            unfinished = "\n".join(self._uncommitted_checkpoints())
-            _write(
-                term_end_path(self._root / self._job, term),
-                f"{unfinished}\n".encode(),
-                overwrite=False,
-            )
-        for term, path in _numbered(self._directory / "leases", _LEASE):
-            if term < record.term:
-                path.unlink(missing_ok=True)
+        self._end_terms(before=record.term)
+        self._remove_leases(before=record.term)
         return True
 
     def held_term(self, run: str, event_log: str) -> int | None:
@@ -228,6 +221,21 @@ class RunRecords:
             except msgspec.DecodeError:
                 leases[path.name] = None
         return leases
+
+    def _end_terms(self, *, before: int) -> None:
+        """Record which checkpoints the earlier terms may no longer commit."""
+        for term in self._open_terms(before=before):
+            unfinished = "\n".join(self._uncommitted_checkpoints())
+            _write(
+                term_end_path(self._root / self._job, term),
+                f"{unfinished}\n".encode(),
+                overwrite=False,
+            )
+
+    def _remove_leases(self, *, before: int) -> None:
+        for term, path in _numbered(self._directory / "leases", _LEASE):
+            if term < before:
+                path.unlink(missing_ok=True)
 
     def _uncommitted_checkpoints(self) -> list[str]:
         names = []

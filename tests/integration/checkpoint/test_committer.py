@@ -12,8 +12,8 @@ import pytest
 from harness.waiting import TIMEOUT
 from reknit._utils.atomic_file import DurableFile
 from reknit.checkpoint.listing import list_manifests
-from reknit.checkpoint.policy import find_deletable
 from reknit.checkpoint.restore import read_checkpoint
+from reknit.checkpoint.retention import find_deletable
 from reknit.checkpoint.run_record import RunRecords
 from reknit.events import CheckpointCommitted, CheckpointFailed
 from reknit.worker.state.checkpoints import committer as module

@@ -10,6 +10,7 @@ import threading
 from collections.abc import Iterator
 from pathlib import Path
 
+import fsspec
 import msgspec
 import pytest
 
@@ -372,3 +373,8 @@ def test_uploads_respect_rate_limit(server: ObjectServer) -> None:
     assert max(waited) == pytest.approx(sum(sizes[:3]) / 100.0, rel=0.1), (
         "the last upload must wait for the earlier uploads"
     )
+
+
+def test_configured_s3_client_options_are_kept(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(fsspec.config.conf, "s3", {"config_kwargs": {"signature_version": "s3v4"}})
+    assert ObjectPath.at(ADDRESS)._filesystem.config_kwargs["signature_version"] == "s3v4"

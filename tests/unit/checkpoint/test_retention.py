@@ -14,13 +14,8 @@ from hypothesis import given
 
 from reknit.checkpoint.listing import CheckpointStatus, Listed
 from reknit.checkpoint.manifest import Manifest, StoredFile
-from reknit.checkpoint.policy import (
-    best_so_far,
-    find_deletable,
-    find_dependent_run,
-    find_expired_abandoned,
-    latest_regular,
-)
+from reknit.checkpoint.policy import best_so_far, latest_regular
+from reknit.checkpoint.retention import find_deletable, find_dependent_run, find_expired_abandoned
 
 INDEX = StoredFile(number=-1, bytes=1, hash="", worker="w")
 CHUNK = StoredFile(number=0, bytes=1, hash="", worker="w")

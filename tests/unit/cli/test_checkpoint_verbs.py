@@ -147,3 +147,35 @@ def test_rm_deletes_corrupt_checkpoint_but_not_foreign_files(root: Path) -> None
     assert "cannot delete" in call("rm", str(foreign), code=2).stderr
     assert (site / "manifest.json").exists()
     assert (foreign / "manifest.json").exists()
+
+
+def test_damaged_checkpoint_can_be_unpinned_and_deleted(root: Path) -> None:
+    call_for_job("pin", "1")
+    next(root.glob("saved/job/*-run-a-1/manifest.json")).write_text("{}")
+    call_for_job("unpin", "1")
+    call_for_job("rm", "1")
+
+
+def test_lookup_ignores_unreadable_directory(root: Path) -> None:
+    unreadable = root / "saved" / "lost+found"
+    unreadable.mkdir(0)
+    try:
+        call("show", "saved")
+    finally:
+        unreadable.rmdir()
+
+
+def test_lookup_accepts_parent_directory(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(next(root.glob("saved/job/*-run-a-1")))
+    call("show", "..")
+    call("rm", "../step-00000002-run-a-2")
+
+
+def test_export_of_file_rejects_empty_directory(root: Path) -> None:
+    (root / "out.pt").mkdir()
+    assert "already exists" in call_for_job("export", "1", "--to", "out.pt", code=2).stderr
+
+
+def test_diff_ignores_file_named_latest(root: Path) -> None:
+    (root / "latest").write_text("global_step1")
+    assert call_json("diff", "latest", "run-b-2")["equal"]

@@ -78,10 +78,12 @@ def infer_format(destination: Path, form: str | None, what: str) -> Form:
     return selected
 
 
-def check_destination(destination: Path) -> None:
-    """Raise `UsageError` if an export would overwrite a file or a non-empty directory."""
+def check_destination(destination: Path, form: Form) -> None:
+    """Raise `UsageError` if the path exists, unless a directory would replace an empty one."""
     is_empty_directory = destination.is_dir() and not any(destination.iterdir())
-    if destination.exists() and not is_empty_directory:
+    # A rename cannot replace `.` or a symbolic link with a directory.
+    can_replace = form in ("hf", "dcp") and destination != Path() and not destination.is_symlink()
+    if destination.exists() and not (is_empty_directory and can_replace):
         raise UsageError(f"{destination} already exists", hint="remove it, or choose another name")
 
 
@@ -255,6 +257,7 @@ def _loadable_entries(state: Mapping[str, Any]) -> tuple[dict[str, Any], list[st
     return loadable, left_out
 
 
+_INT_LIMIT = 2 ** (255 * 8 - 1)
 _LOADABLE_TYPES = (
     type(None),
     bool,
@@ -273,6 +276,11 @@ _LOADABLE_TYPES = (
 def _find_unloadable(value: Any, path: str) -> str | None:
     """Describe the first nested value that `torch.load(weights_only=True)` rejects, if any."""
     kind = type(value)
+    # pickle stores these values with a function and an opcode that torch does not allow.
+    if kind is bytes and not value:
+        return f"{path} is an empty bytes object"
+    if kind is int and not -_INT_LIMIT <= value < _INT_LIMIT:
+        return f"{path} is an integer of more than 255 bytes"
     if isinstance(value, torch.Tensor) or kind in _LOADABLE_TYPES:
         return None
 

@@ -21,7 +21,7 @@ import operator
 import pathlib
 import sys
 from collections.abc import Callable, Iterable, Iterator
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -30,6 +30,8 @@ from reknit._compat import torch_internals
 from reknit._utils import msgpack_codec
 from reknit._utils.errors import RESTART_MODE_HINT, ReknitError, StateError, WireError
 from reknit.checkpoint.tensor_layout import ITEM_BYTES
+
+_LoadTensor = Callable[[int], torch.Tensor]
 
 
 class _Tag:
@@ -127,6 +129,8 @@ def check_tensor(tensor: torch.Tensor, path: str) -> None:
             f"{path} is on the meta device and has no data",
             hint="materialize the module before training starts",
         )
+    if tensor.is_nested:
+        raise StateError(f"{path} is a nested tensor, which cannot be serialized", hint=_HINT)
     is_dense = tensor.layout == torch.strided and not tensor.is_quantized
     if not is_dense or dtype_name(tensor.dtype) not in ITEM_BYTES:
         raise StateError(
@@ -141,7 +145,7 @@ def has_plain_data(tensor: torch.Tensor) -> bool:
         check_tensor(tensor, "")
     except StateError:
         return False
-    return not tensor.is_nested
+    return True
 
 
 def _behaves_like_plain_tensor(tensor: torch.Tensor) -> bool:
@@ -261,7 +265,7 @@ class Encoder:
         return encoded
 
 
-def decode(encoded: Any, load_tensor: Callable[[int], torch.Tensor]) -> Any:
+def decode(encoded: Any, load_tensor: _LoadTensor) -> Any:
     """Restore a value that `Encoder.encode` produced. `load_tensor` receives each tensor index.
 
     Raises `WireError` if the encoding is malformed.
@@ -295,9 +299,7 @@ def tensor_index(leaf: Any) -> int | None:
     return leaf[-1] if is_tensor else None
 
 
-def _decode_array(
-    payload: list[Any], load_tensor: Callable[[int], torch.Tensor]
-) -> np.ndarray[Any, Any]:
+def _decode_array(payload: list[Any], load_tensor: _LoadTensor) -> np.ndarray[Any, Any]:
     name, shape, number = payload
     dtype = np.dtype(name)
     if dtype.kind in _UNSUPPORTED_KINDS:
@@ -322,7 +324,7 @@ def _decode_dtype(name: str) -> torch.dtype:
     return dtype
 
 
-def _decode_scalar(payload: list[Any], _: Callable[[int], torch.Tensor]) -> Any:
+def _decode_scalar(payload: list[Any], _: _LoadTensor) -> Any:
     dtype = np.dtype(payload[0])
     if dtype.kind in _UNSUPPORTED_KINDS:
         raise WireError(f"scalars of dtype {dtype} cannot be deserialized")
@@ -331,9 +333,7 @@ def _decode_scalar(payload: list[Any], _: Callable[[int], torch.Tensor]) -> Any:
     return np.frombuffer(payload[1], dtype=dtype, count=1)[0]
 
 
-def _decode_pairs(
-    payload: list[Any], load_tensor: Callable[[int], torch.Tensor]
-) -> list[tuple[Any, Any]]:
+def _decode_pairs(payload: list[Any], load_tensor: _LoadTensor) -> list[tuple[Any, Any]]:
     if len(payload) % 2:
         raise WireError("a dict in the serialized state has a key without a value")
     return [
@@ -342,29 +342,64 @@ def _decode_pairs(
     ]
 
 
-def _decode_ordered(payload: list[Any], load_tensor: Callable[[int], torch.Tensor]) -> Any:
+def _decode_ordered(payload: list[Any], load_tensor: _LoadTensor) -> Any:
     ordered: Any = collections.OrderedDict(_decode_pairs(payload[1:], load_tensor))
     if payload[0] is not None:
         torch_internals.set_state_dict_metadata(ordered, decode(payload[0], load_tensor))
     return ordered
 
 
-_DECODERS: dict[str, Callable[[list[Any], Callable[[int], torch.Tensor]], Any]] = {
+class _SimpleCodec(NamedTuple):
+    """Converts any value of a type to a payload of msgpack's native values, and back."""
+
+    tag: str
+    to_payload: Callable[[Any], Iterable[Any]]
+    from_payload: Callable[[list[Any]], Any]
+
+    def decode(self, payload: list[Any], _: _LoadTensor) -> Any:
+        return self.from_payload(payload)
+
+
+# A new type without nested state needs only a tag and an entry here.
+_SIMPLE_CODECS: dict[type, _SimpleCodec] = {
+    complex: _SimpleCodec(
+        _Tag.COMPLEX,
+        lambda value: [value.real, value.imag],
+        lambda payload: complex(payload[0], payload[1]),
+    ),
+    bytearray: _SimpleCodec(
+        _Tag.BYTEARRAY,
+        lambda value: [bytes(value)],
+        lambda payload: bytearray(memoryview(payload[0])),
+    ),
+    torch.dtype: _SimpleCodec(
+        _Tag.DTYPE, lambda value: [dtype_name(value)], lambda payload: _decode_dtype(payload[0])
+    ),
+    torch.device: _SimpleCodec(
+        _Tag.DEVICE, lambda value: [str(value)], lambda payload: torch.device(payload[0])
+    ),
+    torch.Size: _SimpleCodec(_Tag.SIZE, list, torch.Size),
+    datetime.date: _SimpleCodec(
+        _Tag.DATE,
+        lambda value: [value.isoformat()],
+        lambda payload: datetime.date.fromisoformat(payload[0]),
+    ),
+    datetime.timedelta: _SimpleCodec(
+        _Tag.TIMEDELTA,
+        lambda value: [value.days, value.seconds, value.microseconds],
+        lambda payload: datetime.timedelta(*payload),
+    ),
+}
+_DECODERS: dict[str, Callable[[list[Any], _LoadTensor], Any]] = {
+    **{codec.tag: codec.decode for codec in _SIMPLE_CODECS.values()},
     _Tag.BIG_INT: lambda payload, _: int(payload[0]),
     _Tag.SURROGATE_STR: lambda payload, _: payload[0].decode("utf-8", "surrogatepass"),
-    _Tag.COMPLEX: lambda payload, _: complex(payload[0], payload[1]),
-    _Tag.BYTEARRAY: lambda payload, _: bytearray(memoryview(payload[0])),
     _Tag.TENSOR: lambda payload, load_tensor: load_tensor(payload[0]),
     _Tag.NUMPY_ARRAY: _decode_array,
     _Tag.NUMPY_SCALAR: _decode_scalar,
-    _Tag.DTYPE: lambda payload, _: _decode_dtype(payload[0]),
-    _Tag.DEVICE: lambda payload, _: torch.device(payload[0]),
-    _Tag.SIZE: lambda payload, _: torch.Size(payload),
     _Tag.DATETIME: lambda payload, _: datetime.datetime.fromisoformat(payload[0]).replace(
         fold=payload[1]
     ),
-    _Tag.DATE: lambda payload, _: datetime.date.fromisoformat(payload[0]),
-    _Tag.TIMEDELTA: lambda payload, _: datetime.timedelta(*payload),
     _Tag.PATH: lambda payload, _: pathlib.Path(*payload),
     _Tag.ENUM: lambda payload, _: _decode_member(*payload),
     _Tag.LIST: lambda payload, load_tensor: [decode(item, load_tensor) for item in payload],
@@ -387,34 +422,17 @@ _DECODERS: dict[str, Callable[[list[Any], Callable[[int], torch.Tensor]], Any]] 
 }
 
 
-def _encode_atom(value: Any) -> list[Any] | None:  # noqa: PLR0911 - one return per type
+def _encode_atom(value: Any) -> list[Any] | None:
     """Encode a value that has no nested state, or return None if its type is not supported."""
     kind = type(value)
-    if kind is complex:
-        return [_Tag.COMPLEX, value.real, value.imag]
-    if kind is bytearray:
-        return [_Tag.BYTEARRAY, bytes(value)]
-    if kind is torch.dtype:
-        return [_Tag.DTYPE, dtype_name(value)]
-    if kind is torch.device:
-        return [_Tag.DEVICE, str(value)]
-    if kind is torch.Size:
-        return [_Tag.SIZE, *value]
+    if codec := _SIMPLE_CODECS.get(kind):
+        return [codec.tag, *codec.to_payload(value)]
     if isinstance(value, enum.Enum):
         return _encode_member(value)
     if isinstance(value, pathlib.Path) and _is_utf8(str(value)):
         return [_Tag.PATH, str(value)]
-    return _encode_time(value)
-
-
-def _encode_time(value: Any) -> list[Any] | None:
-    kind = type(value)
     if kind is datetime.datetime and type(value.tzinfo) in (type(None), datetime.timezone):
         return [_Tag.DATETIME, value.isoformat(), value.fold]
-    if kind is datetime.date:
-        return [_Tag.DATE, value.isoformat()]
-    if kind is datetime.timedelta:
-        return [_Tag.TIMEDELTA, value.days, value.seconds, value.microseconds]
     return None
 
 

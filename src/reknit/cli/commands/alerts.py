@@ -126,7 +126,7 @@ def silence(
 
     status, _, broker_time = read_job(settings, _read)
     rows = [entry for _, entry in sorted(status.silences.items()) if entry.until > broker_time]
-    if as_json:
+    if as_json or group_flags.get("as_json"):
         output.document(rows)
     elif rows:
         columns = ("alert", "about", "until", "reason")

@@ -4,13 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import functools
-import math
-import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, TypeVar
+from typing import Annotated, Any, TypeVar
 
-import msgspec
 import typer
 
 from reknit._utils import output
@@ -20,14 +17,13 @@ from reknit._utils.formatting import format_bytes, format_count, format_names
 from reknit.checkpoint.chunks import verify as verify_files
 from reknit.checkpoint.delete import delete
 from reknit.checkpoint.listing import Listed, list_manifests
-from reknit.checkpoint.local_cache import describe_location, fetch, list_checkpoints
+from reknit.checkpoint.local_cache import fetch, list_checkpoints
 from reknit.checkpoint.lookup import LATEST, JobLocation, find, find_listed
-from reknit.checkpoint.manifest import MANIFEST, PIN, Manifest
+from reknit.checkpoint.manifest import MANIFEST, PIN
 from reknit.checkpoint.naming import parse_directory
-from reknit.checkpoint.policy import find_dependent_run, find_kept_for_spikes
+from reknit.checkpoint.retention import find_dependent_run, find_kept_for_spikes
 from reknit.checkpoint.storage import is_address
-from reknit.checkpoint.tensor_layout import Entry
-from reknit.cli import options
+from reknit.cli import checkpoint_tables, options
 from reknit.cli.app import app, command_handler
 from reknit.config.home import Home
 from reknit.config.settings import Settings
@@ -39,9 +35,6 @@ from reknit.deploy.job_reader import (
 )
 from reknit.events import JobSubmitted
 from reknit.job.status import requests
-
-if TYPE_CHECKING:
-    from reknit.checkpoint.formats.compare import StateDifference
 
 T = TypeVar("T")
 JobLocator = Callable[[], JobLocation]
@@ -154,17 +147,20 @@ def ls(
     directory, name = locate_job()
     stored = list_checkpoints(directory, name)
     before_spikes = find_kept_for_spikes(stored)
-    rows = [_row(listed, before_spikes, check=check) for listed in stored if listed.is_visible]
+    rows = []
+    for listed in stored:
+        if listed.is_visible:
+            state, problem = _inspect(listed, check=check)
+            rows.append(checkpoint_tables.listing_row(listed, state, problem, before_spikes))
+
     if as_json:
         output.document(rows)
     elif rows:
-        columns = ("step", "id", "number", "run", "time", "size", "state", "where", "problem")
-        cells = [[_cell(row, column) for column in columns] for row in rows]
-        output.table(columns, cells)
+        checkpoint_tables.print_listing(rows)
     else:
         output.note(f"job {name} has no checkpoints in {directory}")
 
-    has_damage = any(row["state"] == "damaged" for row in rows)
+    has_damage = any(row.state == "damaged" for row in rows)
     return CheckpointError.exit_code if has_damage else 0
 
 
@@ -187,72 +183,21 @@ async def _request(settings: Settings) -> None:
         )
 
 
-def _row(listed: Listed, before_spikes: set[str], *, check: bool) -> dict[str, Any]:
-    """Return a checkpoint's entry for `ls --json`, from which `_cell` also formats the table.
-
-    `before_spikes` has the IDs of the checkpoints that are kept because a loss spike followed them.
-    With `check`, every file is read and its hash is verified.
-    """
-    manifest = listed.manifest
-    problem = listed.problem
-    state = "damaged" if problem else "committed"
+def _inspect(listed: Listed, *, check: bool) -> tuple[checkpoint_tables.State, str]:
+    """Return a checkpoint's state and its problem, if any. With `check`, read every file."""
     if listed.is_abandoned:
-        state = "abandoned"
-    if check and not problem:
+        return "abandoned", listed.problem
+    if listed.problem:
+        return "damaged", listed.problem
+    if check:
         try:
             verify_files(fetch(listed.path))
-            state = "verified"
         except CheckpointError as error:
-            state = "damaged"
-            problem = str(error)
-    if manifest is not None and not manifest.finite and not problem:
-        problem = "the weights contain NaN or Inf"
+            return "damaged", str(error)
 
-    measured = dict(manifest.measured) if manifest else {}
-    return {
-        **_manifest_columns(manifest),
-        "pinned": listed.pinned,
-        "final": manifest is not None and manifest.ends_training,
-        "before_spike": manifest is not None and manifest.checkpoint in before_spikes,
-        "measured": measured,
-        "path": str(listed.path),
-        "state": state,
-        "where": describe_location(listed),
-        "problem": problem,
-    }
-
-
-def _manifest_columns(manifest: Manifest | None) -> dict[str, Any]:
-    if manifest is None:
-        return dict.fromkeys(("step", "id", "number", "run", "epoch", "generation", "time", "size"))
-    return {
-        "step": manifest.step,
-        "id": manifest.checkpoint,
-        "number": manifest.number,
-        "run": manifest.run,
-        "epoch": manifest.epoch,
-        "generation": manifest.generation,
-        "time": manifest.created,
-        "size": manifest.bytes,
-    }
-
-
-def _cell(row: dict[str, Any], column: str) -> str:
-    value = row[column]
-    if value is None:
-        return "?"
-    if column == "time":
-        return time.strftime("%F %T", time.localtime(value))
-    if column == "size":
-        return format_bytes(value)
-    if column != "state":
-        return str(value)
-
-    notes = [f"{name} {score:.4g}" for name, score in row["measured"].items()]
-    notes += [mark.replace("_", " ") for mark in ("final", "before_spike", "pinned") if row[mark]]
-    if notes:
-        return f"{value} ({', '.join(notes)})"
-    return str(value)
+    is_non_finite = listed.manifest is not None and not listed.manifest.finite
+    problem = "the weights contain NaN or Inf" if is_non_finite else ""
+    return "verified" if check else "committed", problem
 
 
 @group.command()
@@ -273,65 +218,16 @@ def show(
     reader = CheckpointReader(find_listed(checkpoint, locate_job).path)
     manifest = reader.manifest
     entries = reader.index.layout.entries
-    rows = _summarize_objects(entries)
+    rows = checkpoint_tables.summarize_objects(entries)
     if as_json:
         tensors = [
             {"name": entry.path, "type": entry.dtype, "shape": entry.shape} for entry in entries
         ]
-        output.document({**_manifest_fields(manifest), "objects": rows, "tensors": tensors})
+        output.document(
+            {**checkpoint_tables.manifest_fields(manifest), "objects": rows, "tensors": tensors}
+        )
     else:
-        _print_checkpoint(manifest, rows)
-
-
-def _summarize_objects(entries: Iterable[Entry]) -> list[dict[str, Any]]:
-    """Return one row for each saved object, such as the model or the optimizer."""
-    objects: dict[str, list[Entry]] = {}
-    for entry in entries:
-        objects.setdefault(_object_name(entry.path), []).append(entry)
-    return [_object_row(name, tensors) for name, tensors in objects.items()]
-
-
-def _object_row(name: str, entries: list[Entry]) -> dict[str, Any]:
-    return {
-        "object": name,
-        "tensors": len({entry.path for entry in entries}),  # The shards of a tensor share its path.
-        "elements": sum(math.prod(entry.shape) for entry in entries),
-        "types": sorted({entry.dtype for entry in entries}),
-        "bytes": sum(entry.size for entry in entries),
-    }
-
-
-def _print_checkpoint(manifest: Manifest, rows: list[dict[str, Any]]) -> None:
-    saved_at = time.strftime("%F %T", time.localtime(manifest.created))
-    output.data(
-        f"checkpoint {manifest.checkpoint} of job {manifest.job}, run {manifest.run}, saved "
-        f"{saved_at}"
-    )
-    progress = format_count(manifest.step, "step")
-    if not manifest.has_parts:  # The manifests of restart mode do not record the epoch.
-        progress += f" and {format_count(manifest.epoch, 'full epoch')}"
-    progress += " completed"
-    if not manifest.finite:
-        progress += "; contains NaN or Inf"
-    output.data(progress)
-
-    columns = ("object", "tensors", "elements", "types", "size")
-    cells = []
-    for row in rows:
-        types = ", ".join(row["types"])
-        size = format_bytes(row["bytes"])
-        cells.append((row["object"], row["tensors"], row["elements"], types, size))
-    output.table(columns, cells)
-
-
-def _object_name(path: str) -> str:
-    """Return the row of `show` that counts a tensor.
-
-    Saved gradients have their own row, such as `model.grad`.
-    """
-    name, *keys = path.partition(" ")[0].split(".")
-    is_gradient = bool(keys) and keys[0] in ("grad", "sparse_grad")
-    return f"{name}.{keys[0]}" if is_gradient else name
+        checkpoint_tables.print_checkpoint(manifest, rows)
 
 
 @group.command()
@@ -351,24 +247,13 @@ def verify(
     for reason in skipped:
         output.warn(f"skipped a newer checkpoint: {reason}")
     if as_json:
-        output.document(_manifest_fields(manifest))
+        output.document(checkpoint_tables.manifest_fields(manifest))
     else:
         output.data(
             f"{manifest.checkpoint}: {len(manifest.files)} files, {format_bytes(manifest.bytes)}, "
             "all hashes match"
         )
     return 1 if skipped else 0
-
-
-def _manifest_fields(manifest: Manifest) -> dict[str, Any]:
-    files = [{**msgspec.structs.asdict(stored), "file": stored.file} for stored in manifest.files]
-    index, *chunks = files
-    # The output uses the stored names of the fields, and includes their defaults.
-    fields = {
-        field.encode_name: getattr(manifest, field.name)
-        for field in msgspec.structs.fields(manifest)
-    }
-    return {**fields, "index": index, "chunks": chunks}
 
 
 @group.command()
@@ -411,7 +296,7 @@ def export(
     from reknit.checkpoint.formats import export as formats
 
     output_format = formats.infer_format(to, form, what)
-    formats.check_destination(to)
+    formats.check_destination(to, output_format)
     state = read_selected(checkpoint, lambda path: formats.read(path, what), locate_job)
     written = formats.export(state, to, output_format, what)
     if as_json:
@@ -460,26 +345,11 @@ def diff(
     if as_json:
         output.document({"equal": not differences, "compared": total, "differences": differences})
     elif differences:
-        columns = ("name", "a", "b", "changed", "largest", "relative")
-        output.table(columns, map(_difference_row, differences))
+        checkpoint_tables.print_differences(differences)
         output.note(f"{len(differences)} of {format_count(total, 'tensor')} and values differ")
     else:
         output.note("equal")
     return 1 if differences else 0
-
-
-def _difference_row(difference: StateDifference) -> tuple[str, ...]:
-    if not difference.changed:
-        # The entry is not a tensor, or the tensors cannot be compared elementwise.
-        return difference.name, difference.a or "-", difference.b or "-", "", "", ""
-    return (
-        difference.name,
-        difference.a,
-        "=",
-        f"{difference.changed} of {difference.elements}",
-        f"{difference.largest:.3g}",
-        f"{difference.relative:.3g}",
-    )
 
 
 def _load_state(reference: str, locate_job: JobLocator) -> Any:
@@ -488,7 +358,7 @@ def _load_state(reference: str, locate_job: JobLocator) -> Any:
     from reknit.checkpoint.formats.weight_files import weight_files
     from reknit.checkpoint.restore import read_checkpoint
 
-    if Path(reference).exists() and not reference.isdecimal():
+    if Path(reference).exists() and reference != LATEST and not reference.isdecimal():
         weights = weight_files(reference)
         if weights.form != "reknit":
             return read_weights(weights)
@@ -517,7 +387,9 @@ def unpin(locate_job: JobLocator, checkpoint: CheckpointArgument) -> None:
 
 def _set_pinned(reference: str, locate_job: JobLocator, *, pinned: bool) -> None:
     listed = find_listed(reference, locate_job)
-    if listed.manifest is None:
+    # A checkpoint that was damaged after it was pinned must be unpinned before `rm` accepts it.
+    removes_pin = listed.pinned and not pinned
+    if listed.manifest is None and not removes_pin:
         raise UsageError(f"cannot protect {listed.path} from deletion: {listed.problem}")
     if pinned:
         (listed.path / PIN).write_bytes(b"")
@@ -525,7 +397,7 @@ def _set_pinned(reference: str, locate_job: JobLocator, *, pinned: bool) -> None
         if not (listed.path / MANIFEST).exists():
             (listed.path / PIN).unlink(missing_ok=True)
             raise UsageError(
-                f"cannot pin {listed.manifest.checkpoint}: the checkpoint has just been deleted"
+                f"cannot pin {listed.name.checkpoint}: the checkpoint has just been deleted"
             )
     else:
         (listed.path / PIN).unlink(missing_ok=True)
@@ -533,7 +405,7 @@ def _set_pinned(reference: str, locate_job: JobLocator, *, pinned: bool) -> None
         sync_directory(listed.path)
 
     verb = "pinned" if pinned else "unpinned"
-    output.note(f"{verb} {listed.manifest.checkpoint} (step {listed.manifest.step})")
+    output.note(f"{verb} {listed.name.checkpoint} (step {listed.name.step})")
 
 
 @group.command()

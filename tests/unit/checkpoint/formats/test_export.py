@@ -20,7 +20,14 @@ from torch.optim.swa_utils import AveragedModel
 
 import reknit
 from reknit._utils.errors import CheckpointError, UsageError
-from reknit.checkpoint.formats.export import Exported, check_destination, export, infer_format, read
+from reknit.checkpoint.formats.export import (
+    Exported,
+    _loadable_entries,
+    check_destination,
+    export,
+    infer_format,
+    read,
+)
 from reknit.worker.ring.replica.tracked import Tracked
 from support.checkpoints import save
 
@@ -58,7 +65,7 @@ def trained(steps: int = 3) -> tuple[Net, torch.optim.Optimizer]:
 
 def write(path: Path, to: Path, form: str | None = None, what: str = "model") -> Exported:
     selected = infer_format(to, form, what)
-    check_destination(to)
+    check_destination(to, selected)
     return export(read(path, what), to, selected, what)
 
 
@@ -285,3 +292,10 @@ def test_renamed_job_directory_is_reported(tmp_path: Path) -> None:
     with pytest.raises(UsageError, match="of a job whose name differs"):
         reknit.load(backup)
     assert reknit.load(backup / path.name)["reknit"]["step"] == 1
+
+
+def test_pt_export_omits_builtin_values_that_torch_cannot_load(tmp_path: Path) -> None:
+    valid = {"bytes": b"x", "large": 2**2039 - 1}
+    loadable, _ = _loadable_entries({**valid, "empty": b"", "huge": 2**2039})
+    torch.save(loadable, tmp_path / "all.pt")
+    assert torch.load(tmp_path / "all.pt", weights_only=True) == valid

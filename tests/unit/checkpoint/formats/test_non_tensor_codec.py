@@ -300,3 +300,9 @@ def test_tensor_subclass_is_accepted_only_when_its_elements_are_its_whole_state(
 def test_quantized_dtype_is_restored_as_a_value() -> None:
     encoded = Encoder(lambda _tensor, _path: 0).encode(torch.qint8, "dtype")
     assert decode(encoded, torch.empty) is torch.qint8
+
+
+@pytest.mark.filterwarnings("ignore:The PyTorch API of nested tensors")
+def test_nested_tensor_is_rejected() -> None:
+    with pytest.raises(StateError, match="nested tensor"):
+        check_tensor(torch.nested.nested_tensor([torch.ones(1), torch.ones(2)]), "ragged")
