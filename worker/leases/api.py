@@ -22,7 +22,7 @@ from reknit.events import (
     LeaseLoopChanged,
 )
 from reknit.events.subjects import valid_name
-from reknit.job.leases.state import RESULT_AREAS, results_of
+from reknit.job.leases.results import RESULT_AREAS, results_of
 from reknit.worker.process import current_session, script_snapshot, sigterm
 from reknit.worker.process.preloading import recorder
 

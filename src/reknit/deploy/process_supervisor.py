@@ -28,6 +28,10 @@ from reknit.job.status.exit_status import signal_name
 
 _TAIL_BYTES = 4096
 _READ_BYTES = 65536
+_EXIT_POLL_SECONDS = 1.0
+# Seconds for the descendants of an exited process to close its pipes. An agent's orphan guard needs
+# this time to kill the workers before the agent restarts.
+_PIPE_CLOSE_TIMEOUT = 30.0
 USER_SIGNALS = (signal.SIGUSR1, signal.SIGUSR2)
 
 
@@ -116,7 +120,7 @@ class Notice:
         pid: The process that has started or exited.
         code: The exit code, or the negated signal number.
         pause: Seconds until the restart of a program that has `died`.
-        tail: The last line that a failed program wrote to its log file.
+        tail: The last line that a failed program wrote to its log file, or why its restart failed.
     """
 
     name: str
@@ -159,12 +163,117 @@ def become_supervisor(on_signal: Callable[[int], None]) -> None:
     adopt_orphans()
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class _Child:
-    """The running process of a program."""
+async def _create_process(program: Program) -> asyncio.subprocess.Process:
+    inherited = {name: value for name, value in os.environ.items() if name not in program.unset}
+    stderr = asyncio.subprocess.PIPE if program.log is None else asyncio.subprocess.STDOUT
 
-    process: asyncio.subprocess.Process
-    id: ProcessId
+    # Schedulers send these signals to warn the ranks. They must not terminate a program that is
+    # still starting. The child inherits the mask at the fork, which precedes the first
+    # suspension. The signals are then unblocked, because restoring the previous mask would
+    # leave them blocked if two spawns overlap.
+    signal.pthread_sigmask(signal.SIG_BLOCK, USER_SIGNALS)
+    try:
+        return await asyncio.create_subprocess_exec(
+            *with_parent_death_signal(program.argv),
+            stdin=asyncio.subprocess.DEVNULL,
+            stdout=asyncio.subprocess.PIPE,
+            stderr=stderr,
+            env={**inherited, **program.env},
+            start_new_session=True,
+            pass_fds=program.pass_fds,
+        )
+    finally:
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, USER_SIGNALS)
+
+
+class _Child:
+    """One process of a program, and its output. Each restart creates a new instance."""
+
+    def __init__(
+        self,
+        program: Program,
+        process: asyncio.subprocess.Process,
+        on_output: OutputCallback | None,
+    ) -> None:
+        self.id = ProcessId.of(process.pid, program.name)
+        self._program = program
+        self._process = process
+        self._on_output = on_output
+        self._log_tail = b""
+
+    @property
+    def pid(self) -> int:
+        return self._process.pid
+
+    @property
+    def last_logged_line(self) -> str:
+        lines = self._log_tail.decode(errors="replace").strip().splitlines()
+        return lines[-1].strip() if lines else ""
+
+    def send_signal(self, number: int) -> None:
+        with contextlib.suppress(ProcessLookupError):
+            self._process.send_signal(number)
+
+    def kill(self) -> None:
+        """Kill the process, and the process group that it leads."""
+        with contextlib.suppress(ProcessLookupError, PermissionError):
+            os.killpg(self.pid, signal.SIGKILL)
+        with contextlib.suppress(ProcessLookupError):
+            self._process.kill()
+
+    async def forward_output_until_exit(self) -> int:
+        """Copy the output to the log file or the callback, and return the exit code."""
+        readers = [
+            asyncio.create_task(self._read(stream, is_stderr))
+            for stream, is_stderr in ((self._process.stdout, False), (self._process.stderr, True))
+            if stream is not None
+        ]
+        code = await self._wait_for_exit()
+        # Read the remaining output, with a timeout because a grandchild may hold the pipe open.
+        _, pending = await asyncio.wait(readers, timeout=1.0)
+        for task in pending:
+            task.cancel()
+        return code
+
+    async def _wait_for_exit(self) -> int:
+        # `Process.wait` also waits for the pipes to close, which a grandchild can delay forever.
+        closed = asyncio.create_task(self._process.wait())
+        try:
+            while self._process.returncode is None:
+                await asyncio.wait([closed], timeout=_EXIT_POLL_SECONDS)
+            await asyncio.wait([closed], timeout=_PIPE_CLOSE_TIMEOUT)
+            return self._process.returncode
+        finally:
+            closed.cancel()
+
+    async def _read(self, stream: asyncio.StreamReader, is_stderr: bool) -> None:
+        if self._program.log is None:
+            await self._read_lines(stream, is_stderr)
+            return
+        # The output passes through a pipe, so that a full or hanging state directory cannot block
+        # the program.
+        with contextlib.closing(LogFile(self._program.log)) as log:
+            log.write(b"")  # Hints name the file, so it exists even if the program prints nothing.
+            while data := await stream.read(_READ_BYTES):
+                log.write(data)
+                self._log_tail = (self._log_tail + data)[-_TAIL_BYTES:]
+
+    async def _read_lines(self, stream: asyncio.StreamReader, is_stderr: bool) -> None:
+        rest = b""
+        while data := await stream.read(_READ_BYTES):
+            *complete, rest = (rest + data).split(b"\n")
+            if complete:
+                self._forward(complete, is_stderr)
+            if len(rest) > _READ_BYTES:
+                self._forward([rest], is_stderr)
+                rest = b""
+        if rest:
+            self._forward([rest], is_stderr)
+
+    def _forward(self, lines: list[bytes], is_stderr: bool) -> None:
+        if self._on_output is not None:
+            decoded = [line.decode(errors=BYTES) for line in lines]
+            self._on_output(self._program.name, is_stderr, decoded)
 
 
 class ProcessSupervisor:
@@ -187,7 +296,6 @@ class ProcessSupervisor:
         self._backoff = backoff or Backoff()
         self._tasks: dict[str, asyncio.Task[int]] = {}
         self._children: dict[str, _Child] = {}
-        self._tails: dict[str, bytes] = {}  # The latest output of each program that has a log file.
 
     async def start(self, program: Program, is_final_exit: ExitPredicate | None = None) -> None:
         """Start a program under supervision, and return once its process has been spawned.
@@ -197,9 +305,9 @@ class ProcessSupervisor:
         """
         if self.stopping():
             return
-        process = await self._spawn(program)
+        child = await self._spawn(program)
         self._tasks[program.name] = asyncio.create_task(
-            self._watch(program, process, is_final_exit), name=f"supervise {program.name}"
+            self._watch(program, child, is_final_exit), name=f"supervise {program.name}"
         )
 
     def stopping(self) -> bool:
@@ -211,14 +319,10 @@ class ProcessSupervisor:
         """The PID and start time of each running child process."""
         return tuple(child.id for child in self._children.values())
 
-    def _process_of(self, name: str) -> asyncio.subprocess.Process | None:
-        child = self._children.get(name)
-        return child.process if child else None
-
     def pid(self, name: str) -> int | None:
         """Return a program's process ID, or None if it is not running."""
-        process = self._process_of(name)
-        return process.pid if process else None
+        child = self._children.get(name)
+        return child.pid if child else None
 
     def is_supervised(self, name: str) -> bool:
         """Return True if the program is running or waiting to be restarted."""
@@ -235,11 +339,10 @@ class ProcessSupervisor:
 
     def signal(self, name: str, number: int) -> bool:
         """Send a signal to a program's process. Return False if the program is not running."""
-        process = self._process_of(name)
-        if process is None:
+        child = self._children.get(name)
+        if child is None:
             return False
-        with contextlib.suppress(ProcessLookupError):
-            process.send_signal(number)
+        child.send_signal(number)
         return True
 
     async def stop(self, grace: float) -> None:
@@ -255,8 +358,8 @@ class ProcessSupervisor:
 
         _, pending = await asyncio.wait(self._tasks.values(), timeout=grace)
         for name, task in self._tasks.items():
-            if task in pending:
-                self._kill_session(name)
+            if task in pending and name in self._children:
+                self._children[name].kill()
         await asyncio.wait(self._tasks.values(), timeout=5.0)
 
     def kill(self) -> None:
@@ -265,50 +368,17 @@ class ProcessSupervisor:
         This method does not need an event loop.
         """
         self._stopping = True
-        for name in list(self._children):
-            self._kill_session(name)
+        for child in list(self._children.values()):
+            child.kill()
 
-    def _kill_session(self, name: str) -> None:
-        process = self._process_of(name)
-        if process is None:
-            return
-        with contextlib.suppress(ProcessLookupError, PermissionError):
-            # The child leads its own session and process group.
-            os.killpg(process.pid, signal.SIGKILL)
-        with contextlib.suppress(ProcessLookupError):
-            process.kill()
-
-    async def _spawn(self, program: Program) -> asyncio.subprocess.Process:
-        inherited = {name: value for name, value in os.environ.items() if name not in program.unset}
-        stderr = asyncio.subprocess.PIPE if program.log is None else asyncio.subprocess.STDOUT
-
-        # Schedulers send these signals to warn the ranks. They must not terminate a program that is
-        # still starting. The child inherits the mask at the fork, which precedes the first
-        # suspension. The signals are then unblocked, because restoring the previous mask would
-        # leave them blocked if two spawns overlap.
-        signal.pthread_sigmask(signal.SIG_BLOCK, USER_SIGNALS)
-        try:
-            process = await asyncio.create_subprocess_exec(
-                *with_parent_death_signal(program.argv),
-                stdin=asyncio.subprocess.DEVNULL,
-                stdout=asyncio.subprocess.PIPE,
-                stderr=stderr,
-                env={**inherited, **program.env},
-                start_new_session=True,
-                pass_fds=program.pass_fds,
-            )
-        finally:
-            signal.pthread_sigmask(signal.SIG_UNBLOCK, USER_SIGNALS)
-
-        self._children[program.name] = _Child(process, ProcessId.of(process.pid, program.name))
-        self._on_change(Notice(program.name, "started", process.pid))
-        return process
+    async def _spawn(self, program: Program) -> _Child:
+        child = _Child(program, await _create_process(program), self._on_output)
+        self._children[program.name] = child
+        self._on_change(Notice(program.name, "started", child.pid))
+        return child
 
     async def _watch(
-        self,
-        program: Program,
-        process: asyncio.subprocess.Process,
-        is_final_exit: ExitPredicate | None,
+        self, program: Program, child: _Child, is_final_exit: ExitPredicate | None
     ) -> int:
         """Restart a program until an exit is final or it fails too often. Return the last code."""
         name = program.name
@@ -317,72 +387,33 @@ class ProcessSupervisor:
         try:
             while True:
                 started = time.monotonic()
-                code = await self._wait_for_exit(program, process)
+                code = await child.forward_output_until_exit()
                 self._children.pop(name, None)
                 if self.stopping() or (is_final_exit is not None and await is_final_exit(code)):
-                    self._on_change(Notice(name, "ended", process.pid, code))
+                    self._on_change(Notice(name, "ended", child.pid, code))
                     return code
 
                 if time.monotonic() - started >= self._backoff.healthy_uptime:
                     failures = 0
                 failures += 1
                 pause = self._backoff.pause(failures)
-                tail = _last_line(self._tails.pop(name, b""))
+                tail = child.last_logged_line
                 if pause is None:
-                    self._on_change(Notice(name, "given up", process.pid, code, tail=tail))
+                    self._on_change(Notice(name, "given up", child.pid, code, tail=tail))
                     return code
 
-                self._on_change(Notice(name, "died", process.pid, code, pause, tail))
+                self._on_change(Notice(name, "died", child.pid, code, pause, tail))
                 await asyncio.sleep(pause)
                 if self.stopping():
                     return code
-                process = await self._spawn(program)
+                try:
+                    child = await self._spawn(program)
+                except OSError as error:
+                    reason = f"failed to start a new process: {error}"
+                    self._on_change(Notice(name, "given up", child.pid, code, tail=reason))
+                    return code
         except asyncio.CancelledError:
             return code
-
-    async def _wait_for_exit(self, program: Program, process: asyncio.subprocess.Process) -> int:
-        readers = [
-            asyncio.create_task(self._read(program, stream, is_stderr))
-            for stream, is_stderr in ((process.stdout, False), (process.stderr, True))
-            if stream is not None
-        ]
-        code = await process.wait()
-        if readers:
-            # Read the remaining output, with a timeout because a grandchild may hold the pipe open.
-            _, pending = await asyncio.wait(readers, timeout=1.0)
-            for task in pending:
-                task.cancel()
-        return code
-
-    async def _read(self, program: Program, stream: asyncio.StreamReader, is_stderr: bool) -> None:
-        if program.log is None:
-            await self._read_lines(program.name, stream, is_stderr)
-            return
-        # The output passes through a pipe, so that a full or hanging state directory cannot block
-        # the program.
-        with contextlib.closing(LogFile(program.log)) as log:
-            log.write(b"")  # Hints name the file, so it exists even if the program prints nothing.
-            while data := await stream.read(_READ_BYTES):
-                log.write(data)
-                output = self._tails.get(program.name, b"") + data
-                self._tails[program.name] = output[-_TAIL_BYTES:]
-
-    async def _read_lines(self, name: str, stream: asyncio.StreamReader, is_stderr: bool) -> None:
-        rest = b""
-        while data := await stream.read(_READ_BYTES):
-            *complete, rest = (rest + data).split(b"\n")
-            if complete and self._on_output:
-                self._on_output(name, is_stderr, [line.decode(errors=BYTES) for line in complete])
-            if len(rest) > _READ_BYTES and self._on_output:
-                self._on_output(name, is_stderr, [rest.decode(errors=BYTES)])
-                rest = b""
-        if rest and self._on_output:
-            self._on_output(name, is_stderr, [rest.decode(errors=BYTES)])
-
-
-def _last_line(output: bytes) -> str:
-    lines = output.decode(errors="replace").strip().splitlines()
-    return lines[-1].strip() if lines else ""
 
 
 def kill_descendants(timeout: float = 3.0) -> list[int]:

@@ -267,10 +267,10 @@ def stop(home: Home, timeout: float, *, force: bool) -> int:
 
     processes = [] if up_file is None else [up_file.supervisor, *up_file.children]
     supervisor = _holder(directory)
-    if supervisor is not None:
-        processes.insert(0, supervisor)
-    elif up_file is not None:
+    if supervisor is None and up_file is not None:
         supervisor = up_file.supervisor
+    if supervisor is not None and supervisor not in processes:
+        processes.insert(0, supervisor)
     survivors = _terminate(supervisor, processes, timeout)
     _remove_runtime_files(directory)
     if survivors:

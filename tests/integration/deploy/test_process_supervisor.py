@@ -192,3 +192,28 @@ def test_sweep_finds_orphans_in_sessions_of_their_own() -> None:
 def test_sweep_without_children_does_nothing() -> None:
     code = "from reknit.deploy.process_supervisor import kill_descendants as k; assert k(0.1) == []"
     subprocess.run([sys.executable, "-c", code], check=True)
+
+
+async def test_exit_is_noticed_when_grandchild_holds_the_pipes(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("reknit.deploy.process_supervisor._PIPE_CLOSE_TIMEOUT", 0.0)
+    notices: list[Notice] = []
+    supervisor = ProcessSupervisor(notices.append, backoff=Backoff(max_failures=1))
+    await supervisor.start(Program("p", ("/bin/sh", "-c", "sleep 1000 & exit 3")))
+    try:
+        await wait_until(lambda: not supervisor.is_supervised("p"), "the exit to be noticed")
+    finally:
+        os.killpg(notices[0].pid, signal.SIGKILL)
+    assert await supervisor.wait("p") == 3
+
+
+async def test_failure_to_spawn_a_replacement_is_reported() -> None:
+    notices: list[Notice] = []
+    supervisor = ProcessSupervisor(notices.append, backoff=FAST)
+    env: dict[str, str] = {}
+    await supervisor.start(python("p", "raise SystemExit(3)", env=env))
+    env["TOO_LONG_FOR_EXEC"] = "x" * (4 << 20)
+    assert await supervisor.wait("p") == 3
+    assert [n.kind for n in notices] == ["started", "died", "given up"]
+    assert "failed to start a new process" in str(notices[-1])

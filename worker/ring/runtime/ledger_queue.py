@@ -16,7 +16,7 @@ import msgspec
 
 from reknit._utils import msgpack_codec
 from reknit.events import OrderDrawn, StepsCommitted
-from reknit.job.ledger.committed_steps import coverage_fault
+from reknit.job.ledger.records import coverage_fault
 from reknit.job.sampling import step_time_histogram
 from reknit.worker.process.metrics import recorder
 from reknit.worker.ring.collective.step_agreement import Committed

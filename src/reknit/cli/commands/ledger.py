@@ -122,10 +122,10 @@ def _read_ledger(settings: Settings) -> StepHistory | None:
 
 def _assigned_steps(history: StepHistory) -> list[AssignedSteps]:
     """Merge adjacent step ranges of `history` with equal assignments, and return a row for each."""
-    history.merge_old_spans(unmerged_spans=0)
+    history.steps.merge_old_spans(unmerged_spans=0)
     steps = []
-    for span in history.spans:
-        owners = history.known_owners[span.owners_index]
+    for span in history.steps.spans:
+        owners = history.steps.owners(span)
         ranges = [Range(worker=worker, first=first, end=end) for worker, first, end in owners]
         steps.append(AssignedSteps(span.first, span.end - 1, span.generation, ranges))
     return steps

@@ -20,9 +20,10 @@ A shard can be released before the cause is known. For example, a script raises 
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
+from typing import NamedTuple
 
-from reknit._utils.errors import EXTERNAL_EXIT_CODES, StateError
+from reknit._utils.errors import EXTERNAL_EXIT_CODES
 from reknit.events import (
     AgentJoined,
     AgentLeft,
@@ -31,10 +32,7 @@ from reknit.events import (
     JobSubmitted,
     LeaseGranted,
     LeaseLoopChanged,
-    Logged,
     ProcessStateChanged,
-    ResultsPublished,
-    ShardResult,
     ShardsReported,
     ShardsRequeued,
     WorkerDying,
@@ -45,7 +43,6 @@ from reknit.events import (
 )
 from reknit.job.run import lifecycle
 
-from . import ranges
 from .lease import (
     Holder,
     LeaseState,
@@ -63,8 +60,13 @@ LEASE_AREAS = ("job", "node", "worker", "world", "lease", "work")
 """The event categories that `apply_event` needs."""
 _CRASH_EXIT_CODES = frozenset({-4, -6, -7, -8, -11})
 """Exit codes of processes that crashed with SIGILL, SIGABRT, SIGBUS, SIGFPE or SIGSEGV."""
-RESULT_AREAS = (*LEASE_AREAS, "results")
-"""The event categories that `results_of` needs."""
+
+
+class InterruptedShard(NamedTuple):
+    """The shard that a worker was processing when it stopped."""
+
+    lease: str
+    number: int
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -81,9 +83,8 @@ class Leases:
     nodes: Mapping[str, str] = dataclasses.field(default_factory=dict)
     # Highest dead incarnation of each worker.
     dead_incarnations: Mapping[str, int] = dataclasses.field(default_factory=dict)
-    # The lease and shard that each worker was processing when it stopped, kept until the cause is
-    # known.
-    interrupted_shards: Mapping[str, tuple[str, int]] = dataclasses.field(default_factory=dict)
+    # The interrupted shard of each worker, kept until the cause is known.
+    interrupted_shards: Mapping[str, InterruptedShard] = dataclasses.field(default_factory=dict)
 
     @property
     def current_leases(self) -> dict[str, LeaseState]:
@@ -95,55 +96,59 @@ class Leases:
         return incarnation <= self.dead_incarnations.get(worker, 0)
 
 
-def apply_event(state: Leases, event: Event) -> Leases:  # noqa: C901, PLR0911, PLR0912 - one case per event type
+def apply_event(state: Leases, event: Event) -> Leases:
     """Return a job's leases after one event, or the same object if the event has no effect."""
     match event:
         case JobSubmitted() if lifecycle.is_run_start(event, state.run, over=bool(state.outcome)):
-            return _reset_for_new_run(state, event)
+            state = _reset_for_new_run(state, event)
         case JobFinished() if lifecycle.is_run_end(event, state.run, over=bool(state.outcome)):
-            return dataclasses.replace(state, outcome=event.outcome)
+            state = dataclasses.replace(state, outcome=event.outcome)
         # After the loss of the event log, no run is known, so the event's run is adopted.
         case LeaseLoopChanged() if event.run == state.run or not state.run:
-            if event.has_ended:  # The worker has left its loop, so the event opens nothing.
-                return state
-            return _on_opened(dataclasses.replace(state, run=event.run), event)
+            if not event.has_ended:
+                state = _on_opened(dataclasses.replace(state, run=event.run), event)
         case LeaseGranted():  # A grant from an earlier run also consumes its token.
-            return _on_granted(state, event)
-    if not state.leases:
-        return state
-    match event:
+            state = _on_granted(state, event)
         case ShardsReported() if event.run == state.run and event.lease in state.leases:
-            return _on_reported(state, event)
+            state = _on_reported(state, event)
         case ShardsRequeued() if event.lease in state.leases:
             numbers = event.shards or None  # An event without shards requeues all failed ones.
             lease = requeue_failed(state.leases[event.lease], numbers)
-            return _with_lease(state, event.lease, lease)
+            state = _with_lease(state, event.lease, lease)
+        case _ if state.leases:
+            state = _apply_liveness_event(state, event)
+    return state
+
+
+def _apply_liveness_event(state: Leases, event: Event) -> Leases:
+    """Requeue the shards of failed workers, and make those of unresponsive ones reassignable."""
+    match event:
         case WorkerFailed():
             state = _requeue_worker_shards(state, event.worker, event.incarnation)
-            return _resolve_interrupted_shard(state, event.worker, event.error)
+            state = _resolve_interrupted_shard(state, event.worker, event.error)
         case WorkerDying():
-            return _release_dead_worker(state, event.worker, event.incarnation)
+            state = _release_dead_worker(state, event.worker, event.incarnation)
         case WorkerExited():
             state = _release_dead_worker(state, event.worker, event.incarnation)
-            return _resolve_interrupted_shard(state, event.worker, _describe_worker_failure(event))
+            state = _resolve_interrupted_shard(state, event.worker, _describe_worker_failure(event))
         case WorkerStarted():
             # A new incarnation proves that all earlier ones have exited.
-            return _release_dead_worker(state, event.worker, event.incarnation - 1)
+            state = _release_dead_worker(state, event.worker, event.incarnation - 1)
         case ProcessStateChanged() if event.is_stopped or not event.is_stuck:
             # SIGSTOP makes a worker's shards reassignable, and SIGCONT reverts that. A worker in
             # uninterruptible sleep, such as a slow disk read, keeps its shards.
             is_stopped = event.is_stopped
-            return _set_reassignable_in_all_leases(
+            state = _set_reassignable_in_all_leases(
                 state, lambda holder: holder.worker == event.worker, is_reassignable=is_stopped
             )
         case AgentLeft() | AgentJoined(is_reregistration=False):
-            return _set_reassignable_in_all_leases(
+            state = _set_reassignable_in_all_leases(
                 state,
                 lambda holder: state.nodes.get(holder.worker) == event.node,
                 is_reassignable=True,
             )
         case WorldChanged(mode="ring") if event.removed:
-            return _set_reassignable_in_all_leases(
+            state = _set_reassignable_in_all_leases(
                 state, lambda holder: holder.worker in event.removed, is_reassignable=True
             )
     return state
@@ -184,11 +189,8 @@ def _on_opened(state: Leases, event: LeaseLoopChanged) -> Leases:
     """
     lease = state.leases.get(event.lease)
     holder = Holder(event.worker, event.incarnation)
-    state = dataclasses.replace(
-        state,
-        nodes={**state.nodes, event.worker: event.node},
-        interrupted_shards=_forget_interrupted_shard(state, event),
-    )
+    state = dataclasses.replace(state, nodes={**state.nodes, event.worker: event.node})
+    state = _without_interrupted_shard(state, event.worker)  # The worker runs a loop again.
     if lease is None:
         return _with_lease(state, event.lease, new_lease(event))
 
@@ -223,30 +225,34 @@ def _on_reported(state: Leases, event: ShardsReported) -> Leases:
     if state.is_dead(event.worker, event.incarnation):
         return state  # The worker is dead, and its shards have been released.
     holder = Holder(event.worker, event.incarnation)
-    state = dataclasses.replace(state, interrupted_shards=_forget_interrupted_shard(state, event))
+    state = _without_interrupted_shard(state, event.worker)  # The worker runs a loop again.
     lease = apply_report(state.leases[event.lease], event)
+    state = _with_lease(state, event.lease, lease)
     if event.left:
-        lease, shard_by_holder = release_holders(lease, lambda other: other == holder)
-        if holder in shard_by_holder:
-            state = dataclasses.replace(
-                state,
-                interrupted_shards={
-                    **state.interrupted_shards,
-                    event.worker: (event.lease, shard_by_holder[holder]),
-                },
-            )
-    return _with_lease(state, event.lease, lease)
+        state = _requeue_shards(state, event.lease, event.worker, lambda other: other == holder)
+    return state
 
 
-def _forget_interrupted_shard(
-    state: Leases, event: LeaseLoopChanged | ShardsReported
-) -> Mapping[str, tuple[str, int]]:
-    """Return `interrupted_shards` without the event's worker, which is running a loop again."""
-    return {
-        worker: shard
-        for worker, shard in state.interrupted_shards.items()
-        if worker != event.worker
-    }
+def _requeue_shards(
+    state: Leases, name: str, worker: str, matches: Callable[[Holder], bool]
+) -> Leases:
+    """Release a worker's shards in one lease, and remember the one that it was processing.
+
+    `matches` selects the incarnations of `worker`.
+    """
+    lease, shard_by_holder = release_holders(state.leases[name], matches)
+    state = _with_lease(state, name, lease)
+    if not shard_by_holder:
+        return state
+    shard = InterruptedShard(name, next(iter(shard_by_holder.values())))
+    return dataclasses.replace(
+        state, interrupted_shards={**state.interrupted_shards, worker: shard}
+    )
+
+
+def _without_interrupted_shard(state: Leases, worker: str) -> Leases:
+    shards = {other: shard for other, shard in state.interrupted_shards.items() if other != worker}
+    return dataclasses.replace(state, interrupted_shards=shards)
 
 
 def _release_dead_worker(state: Leases, worker: str, incarnation: int) -> Leases:
@@ -260,16 +266,14 @@ def _release_dead_worker(state: Leases, worker: str, incarnation: int) -> Leases
 
 
 def _requeue_worker_shards(state: Leases, worker: str, incarnation: int) -> Leases:
-    """Release a worker's shards in all leases, and remember the one that it was processing."""
-    leases = {}
-    interrupted_shards = dict(state.interrupted_shards)
-    for name, lease in state.leases.items():
-        leases[name], unfinished = release_holders(
-            lease, lambda holder: holder.worker == worker and holder.incarnation <= incarnation
-        )
-        if unfinished:
-            interrupted_shards[worker] = name, next(iter(unfinished.values()))
-    return dataclasses.replace(state, leases=leases, interrupted_shards=interrupted_shards)
+    """Release the shards of a worker's processes up to `incarnation` in all leases."""
+
+    def matches(holder: Holder) -> bool:
+        return holder.worker == worker and holder.incarnation <= incarnation
+
+    for name in state.leases:
+        state = _requeue_shards(state, name, worker, matches)
+    return state
 
 
 def _resolve_interrupted_shard(state: Leases, worker: str, reason: str | None) -> Leases:
@@ -277,12 +281,7 @@ def _resolve_interrupted_shard(state: Leases, worker: str, reason: str | None) -
     if worker not in state.interrupted_shards:
         return state
     name, shard = state.interrupted_shards[worker]
-    state = dataclasses.replace(
-        state,
-        interrupted_shards={
-            key: value for key, value in state.interrupted_shards.items() if key != worker
-        },
-    )
+    state = _without_interrupted_shard(state, worker)
     if not reason:
         return state
     return _with_lease(state, name, count_failure(state.leases[name], shard, reason))
@@ -307,55 +306,3 @@ def _set_reassignable_in_all_leases(
         for name, lease in state.leases.items()
     }
     return dataclasses.replace(state, leases=leases)
-
-
-def results_of(log: Iterable[Logged], lease: str) -> tuple[dict[int, bytes], int]:
-    """Read the results of a lease's completed shards from the event log.
-
-    A worker first publishes a result and then reports the shard as completed. The result is ignored
-    if the shard had been reassigned to a different worker by then.
-
-    Returns:
-        The results by shard number, and the number of shards that were completed or failed
-        permanently.
-
-    Raises:
-        StateError: If results are missing from the event log.
-    """
-    state = Leases()
-    # Incarnations derive from the clock, so a later run never matches a leftover entry.
-    published = dict[Holder, list[ShardResult]]()
-    results = dict[int, bytes]()
-    for logged in log:
-        event = logged.event
-        if isinstance(event, ResultsPublished):
-            if event.lease == lease:
-                holder = Holder(event.worker, event.incarnation)
-                published.setdefault(holder, []).extend(event.results)
-            continue
-        before = state.leases[lease].completed_shards if lease in state.leases else ()
-        state = apply_event(state, event)
-        after = state.leases[lease].completed_shards if lease in state.leases else ()
-        if isinstance(event, ShardsReported) and event.lease == lease:
-            received = published.pop(Holder(event.worker, event.incarnation), [])
-            accepted = ranges.subtract(after, before)
-            if accepted and len(received) != event.results:
-                raise StateError(
-                    f"cannot collect the results of reknit.lease({lease!r}): {event.worker} "
-                    f"published {event.results} results, but some are missing from the event log"
-                )
-            results |= {
-                result.number: result.value
-                for result in received
-                if ranges.contains(accepted, result.number)
-            }
-        elif isinstance(event, JobSubmitted | LeaseLoopChanged) and ranges.subtract(before, after):
-            # The lease was reset.
-            results = {
-                number: value for number, value in results.items() if ranges.contains(after, number)
-            }
-
-    final = state.leases.get(lease)
-    if final is None:
-        return results, 0
-    return results, ranges.size(final.completed_shards) + ranges.size(final.failed_shards)

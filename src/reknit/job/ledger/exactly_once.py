@@ -69,7 +69,7 @@ def prove(history: StepHistory | None, max_counted: int = MAX_COUNTED) -> Proof:
     """
     if history is None:
         return Proof()
-    problems = history.problems + [conflict.text for conflict in history.contradictions]
+    problems = history.problems + [conflict.text for conflict in history.steps.contradictions]
     problems += [*_find_gaps(history), *_find_stale_records(history)]
     missing = ""
     epochs: tuple[EpochProof, ...] = ()
@@ -94,7 +94,9 @@ def prove(history: StepHistory | None, max_counted: int = MAX_COUNTED) -> Proof:
             "loaded itself"
         )
         missing = f"{missing}; {loaded}" if missing else loaded
+    untruncated_problem_count = None
     if len(problems) > MAX_PROBLEMS:
+        untruncated_problem_count = len(problems)
         problems = [*problems[:MAX_PROBLEMS], f"and {len(problems) - MAX_PROBLEMS} more"]
 
     outcome = history.finished.outcome if history.finished else ""
@@ -103,16 +105,17 @@ def prove(history: StepHistory | None, max_counted: int = MAX_COUNTED) -> Proof:
         outcome=outcome,
         epochs=epochs,
         steps=steps,
-        from_checkpoint=steps - sum(span.end - span.first for span in history.spans),
+        from_checkpoint=steps - sum(span.end - span.first for span in history.steps.spans),
         steps_in_all=total_steps,
         samples=sum(proof.samples for proof in epochs),
         rollbacks=history.counts.rollbacks,
         lost_steps=history.counts.lost_steps,
-        generations=len({span.generation for span in history.spans}),
+        generations=len({span.generation for span in history.steps.spans}),
         computed_again=history.counts.computed_again,
         compared=history.counts.compared,
-        duplicates=history.counts.duplicates,
+        duplicates=history.steps.duplicates,
         problems=tuple(problems),
+        untruncated_problem_count=untruncated_problem_count,
         missing=missing,
         claim=_claim(schedule, epochs, history),
     )
@@ -121,7 +124,7 @@ def prove(history: StepHistory | None, max_counted: int = MAX_COUNTED) -> Proof:
 def _proven_spans(history: StepHistory) -> list[StepSpan]:
     """Return the committed steps, including those that only a checkpoint records as verified."""
     if not history.verified_steps:
-        return history.spans
+        return history.steps.spans
     stored = StepSpan(
         first=0,
         end=history.verified_steps,
@@ -133,7 +136,7 @@ def _proven_spans(history: StepHistory) -> list[StepSpan]:
     )
     later = [
         span.part(max(span.first, stored.end), span.end)
-        for span in history.spans
+        for span in history.steps.spans
         if span.end > stored.end
     ]
     return [stored, *later]
@@ -185,7 +188,7 @@ def _find_gaps(history: StepHistory) -> Iterator[str]:
 
 def _find_stale_records(history: StepHistory) -> Iterator[str]:
     """Describe each step that an older generation has committed after a newer one."""
-    for before, span in itertools.pairwise(history.spans):
+    for before, span in itertools.pairwise(history.steps.spans):
         if span.generation < before.generation:
             yield (
                 f"record {span.first_seq} commits step {span.first} in generation "
@@ -235,11 +238,7 @@ def _verify_indexed_epochs(
     budget = max_counted
     for epoch, segments in _by_epoch(spans, steps_per_epoch):
         steps = sum(end - first for first, end in segments)
-        samples = sum(
-            min(end * schedule.global_batch_size, schedule.samples_per_epoch)
-            - first * schedule.global_batch_size
-            for first, end in segments
-        )
+        samples = sum(_sample_count(schedule, first, end) for first, end in segments)
         complete = steps == steps_per_epoch and samples == schedule.samples_per_epoch
         counted = schedule.samples <= budget
         is_exactly_once = complete
@@ -249,6 +248,13 @@ def _verify_indexed_epochs(
         method = Method.COUNTED if counted else Method.BY_CONSTRUCTION
         proofs.append(EpochProof(epoch, steps, steps_per_epoch, samples, is_exactly_once, method))
     return tuple(proofs)
+
+
+def _sample_count(schedule: IndexedSchedule, first: int, end: int) -> int:
+    """Return the number of samples in the steps `[first, end)` of an epoch."""
+    first_position, _ = schedule.span(first)
+    _, end_position = schedule.span(end - 1)
+    return end_position - first_position
 
 
 def _verify_sampler_epochs(
@@ -304,7 +310,7 @@ def _check_completion(history: StepHistory, schedule: SampleSchedule) -> tuple[l
     Returns a list of problems, which is non-empty if a completed run lacks steps, and a description
     of the steps that have not run.
     """
-    count = max(history.end, history.verified_steps)
+    count = max(history.steps.end, history.verified_steps)
     if count >= schedule.steps:
         return [], ""
     finished = history.finished

@@ -101,6 +101,8 @@ class Proof:
     missing: str = ""
     # Phrase for the data that was used exactly once per epoch.
     claim: str = "every sample"
+    # The number of violations, if `problems` was truncated. It appears only in the text.
+    untruncated_problem_count: int | None = None
 
     @property
     def ok(self) -> bool:
@@ -113,6 +115,7 @@ class Proof:
         plain.update(dataclasses.asdict(self))
         plain["epochs"] = [epoch.to_dict() for epoch in self.epochs]
         plain["problems"] = list(self.problems)
+        del plain["untruncated_problem_count"]
         return plain
 
     def text(self) -> str:
@@ -150,7 +153,8 @@ class Proof:
 
     def _verdict(self) -> str:
         if self.problems:
-            return f"VERIFICATION FAILED, {format_count(len(self.problems), 'problem')}"
+            count = self.untruncated_problem_count or len(self.problems)
+            return f"VERIFICATION FAILED, {format_count(count, 'problem')}"
         if not self.steps and not self.rollbacks:
             return "no step was committed, so there is nothing to verify"
         # The event log has only sample indices. Contents are checked only where two workers

@@ -48,7 +48,7 @@ class Ledger:
     """Builds the history of committed steps for each run in an event log.
 
     With a finite `unmerged_spans`, memory use does not grow with the length of a run. See
-    `StepHistory` for details.
+    `SpanStore` for details.
     """
 
     def __init__(
@@ -66,7 +66,9 @@ class Ledger:
         If there are any, read the event log again and pass them as `protected_ranges`.
         """
         return {
-            steps for history in self.histories.values() for steps in history.missing_hash_ranges
+            steps
+            for history in self.histories.values()
+            for steps in history.steps.missing_hash_ranges
         }
 
     def history(self, run: str = "") -> StepHistory | None:
@@ -150,7 +152,7 @@ class Ledger:
             if not _is_continuation(history.schedule, other.schedule, event):
                 continue
             # If the hash was discarded, this request makes `read` repeat its pass over the log.
-            rolling_hash = other.request_hash_before(event.original_step)
+            rolling_hash = other.steps.request_hash_before(event.original_step)
             if not rolling_hash:
                 continue
             compatible.append((other, rolling_hash))

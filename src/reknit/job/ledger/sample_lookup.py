@@ -49,7 +49,7 @@ def find_uses(history: StepHistory, sample: int) -> Iterator[SampleUse]:
             f"sample index {sample} is out of range",
             hint=f"valid indices are 0 to {schedule.samples - 1}",
         )
-    for epoch in range(-(-history.end // schedule.steps_per_epoch)):
+    for epoch in range(-(-history.steps.end // schedule.steps_per_epoch)):
         position = sample
         if schedule.order == Order.SHUFFLED:
             position = permutation.position(sample, schedule.samples, schedule.seed, epoch)
@@ -90,12 +90,10 @@ def _find_use(history: StepHistory, epoch: int, position: int) -> SampleUse:
     step, slot = location
     if history.inherited is not None and step < history.inherited.step:
         return _find_use(history.inherited.history, epoch, position)  # Its batch size may differ.
-    span = history.span_at(step)
+    span = history.steps.span_at(step)
     if span is None:
         return SampleUse(epoch, step, slot, missing="no record of this step")
     worker = next(
-        worker
-        for worker, first, end in history.known_owners[span.owners_index]
-        if first <= slot < end
+        worker for worker, first, end in history.steps.owners(span) if first <= slot < end
     )
     return SampleUse(epoch, step, slot, worker, span.generation, history.run)

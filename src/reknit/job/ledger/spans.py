@@ -14,7 +14,7 @@ class StepSpan:
     first: int
     end: int
     generation: int
-    # Index of the assignment in `StepHistory.known_owners`.
+    # Identifies the assignment, which `SpanStore.owners` returns.
     owners_index: int
     # Sequence number of the record with the first step.
     first_seq: int

@@ -322,7 +322,8 @@ def first_difference(existing: JobSubmitted, submitted: JobSubmitted) -> str:
     # If `--init-from` is a job's directory, the stored submission names a checkpoint inside that
     # directory.
     both_load_weights = bool(existing.init_from and submitted.init_from)
-    if both_load_weights and _base_name(submitted.init_from) not in existing.init_from.split("/"):
+    weights_name = _base_name(submitted.init_from.rstrip("/"))
+    if both_load_weights and weights_name not in existing.init_from.split("/"):
         return (
             f"--init-from: {existing.init_from} in the job, {submitted.init_from} in this command"
         )

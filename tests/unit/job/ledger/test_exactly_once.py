@@ -314,6 +314,7 @@ def test_problem_list_is_truncated() -> None:
     proof = verify([*events[:-1], *bad])
     assert len(proof.problems) == 21
     assert proof.problems[-1] == "and 80 more"
+    assert "VERIFICATION FAILED, 100 problems" in proof.text()
 
 
 def test_verification_scales_to_100000_steps() -> None:
@@ -516,3 +517,19 @@ def test_generated_and_streamed_data_are_verified() -> None:
     unfinished = verify_run(terms, 9, finish=False)
     assert unfinished.missing == ""
     assert "stream partition so far was used in exactly one" in unfinished.text()
+
+
+def test_partial_epoch_excludes_sample_that_last_step_borrows() -> None:
+    terms = RunConfiguration(slots=1, micro_batch=4, samples=9, epochs=1, seed=7)
+    assert verify_run(terms, 2, finish=False).samples == 4 + 3
+
+
+def test_resumed_run_inherits_steps_that_script_loaded() -> None:
+    events = baseline_events(finish=False, steps=8)
+    loaded = CheckpointRestored(run="r1", checkpoint="", step=5, worker="a", generation=1)
+    resumed = CheckpointRestored(
+        run="r2", checkpoint="c8", step=8, worker="c", generation=2, chain=chain_of(7)
+    )
+    proof = verify([*events[:4], loaded, *events[9:], registered("c", TERMS, run="r2"), resumed])
+    assert proof.ok, proof.text()
+    assert (proof.run, proof.steps) == ("r2", 3)

@@ -99,9 +99,9 @@ def test_sample_lookup_matches_schedule(seed: int) -> None:
     found = {sample: list(find_uses(line, sample)) for sample in range(history.terms.samples)}
     schedule = history.schedule
     for step in range(schedule.steps):
-        span = line.span_at(step)
+        span = line.steps.span_at(step)
         assert span is not None
-        for worker, first, end in line.known_owners[span.owners_index]:
+        for worker, first, end in line.steps.owners(span):
             for slot in range(first, end):
                 for sample in schedule.slot_samples(step, slot):
                     epoch = schedule.epoch_of(step)

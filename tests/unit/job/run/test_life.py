@@ -329,3 +329,10 @@ def test_run_id_is_derived_from_scheduler_environment(
     given: str, env: dict[str, str], terminal: bool, found: str
 ) -> None:
     assert scheduler_run_id(given, env, at_terminal=terminal) == found
+
+
+@pytest.mark.parametrize(("name", "differs"), [("base", False), ("other", True)])
+def test_init_from_url_is_compared_when_it_ends_with_slash(name: str, differs: bool) -> None:
+    existing = JobSubmitted(run="r1", script="t.py", init_from="s3://bucket/base/step-1")
+    submitted = msgspec.structs.replace(existing, init_from=f"s3://bucket/{name}/")
+    assert bool(first_difference(existing, submitted)) == differs

@@ -33,7 +33,7 @@ from reknit.events import (
 )
 from reknit.job.leases import ranges
 from reknit.job.leases.lease import LeaseState
-from reknit.job.leases.state import results_of
+from reknit.job.leases.results import results_of
 from reknit.services.shards.decide import decide
 from reknit.services.shards.state import ShardsState
 from support.services.reducer_harness import ReducerHarness
