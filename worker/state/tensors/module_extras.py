@@ -125,7 +125,7 @@ def load_buffers(
         if attribute in buffers:
             buffers[attribute] = target
         else:
-            vars(owner).pop(attribute, None)  # The buffer may have replaced a plain attribute.
+            owner.__dict__.pop(attribute, None)  # The buffer may have replaced a plain attribute.
             owner.register_buffer(attribute, target, persistent=name not in non_persistent)
 
 
