@@ -12,10 +12,7 @@ from reknit.services.membership.state import LogState
 from reknit.services.membership.state_updates import break_counts_with
 
 from . import descriptions
-from .admission import (
-    can_run,
-    next_members,
-)
+from .admission import can_run, next_members
 from .order import exploratory_order, order_without, route_around
 from .partitions import partition_evidence, surviving_partition
 from .world_events import MemberChange

@@ -12,10 +12,7 @@ from reknit.services.membership.participants import key_of
 from reknit.services.membership.state import LogState, MembershipState
 
 from . import descriptions
-from .admission import (
-    can_run,
-    describe_awaited,
-)
+from .admission import can_run, describe_awaited
 from .failure_detector import Verdict
 
 

@@ -13,9 +13,7 @@ from reknit._utils.background_tasks import Tasks
 from reknit.bus.bus import Bus
 from reknit.deploy import process_supervisor
 
-from .agent_command import (
-    AGENT,
-)
+from .agent_command import AGENT
 from .run_display import RunDisplay
 from .stop_causes import StopCauses
 

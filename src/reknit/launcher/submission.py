@@ -19,11 +19,7 @@ from collections.abc import Callable, Coroutine
 from typing import Any, Generic, TypeVar
 
 from reknit._utils import log
-from reknit._utils.errors import (
-    LogReplaced,
-    StoreUnreachable,
-    UsageError,
-)
+from reknit._utils.errors import LogReplaced, StoreUnreachable, UsageError
 from reknit._utils.output import Screen
 from reknit.bus.bus import Bus, Received
 from reknit.checkpoint.deadline import call_within, in_thread, list_within

@@ -257,6 +257,7 @@ def _loadable_entries(state: Mapping[str, Any]) -> tuple[dict[str, Any], list[st
     return loadable, left_out
 
 
+# pickle uses a different opcode for an integer of more than 255 bytes.
 _INT_LIMIT = 2 ** (255 * 8 - 1)
 _LOADABLE_TYPES = (
     type(None),
