@@ -171,10 +171,12 @@ class _Handlers:
         )
 
     async def change(self, request: Request) -> Response:
-        generation = request.query_params.get("generation", "")
         history = self._view(request).history
-        stages = spans(history, int(generation)) if generation.isdecimal() else []
-        return JSONResponse(stages, headers=_LIVE)
+        try:
+            generation = int(request.query_params.get("generation", ""))
+        except ValueError:
+            return JSONResponse([], headers=_LIVE)
+        return JSONResponse(spans(history, generation), headers=_LIVE)
 
     async def report(self, request: Request) -> Response:
         view = self._view(request)

@@ -976,8 +976,10 @@ NAMES = tuple(_FIELDS)
 def masked(name: str, value: Any) -> Any:
     """Return a setting's value with passwords and other secrets masked."""
     if name == "nats" and isinstance(value, str):
+        # A comma can be part of a password, unless a scheme follows it.
+        addresses = re.split(r",(?=\s*\w+://)", value)
         return ",".join(
-            re.sub(r"\A(\s*\w+://)?.+@", rf"\1{MASK}@", address) for address in value.split(",")
+            re.sub(r"\A(\s*\w+://)?.+@", rf"\1{MASK}@", address) for address in addresses
         )
     if value and _FIELDS[name].metadata["secret"]:
         return MASK

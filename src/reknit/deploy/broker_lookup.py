@@ -22,6 +22,7 @@ from reknit.config.address import join
 from reknit.config.address_family import loopback
 from reknit.config.child_process_env import Endpoint
 from reknit.config.home import ControlDirectory, Home, JobDirectory, lock, read_endpoint
+from reknit.config.settings import masked
 from reknit.security.key_file import read_key
 
 from .broker_files import BrokerCredentials, BrokerStore
@@ -62,11 +63,15 @@ def parse_endpoint(nats: str, replicas: int = 0) -> Endpoint:
             )
         return msgspec.structs.replace(endpoint, replicas=replicas or endpoint.replicas)
 
-    brokers = [_parse_address(part.strip()) for part in nats.split(",")]
+    try:
+        brokers = [_parse_address(part.strip()) for part in nats.split(",")]
+    except ValueError:
+        # The invalid part can be a fragment of a password, so the whole value is masked.
+        raise _invalid_address_error(nats) from None
     logins = {(broker.user, broker.password) for broker in brokers} - {("", "")}
     if len(logins) > 1:
         raise UsageError(
-            f"{_without_credentials(nats)!r} names several brokers with different credentials",
+            f"{masked('nats', nats)!r} names several brokers with different credentials",
             hint=(
                 "all brokers of a cluster accept the same user; include the credentials in only "
                 "one address"
@@ -105,18 +110,15 @@ def _endpoint_in_credentials(file: Path) -> Endpoint | None:
 
 
 def _parse_address(nats: str) -> Endpoint:
-    """Parse the address of a single broker."""
+    """Parse the address of a single broker. Raises `ValueError` if it is invalid."""
     address = nats if "://" in nats else f"nats://{nats}"
-    try:
-        url = urllib.parse.urlsplit(address)
-        port = url.port or DEFAULT_PORT
-    except ValueError:
-        raise _invalid_address_error(nats) from None
+    url = urllib.parse.urlsplit(address)
+    port = url.port or DEFAULT_PORT
 
     has_space = any(character.isspace() for character in nats)
     is_well_formed = url.scheme in {"nats", "tls"} and not url.path.strip("/") and not has_space
     if not is_well_formed or not url.hostname:
-        raise _invalid_address_error(nats)
+        raise ValueError("invalid broker address")
     return Endpoint(
         url=f"{url.scheme}://{join(url.hostname, port)}",
         user=urllib.parse.unquote(url.username or ""),
@@ -126,16 +128,12 @@ def _parse_address(nats: str) -> Endpoint:
 
 def _invalid_address_error(nats: str) -> UsageError:
     return UsageError(
-        f"invalid broker address {_without_credentials(nats)!r}",
+        f"invalid broker address {masked('nats', nats)!r}",
         hint=(
             "use nats://user:password@host:port or host:port, and separate the brokers of a "
-            "cluster with commas"
+            "cluster with commas; write a comma in a password as %2C"
         ),
     )
-
-
-def _without_credentials(nats: str) -> str:
-    return ",".join(part.strip().rpartition("@")[2] for part in nats.split(","))
 
 
 def _stored_credential(directory: ControlDirectory, field: str) -> str | None:

@@ -144,3 +144,10 @@ def test_single_node_job_starts_spares_locally(nodes: int, spares: int, starts: 
         )
         == starts
     )
+
+
+@pytest.mark.parametrize("scheme", ["", "nats://"])
+def test_address_error_masks_password_with_comma(scheme: str) -> None:
+    with pytest.raises(UsageError, match="@host") as caught:
+        parse_endpoint(f"{scheme}user:secret1,secret2@host")
+    assert "secret" not in str(caught.value)

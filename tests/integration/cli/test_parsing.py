@@ -94,7 +94,10 @@ def rejected(*args: str, code: int = 2) -> str:
         (["--host", "203.0.113.1", "fine.py"], "cannot listen on '203.0.113.1'"),
         (["--host", "0.0.0.0", "fine.py"], "invalid --host 0.0.0.0"),
         (["--nats", "http://x", "fine.py"], "invalid broker address"),
-        (["--nats", "nats://u:secret@h:99999", "fine.py"], "invalid broker address 'h:99999'"),
+        (
+            ["--nats", "nats://u:secret@h:99999", "fine.py"],
+            "invalid broker address 'nats://********@h:99999'",
+        ),
         (["--nats", "none.json", "fine.py"], "none.json does not exist"),
         (["--nats", "h:1", "--standalone", "fine.py"], "cannot be combined"),
         (["--ring", "--tf-config", "fine.py"], "--tf-config can be used only in restart mode"),

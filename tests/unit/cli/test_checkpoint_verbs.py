@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 from pathlib import Path
 from typing import Any
 
@@ -156,13 +157,11 @@ def test_damaged_checkpoint_can_be_unpinned_and_deleted(root: Path) -> None:
     call_for_job("rm", "1")
 
 
-def test_lookup_ignores_unreadable_directory(root: Path) -> None:
-    unreadable = root / "saved" / "lost+found"
-    unreadable.mkdir(0)
-    try:
-        call("show", "saved")
-    finally:
-        unreadable.rmdir()
+def test_lookup_ignores_unreadable_directory(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    # Permissions do not apply to root. A lookup that reads the directory finds a second job.
+    (root / "saved" / "lost+found" / "step-00000002-run-a-2").mkdir(parents=True)
+    monkeypatch.setattr(os, "access", lambda path, _mode: Path(path).name != "lost+found")
+    call("show", "saved")
 
 
 def test_lookup_accepts_parent_directory(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:

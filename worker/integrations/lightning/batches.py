@@ -24,28 +24,35 @@ def pack(batch: Any) -> tuple[Any, ...]:
 
     The containers are mappings, dataclasses, lists and tuples, including named tuples.
     A ``defaultdict`` loses its factory, because code is not saved. ``extras`` is the state of a
-    dataclass besides its fields. It is None for other containers, or if it cannot be saved.
+    dataclass besides its fields. It is None for other containers, or if an attribute of the
+    dataclass or of a nested container is not saved, because the constructor may have set it.
     """
-    return _pack(batch, enclosing_ids=frozenset())
+    return _pack(batch, enclosing_ids=frozenset(), incomplete=[])
 
 
-def _pack(batch: Any, enclosing_ids: frozenset[int]) -> tuple[Any, ...]:
+def _pack(batch: Any, enclosing_ids: frozenset[int], incomplete: list[Any]) -> tuple[Any, ...]:
+    """Pack ``batch``, and add it to ``incomplete`` if attributes are lost at any depth."""
     kind = type(batch)
     # An attribute may refer back to its batch. It becomes a leaf, which `_can_save` rejects.
     if not _is_container(kind) or id(batch) in enclosing_ids:
         return (batch,)
 
-    pack_child = functools.partial(_pack, enclosing_ids=enclosing_ids | {id(batch)})
-    contents = _contents(batch)
+    incomplete_children: list[Any] = []
+    pack_child = functools.partial(
+        _pack, enclosing_ids=enclosing_ids | {id(batch)}, incomplete=incomplete_children
+    )
+    contents = _map(pack_child, _contents(batch))
+    attributes = getattr(batch, "__dict__", {})
     extras = None
     if dataclasses.is_dataclass(kind):
-        attributes = getattr(batch, "__dict__", {})
         non_fields = {name: value for name, value in attributes.items() if name not in contents}
         items = dict(batch) if isinstance(batch, dict) else {}
         packed = pack_child((non_fields, items))
-        if _can_save(packed):
+        if not incomplete_children and _can_save(packed):
             extras = packed
-    return kind.__module__, kind.__qualname__, _map(pack_child, contents), extras
+    if incomplete_children or (attributes and extras is None):
+        incomplete.append(batch)
+    return kind.__module__, kind.__qualname__, contents, extras
 
 
 def unpack(packed: tuple[Any, ...]) -> Any:

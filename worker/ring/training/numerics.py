@@ -12,11 +12,9 @@ import hashlib
 import os
 import platform
 from collections.abc import Iterable
-from pathlib import Path
 
 import torch
 
-_CPU_DIRECTORY = Path("/sys/devices/system/cpu")
 _KERNEL_VARIABLES = (
     "ATEN_CPU_CAPABILITY",
     "CUBLAS_WORKSPACE_CONFIG",
@@ -50,9 +48,9 @@ def has_deterministic_kernels(parameters: Iterable[torch.Tensor]) -> bool:
 def numeric_contract(parameters: Iterable[torch.Tensor] = ()) -> dict[str, str]:
     """Return the settings that affect floating-point results and must match on all workers.
 
-    The configured number of intra-op threads affects results, but the number of cores does not. The
-    instruction set, the library versions, and the devices and memory formats of the parameters
-    affect them too.
+    The configured number of intra-op threads affects results, but the numbers of cores and of
+    inter-op threads do not. The instruction set, the library versions, and the devices and memory
+    formats of the parameters affect them too.
     """
     tensors = list(parameters)
     devices = {tensor.device for tensor in tensors}
@@ -61,7 +59,6 @@ def numeric_contract(parameters: Iterable[torch.Tensor] = ()) -> dict[str, str]:
     settings = {
         "torch": str(torch.__version__),
         "threads": str(torch.get_num_threads()),
-        "interop": _get_interop_threads(),
         "machine": platform.machine(),
         "cpu_capability": torch.backends.cpu.get_cpu_capability(),
         "deterministic": _deterministic_mode(),
@@ -91,26 +88,6 @@ def _deterministic_mode() -> str:
     if enabled and torch.is_deterministic_algorithms_warn_only_enabled():
         return "warn_only"
     return str(enabled)
-
-
-def _get_interop_threads() -> str:
-    """Return the number of inter-op threads.
-
-    The default depends on the number of cores, and affects no result.
-    """
-    threads = torch.get_num_interop_threads()
-    if threads in {os.cpu_count(), len(os.sched_getaffinity(0)), _physical_cores()}:
-        return "cores"
-    return str(threads)
-
-
-def _physical_cores() -> int:
-    """Return the number of cores without counting hyperthreads, or 0 if it is unknown."""
-    try:
-        files = _CPU_DIRECTORY.glob("cpu[0-9]*/topology/thread_siblings_list")
-        return len({file.read_bytes() for file in files})
-    except OSError:
-        return 0
 
 
 def _matmul_precision() -> str:

@@ -181,6 +181,15 @@ class StepHistory:
         batches = {schedule.global_batch_size for schedule in schedules if schedule is not None}
         if step == original_step and len(batches) == 1:
             self.script_loaded_steps = min(earlier.script_loaded_steps, step)
-        else:
-            # The batch size changed, so the same samples have other step numbers.
-            self.steps.renumber(old_end=original_step, new_end=step)
+            return
+
+        # The batch size changed, so the same samples have different step numbers.
+        first_recorded = max(earlier.script_loaded_steps, earlier.verified_steps)
+        if not self.steps.covers(first_recorded, original_step):
+            self.steps.spans.clear()  # Steps with gaps cannot be renumbered.
+        elif earlier.script_loaded_steps:
+            # The loaded state may end within a new step, so no inherited step counts as verified.
+            self.script_loaded_steps = step
+            self.steps.spans.clear()
+        elif self.steps.spans:
+            self.steps.renumber(new_end=step)

@@ -89,10 +89,10 @@ def prove(history: StepHistory | None, max_counted: int = MAX_COUNTED) -> Proof:
         completion_problems, missing = _check_completion(history, schedule)
         problems += completion_problems
     if history.script_loaded_steps:
-        loaded = (
-            f"the first {history.script_loaded_steps} steps come from a state that the script "
-            "loaded itself"
-        )
+        first_steps = f"the first {history.script_loaded_steps} steps come"
+        if history.script_loaded_steps == 1:
+            first_steps = "the first step comes"
+        loaded = f"{first_steps} from a state that the script loaded itself"
         missing = f"{missing}; {loaded}" if missing else loaded
     untruncated_problem_count = None
     if len(problems) > MAX_PROBLEMS:

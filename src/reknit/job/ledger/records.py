@@ -11,6 +11,7 @@ from __future__ import annotations
 import functools
 from typing import NamedTuple
 
+from reknit._utils.formatting import format_count
 from reknit.events import Range, StepsCommitted
 from reknit.job.sampling.sample_order import SampleSchedule
 
@@ -78,6 +79,6 @@ def record_fault(record: StepsCommitted, schedule: SampleSchedule) -> str | None
     if record.chains and len(record.chains) != record.last - record.first + 1:
         return (
             f"the record has {len(record.chains)} rolling hashes for "
-            f"{record.last - record.first + 1} steps"
+            f"{format_count(record.last - record.first + 1, 'step')}"
         )
     return coverage_fault(record.ranges, record.slots)

@@ -125,11 +125,13 @@ class Proof:
         lines = [f"run {self.run}: {self._verdict()}"]
         lines += [f"  {line}" for line in _epoch_lines(self.epochs)]
         if self.steps:
-            of = f" of {self.steps_in_all}" if self.steps_in_all else ""
+            steps = format_count(self.steps, "step")
+            if self.steps_in_all:
+                steps = f"{self.steps} of {format_count(self.steps_in_all, 'step')}"
             # The count may be unknown.
-            samples = f"{self.samples} samples, " if self.samples else ""
+            samples = f"{format_count(self.samples, 'sample')}, " if self.samples else ""
             lines.append(
-                f"  {self.steps}{of} steps, {samples}"
+                f"  {steps}, {samples}"
                 f"{format_count(self.generations, 'generation')}, "
                 f"{format_count(self.computed_again, 'micro-batch', 'micro-batches')} recomputed"
             )
@@ -197,13 +199,13 @@ def _epoch_lines(epochs: tuple[EpochProof, ...]) -> list[str]:
         last = verified[-1]
         lines.append(
             f"epochs {first.epoch + 1}..{last.epoch + 1}: {len(verified)} verified, "
-            f"{first.samples} samples each"
+            f"{format_count(first.samples, 'sample')} each"
         )
         epochs = tuple(epoch for epoch in epochs if not epoch.is_exactly_once)
     for epoch in epochs:
         state = _describe_epoch(epoch)
         lines.append(
-            f"epoch {epoch.epoch + 1}: {epoch.steps} of {epoch.total_steps} steps, {epoch.samples} "
-            f"samples, {state}"
+            f"epoch {epoch.epoch + 1}: {epoch.steps} of {format_count(epoch.total_steps, 'step')}, "
+            f"{format_count(epoch.samples, 'sample')}, {state}"
         )
     return lines

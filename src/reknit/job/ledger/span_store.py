@@ -232,15 +232,13 @@ class SpanStore:
             span.part(span.first, min(span.end, end)) for span in earlier.spans if span.first < end
         ]
 
-    def renumber(self, *, old_end: int, new_end: int) -> None:
-        """Replace the steps `[0, old_end)` with a single span `[0, new_end)`.
+    def covers(self, first: int, end: int) -> bool:
+        """Return whether all steps in `[first, end)` are stored."""
+        overlaps = (min(span.end, end) - max(span.first, first) for span in self.spans)
+        return sum(overlap for overlap in overlaps if overlap > 0) >= end - first
 
-        Steps with gaps cannot be renumbered, so they are all discarded.
-        """
-        step_count = sum(span.end - span.first for span in self.spans)
-        if not self.spans or step_count != old_end:
-            self.spans = []
-            return
+    def renumber(self, *, new_end: int) -> None:
+        """Replace the steps of this non-empty store with a single span `[0, new_end)`."""
         first_seq = self.spans[0].first_seq
         self.spans = [
             dataclasses.replace(self.spans[-1], first=0, end=new_end, first_seq=first_seq)

@@ -533,3 +533,34 @@ def test_resumed_run_inherits_steps_that_script_loaded() -> None:
     proof = verify([*events[:4], loaded, *events[9:], registered("c", TERMS, run="r2"), resumed])
     assert proof.ok, proof.text()
     assert (proof.run, proof.steps) == ("r2", 3)
+
+
+@pytest.mark.parametrize("has_gap", [False, True])
+@pytest.mark.parametrize("verified_steps", [0, 5])
+def test_batch_size_change_reports_only_real_gaps(verified_steps: int, has_gap: bool) -> None:
+    events = baseline_events(finish=False, steps=8)
+    checkpoint = "c5" if verified_steps else ""
+    loaded = CheckpointRestored(
+        run="r1",
+        checkpoint=checkpoint,
+        step=5,
+        worker="a",
+        generation=1,
+        verified_steps=verified_steps,
+    )
+    terms = msgspec.structs.replace(TERMS, micro_batch=2 * TERMS.micro_batch)
+    resumed = CheckpointRestored(
+        run="r2",
+        checkpoint="c8",
+        step=4,
+        counted=8,
+        worker="c",
+        generation=2,
+        chain=chain_of(7),
+    )
+    record = msgspec.structs.replace(events[-1], run="r2", first=4, last=4, generation=2)
+    recorded = events[10:] if has_gap else events[9:]
+    proof = verify(
+        [*events[:4], loaded, *recorded, registered("c", terms, run="r2"), resumed, record]
+    )
+    assert proof.ok != has_gap, proof.text()

@@ -8,3 +8,9 @@ from reknit.job.ledger.report import EpochProof, Proof
 def test_complete_epoch_that_failed_verification_is_not_described_as_verified() -> None:
     epoch = EpochProof(epoch=0, steps=2, total_steps=2, samples=8, is_exactly_once=False)
     assert "8 samples, the order repeats a sample" in Proof(run="r", epochs=(epoch,)).text()
+
+
+def test_counts_of_one_are_singular() -> None:
+    epoch = EpochProof(epoch=0, steps=1, total_steps=1, samples=1, is_exactly_once=True)
+    text = Proof(run="r", epochs=(epoch,), steps=1, samples=1).text()
+    assert text.count("1 step, 1 sample,") == 2

@@ -229,6 +229,7 @@ async def test_charts_and_changes_are_served_as_columns(http: httpx.AsyncClient)
     assert charts["workers"]["mean"] == [2.0]
     (decided,) = (await http.get("/change?job=j&generation=1")).json()
     assert decided["stage"] == "decided"
+    assert (await http.get(f"/change?job=j&generation={'9' * 4301}")).json() == []
     assert (await http.get("/runs?job=j")).json() == {"r1": charts["loss"]}
     assert (await http.get("/charts?job=j&since=x")).status_code == 400
     assert (await http.get("/charts?job=k")).status_code == 404

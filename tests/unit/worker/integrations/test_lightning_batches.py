@@ -105,3 +105,17 @@ def test_constructor_recreates_an_attribute_that_refers_to_its_batch() -> None:
     restored = batches.unpack(batches.pack(Cyclic(3)))
     assert restored.value == 3
     assert restored.stores[0] is restored
+
+
+@dataclasses.dataclass
+class Tree:
+    children: list["Tree"]
+
+    def __post_init__(self) -> None:
+        for child in self.children:
+            child.parent = self
+
+
+def test_unsavable_attribute_of_nested_batch_is_not_lost_silently() -> None:
+    with pytest.raises(StateError, match="Tree cannot be restored"):
+        batches.unpack(batches.pack(Tree([Tree([])])))

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from pathlib import Path
 
 import pytest
 import torch
@@ -72,14 +71,8 @@ def test_contract_accepts_a_precision_for_one_backend() -> None:
         matmul.fp32_precision = original
 
 
-def test_contract_omits_the_core_count_with_hyperthreading(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
-) -> None:
-    cores = 7
-    for cpu in range(2 * cores):
-        topology = tmp_path / f"cpu{cpu}" / "topology"
-        topology.mkdir(parents=True)
-        (topology / "thread_siblings_list").write_text(f"{cpu % cores},{cpu % cores + cores}")
-    monkeypatch.setattr("reknit.worker.ring.training.numerics._CPU_DIRECTORY", tmp_path)
-    monkeypatch.setattr(torch, "get_num_interop_threads", lambda: cores)
-    assert numeric_contract()["interop"] == "cores"
+@pytest.mark.parametrize("threads", [1, 2, 7])
+def test_contract_ignores_inter_op_threads(monkeypatch: pytest.MonkeyPatch, threads: int) -> None:
+    expected = numeric_contract()
+    monkeypatch.setattr(torch, "get_num_interop_threads", lambda: threads)
+    assert numeric_contract() == expected
