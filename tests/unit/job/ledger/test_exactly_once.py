@@ -551,12 +551,12 @@ def test_batch_size_change_reports_only_real_gaps(verified_steps: int, has_gap: 
     terms = msgspec.structs.replace(TERMS, micro_batch=2 * TERMS.micro_batch)
     resumed = CheckpointRestored(
         run="r2",
-        checkpoint="c8",
+        checkpoint="c7",
         step=4,
-        counted=8,
+        counted=7,
         worker="c",
         generation=2,
-        chain=chain_of(7),
+        chain=chain_of(6),
     )
     record = msgspec.structs.replace(events[-1], run="r2", first=4, last=4, generation=2)
     recorded = events[10:] if has_gap else events[9:]
