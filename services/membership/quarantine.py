@@ -86,7 +86,8 @@ class Quarantine:
 
 def record_rejoin(history: NodeFailureHistory, at: float) -> NodeFailureHistory:
     """Record that a node rejoined, either with a new agent or with previously evicted workers."""
-    forgiven = int((at - history.flapped_at) // FLAP_DECAY)
+    elapsed = max(0.0, at - history.flapped_at)  # The broker's clock may have been set back.
+    forgiven = int(elapsed // FLAP_DECAY)
     flaps = max(0, history.flaps - forgiven) + 1
     backoff_until = history.backoff_until
     if backoff := backoff_seconds(flaps):

@@ -193,5 +193,5 @@ def _schedule_retry(log_state: LogState, attempt: Attempt) -> Attempts:
     pause = attempts.series.next_pause(
         log_state.clock, attempts.worked_seconds, is_last_restart=is_last_restart
     )
-    series = replace(attempts.series, total_pause=attempts.series.total_pause + pause)
+    series = attempts.series.with_pause(pause)
     return replace(attempts, series=series, latest=replace(attempt, retry_pause=pause))

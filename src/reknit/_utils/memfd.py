@@ -55,3 +55,10 @@ def add_seals(descriptor: int, seals: int) -> None:
 def get_seals(descriptor: int) -> int:
     """Return the bit mask of a file's seals. Raise `OSError` if the file does not support seals."""
     return fcntl.fcntl(descriptor, _F_GET_SEALS)
+
+
+def write_all(descriptor: int, data: bytes | memoryview, offset: int) -> None:
+    """Write all of ``data`` to a file at ``offset``, or raise `OSError`."""
+    written = 0
+    while written < len(data):  # If memory is exhausted, the call after a short write raises.
+        written += os.pwrite(descriptor, data[written:], offset + written)

@@ -16,6 +16,7 @@ on which worker read the preceding samples.
 
 from __future__ import annotations
 
+import copy
 import dataclasses
 from collections.abc import Iterator, Sequence
 from functools import partial
@@ -229,7 +230,10 @@ def _clone(value: Any) -> Any:
         return value.clone()
     if isinstance(value, np.ndarray):
         return value.copy()
-    return value
+    try:
+        return copy.deepcopy(value)
+    except Exception:  # noqa: BLE001 - A custom class can raise any exception.
+        return value  # A sample that cannot be copied, such as an open file, is still usable.
 
 
 def _pack_resume_point(resume_point: ResumePoint | None) -> bytes:

@@ -1,4 +1,8 @@
-"""Checks that a background copy of the training state is the state that the workers agreed on."""
+"""Checks that a background copy of the training state is the state that the workers agreed on.
+
+A *copy* is a `Snapshot` for either of two purposes: a checkpoint (see `make_hasher`), or a memory
+snapshot (see `check_memory_snapshot`). Messages to the user call both a snapshot.
+"""
 
 from __future__ import annotations
 
@@ -78,7 +82,11 @@ class CopyVerifier:
             self._torn_step = step
 
     def was_changed(self, step: int) -> bool:
-        """Return whether the script modified the state after the copy of ``step`` had started."""
+        """Return whether the script modified the state after the copy of ``step`` had started.
+
+        The comparisons in this class do not check this. If it is true, the checkpointer's `confirm`
+        replaces the agreed digests with `NO_DIGEST`.
+        """
         return step == self._changed_step
 
     def is_torn(self, step: int) -> bool:
@@ -90,7 +98,11 @@ class CopyVerifier:
         self._torn_step = None
 
     def make_hasher(self) -> Callable[[Tensors], tuple[int, int]] | None:
-        """Return a function that hashes a copy's weights and optimizers, if they are compared."""
+        """Return a function that hashes a copy's weights and optimizers, if they are compared.
+
+        Call this on the training thread when the copy starts. It refreshes the list of tensors,
+        and the function keeps that list.
+        """
         if self._digests is None:
             return None
         weights, optimizers = self._digests
@@ -98,11 +110,15 @@ class CopyVerifier:
         return partial(_digests_of, weights.make_state_hasher(), optimizers)
 
     def check_memory_snapshot(self, agreed: int, snapshot: Snapshot) -> str | None:
-        """Return why a snapshot is invalid, given the ``agreed`` digest of the weights, or None."""
+        """Compare a memory snapshot with the ``agreed`` weights digest. See `describe_mismatch`.
+
+        This runs in the background, so it must not call `WeightsDigest.renew`.
+        """
         actual = NO_DIGEST
         if agreed != NO_DIGEST and self._digests is not None:
             weights, _ = self._digests
-            # The script may have replaced layers since the copy was taken.
+            # The script may have replaced layers since the copy was taken (KeyError). Unlike in
+            # `make_hasher`, the list of buffer names may also be out of date (ValueError).
             with contextlib.suppress(KeyError, ValueError):
                 digest_of = weights.make_state_hasher()
                 actual = digest_of(views(snapshot.layout, snapshot.memory))
@@ -111,7 +127,11 @@ class CopyVerifier:
     def describe_mismatch(
         self, step: int, actual: Sequence[int], agreed: Sequence[int]
     ) -> str | None:
-        """Return why the snapshot of ``step`` is invalid, or None if it is valid."""
+        """Return why the copy of ``step`` is rejected, or None if it is accepted.
+
+        A pair that contains `NO_DIGEST` is skipped, so None can also mean that nothing was
+        compared.
+        """
         if self.is_torn(step):
             return (
                 "the script modified the weights during the snapshot; later snapshots will block "

@@ -12,7 +12,7 @@ import msgspec
 import numpy as np
 import xxhash
 
-from reknit._utils import msgpack_codec
+from reknit._utils import memfd, msgpack_codec
 from reknit._utils.errors import CheckpointError
 from reknit.checkpoint.tensor_layout import Layout
 from reknit.worker.state.snapshots.buffers import Snapshot
@@ -44,7 +44,7 @@ def seal(file: SnapshotFile, snapshot: Snapshot, ledger: bytes) -> None:
             checksum=_checksum(snapshot.memory),
         )
     )
-    os.pwrite(file.descriptor, description, DATA_OFFSET + size)
+    memfd.write_all(file.descriptor, description, DATA_OFFSET + size)
 
     part = Part(
         step=snapshot.step,

@@ -1,6 +1,13 @@
-"""Hashes a worker's training state on the training thread."""
+"""Hashes a worker's training state on the training thread.
+
+A *digest* is the hash that workers compare. A *checksum* summarizes one tensor on an accelerator,
+and is hashed in its place, so that the tensor need not be downloaded. A *sketch* hashes a few small
+regions separately. If digests differ, it distinguishes a flipped bit from a different update.
+"""
 
 from __future__ import annotations
+
+from typing import NamedTuple
 
 import torch
 
@@ -12,15 +19,31 @@ from reknit.worker.ring.replica.digest import NO_DIGEST, Checksums, OptimizerDig
 from reknit.worker.ring.replica.tracked import Tracked
 
 
+class WeightHashes(NamedTuple):
+    """The digest and the sketch of the same weights."""
+
+    digest: int
+    sketch: int
+
+
+class _StructureVersion(NamedTuple):
+    modules: int
+    buffers: int
+
+
 class StateDigests:
     """The digests of the weights and the optimizers, which workers compare to detect divergence."""
 
     def __init__(self, tracked: Tracked, flat: FlatPacker) -> None:
         self._tracked = tracked
         self._flat = flat
-        self._version = (0, 0)
+        self._version: _StructureVersion | None = None  # None until the first scan.
         self._checksums: Checksums | None = None  # Set between `start` and `finish`.
-        self.weights = WeightsDigest((), (), self._buffers, self._changed_tensors)
+        # The digest starts without tensors. Each `renew` calls `find_changes` to update their list,
+        # and each computation calls `buffers` for the buffers' values.
+        self.weights = WeightsDigest(
+            parameters=(), buffer_names=(), buffers=self._buffers, find_changes=self._rescan_tensors
+        )
         self.weights.renew()
         self.optimizers = OptimizerDigest(tracked)
 
@@ -29,11 +52,12 @@ class StateDigests:
         self.weights.renew()
         self._checksums = self.weights.start_checksum_download(downloads)
 
-    def finish(self) -> tuple[int, int]:
+    def finish(self) -> WeightHashes:
         """Return the digest and the sketch of the weights. The downloads must be complete."""
         checksums = self._checksums
         self._checksums = None
-        return self.weights.compute_with_sketch(checksums)
+        digest, sketch = self.weights.compute_with_sketch(checksums)
+        return WeightHashes(digest, sketch)
 
     def optimizer_digest(self) -> int:
         """Return the digest of the optimizers, or `NO_DIGEST` if they cannot be serialized."""
@@ -54,9 +78,13 @@ class StateDigests:
     def _buffers(self) -> list[torch.Tensor]:
         return [tensor for _, tensor in self._flat.buffers.committed]
 
-    def _changed_tensors(self) -> tuple[list[tuple[str, torch.nn.Parameter]], list[str]] | None:
-        """Return the parameters and buffer names to hash, or None if that set is unchanged."""
-        version = self._tracked.rescan_modules(), self._flat.buffers.version
+    def _rescan_tensors(self) -> tuple[list[tuple[str, torch.nn.Parameter]], list[str]] | None:
+        """Rescan the model and record the version of its structure.
+
+        Returns:
+            The parameters and buffer names to hash, or None if the previous call found the same.
+        """
+        version = _StructureVersion(self._tracked.rescan_modules(), self._flat.buffers.version)
         if version == self._version:
             return None
         self._version = version

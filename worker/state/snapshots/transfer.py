@@ -145,9 +145,7 @@ def _receive_file(
     for position in range(0, size, len(buffer)):
         piece = buffer[: size - position]
         peer_connection.receive_into(connection, piece)
-        written = 0
-        while written < len(piece):  # If memory is exhausted, the call after a short write raises.
-            written += os.pwrite(descriptor, piece[written:], position + written)
+        memfd.write_all(descriptor, piece, position)
 
 
 def _send_range(

@@ -128,8 +128,8 @@ def _next_worker_status(  # noqa: C901, PLR0911, PLR0912 - One case per event ty
         case WorkerFailed():
             return frozen.replace(worker, note=failure_line(event))
         case WorkerLeaving():
-            if worker.exit is not None:
-                return worker  # The agent reported the exit before this request was stored.
+            if worker.exit is not None or worker.state == "lost":
+                return worker  # The exit or the loss was reported before this request was stored.
             return frozen.replace(worker, state="leaving", note=event.reason)
         case WorkerFinished():
             return frozen.replace(

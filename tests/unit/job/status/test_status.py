@@ -407,6 +407,8 @@ def test_late_request_to_leave_does_not_revive_a_worker() -> None:
     end = WorkerExited(worker="b", incarnation=1, node="n", pid=1, code=-9)
     late = WorkerLeaving(worker="b", incarnation=1)
     assert states(status_after(*start_events(), end, late))["b"] == "dead"
+    evicted = world(2, member("a"), removed=("b",), reason="b died")
+    assert states(status_after(*start_events(), evicted, late))["b"] == "lost"
 
 
 def test_job_is_degraded_while_a_worker_waits_for_the_object_store() -> None:

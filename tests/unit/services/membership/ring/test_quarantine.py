@@ -393,3 +393,8 @@ def test_broker_clock_jump_does_not_extend_backoff_beyond_limit() -> None:
         cluster.run(quarantine.MAX_BACKOFF + 2.0)
         assert set(cluster.members) == {"a-0", "b-0"}
         assert cluster.replay().log_state == cluster.services[0].view.log_state
+
+
+def test_rejoin_counts_once_when_clock_was_set_back() -> None:
+    history = record_rejoin(NodeFailureHistory(), 1000.0)
+    assert record_rejoin(history, 400.0).flaps == 2

@@ -1,7 +1,8 @@
-"""Tests resuming an iterable dataset at a step whose position was not saved."""
+"""Tests reading the micro-batch at a position of an iterable dataset."""
 
 from __future__ import annotations
 
+from collections import UserDict
 from collections.abc import Iterator
 
 import pytest
@@ -38,3 +39,23 @@ def test_guessed_step_is_rejected_only_if_all_slots_are_empty(lanes: int, sizes:
     assert [size(1, 0), size(1, 1)] == sizes
     with pytest.raises(UsageError, match="the stream ends before"):
         size(2, 0)
+
+
+class CustomSamples(IterableDataset):
+    def __iter__(self) -> Iterator[UserDict]:
+        return (UserDict(label=label) for label in range(4))
+
+
+def test_reread_custom_samples_are_unmodified() -> None:
+    labels = []
+
+    def collate(samples: list[UserDict]) -> None:
+        labels.append([sample.pop("label") for sample in samples])
+
+    partitioner = Partitioner(CustomSamples(), 1, lambda _: None)
+    layout = StreamLayout(slots=1, size=2, lanes=1)
+    reader = StreamReader(partitioner, layout, collate, is_batched=False, seed=0)
+    request = BatchRequest(BatchKey(0, 0, 0), 0, BatchPosition(0, 0, 0, is_last_epoch=True))
+    reader(request)
+    reader(request)
+    assert labels == [[0, 1], [0, 1]]
