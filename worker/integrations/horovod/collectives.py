@@ -8,13 +8,13 @@ Calls are matched across ranks by their order, and `name` is ignored.
 from __future__ import annotations
 
 import enum
-import io
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, TypeVar
 
 import torch
 import torch.distributed as dist
 
+from reknit._compat import torch_internals
 from reknit._utils.errors import UsageError
 
 from .process_group import rank, size
@@ -215,15 +215,15 @@ def broadcast_optimizer_state(
 
 def broadcast_to_host(obj: Any, root_rank: int) -> Any:
     """Broadcast a picklable object, whose tensors the other ranks receive on the CPU."""
-    stream = io.BytesIO()
-    if rank() == root_rank:
-        torch.save(obj, stream)
-    data = broadcast_object(stream.getvalue(), root_rank)
-    if rank() == root_rank:
-        return obj
-    # Without map_location, every rank would allocate memory on the GPU of the root rank.
-    # `weights_only` would add no protection, because `broadcast_object` already uses pickle.
-    return torch.load(io.BytesIO(data), map_location="cpu", weights_only=False)
+    if rank() != root_rank:
+        return broadcast_object(None, root_rank)
+    # Otherwise, every rank would allocate memory on the GPU of the root rank.
+    broadcast_object(torch_internals.tree_map(_to_cpu, obj), root_rank)
+    return obj
+
+
+def _to_cpu(value: Any) -> Any:
+    return value.cpu() if isinstance(value, torch.Tensor) else value
 
 
 class _Collective(torch.autograd.Function):
