@@ -63,8 +63,9 @@ test: setup  ## Run the tests, without those marked slow
 test-slow: setup  ## Run only the tests marked slow, except those of test-schedulers
 	$(BIN)/pytest -m 'slow and not scheduler'
 
+# The slow tests spend much of their time waiting for timers, so more of them are needed to keep the CPUs busy.
 test-all: setup  ## Run all tests, including the slow ones, except those of test-schedulers
-	$(BIN)/pytest -m 'not scheduler' $(BY_FILE)
+	$(BIN)/pytest -m 'not scheduler' $(BY_FILE) --workers-per-cpu 2
 
 # Only the files with GPU tests are collected, because importing all tests takes long.
 GPU_TESTS ?= $(sort $(shell grep -rlF --include='test_*.py' pytest.mark.gpu tests))

@@ -22,6 +22,9 @@ from support.buses import Broker
 settings.register_profile("reproducible", deadline=None, derandomize=True)
 settings.load_profile("reproducible")
 
+# The tests run more threads than there are CPUs, so a spinning thread delays the one it waits for.
+os.environ.setdefault("OMP_WAIT_POLICY", "PASSIVE")
+
 # A forked data loader must not collect the garbage of earlier tests. Destructors that join threads,
 # such as that of a process group, hang or crash in the child. Other handlers run there before
 # `gc.freeze`, so a threshold of 0 suspends the collector during the fork.
@@ -64,6 +67,7 @@ def pytest_configure(config: pytest.Config) -> None:
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--no-skips", action="store_true", help="fail a test instead of skipping it")
+    parser.addoption("--workers-per-cpu", type=int, default=1, help="the factor for `-n auto`")
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:
@@ -96,11 +100,10 @@ def pytest_runtest_makereport(
 
 
 @pytest.hookimpl(optionalhook=True)
-def pytest_xdist_auto_num_workers() -> int:
-    """Use one process more than there are CPUs, because many tests wait for timers of the processes
-    that they start.
-    """
-    return len(os.sched_getaffinity(0)) + 1
+def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
+    """Use more processes than there are CPUs, because many tests wait for the timers of a job."""
+    workers_per_cpu: int = config.getoption("--workers-per-cpu")
+    return workers_per_cpu * len(os.sched_getaffinity(0)) + 1
 
 
 @pytest.hookimpl(wrapper=True)
