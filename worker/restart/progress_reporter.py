@@ -30,8 +30,8 @@ from .wait_sampler import SAMPLE_INTERVAL, WaitSampler
 # Seconds between two reports while the rank is neither stalled nor blocked.
 _HEALTHY_REPORT_INTERVAL = 1.0
 _STACK_DEPTH = 25
-# Reports with new collectives and no new imports, after which the script has started up.
-_STARTUP_ACTIVE_REPORTS = 2
+# Observations with new collectives and no new imports, after which the script has started up.
+_STARTUP_ACTIVE_OBSERVATIONS = 2
 # Time without new imports after which a script that runs no collectives has started up.
 _STARTUP_IDLE_SECONDS = 10.0
 
@@ -55,8 +55,8 @@ class _StartupDetector:
         self._module_count = 0
         # When `_module_count` last changed.
         self._imported_at = time.monotonic()
-        # The number of samples with new collectives since then.
-        self._active_reports = 0
+        # The number of observations with new collectives since then.
+        self._active_observations = 0
 
     def observe(self, now: float, *, active: bool) -> None:
         """Call ``on_started_up`` once the script trains or idles without importing modules."""
@@ -65,11 +65,11 @@ class _StartupDetector:
         if len(sys.modules) != self._module_count:
             self._module_count = len(sys.modules)
             self._imported_at = now
-            self._active_reports = 0
+            self._active_observations = 0
         elif active:
-            self._active_reports += 1
+            self._active_observations += 1
 
-        is_training = self._active_reports >= _STARTUP_ACTIVE_REPORTS
+        is_training = self._active_observations >= _STARTUP_ACTIVE_OBSERVATIONS
         is_quiet = now - self._imported_at >= _STARTUP_IDLE_SECONDS
         if not is_training and not is_quiet:
             return

@@ -140,6 +140,11 @@ class CoordinationPoints:
         self._steps.start_next_measurement()
         self.next_step = plan.next_coordination
 
+    def conclude_resume_check_at_end(self, measured: Measurements) -> None:
+        """Conclude the resume check if it has found a mismatch, or ends with the training."""
+        if measured.resume_mismatch or self._resume_check.ends_with_loop(self._step):
+            self.conclude_resume_check()
+
     def conclude_resume_check(self) -> None:
         """Publish whether the resume was exact.
 

@@ -35,6 +35,7 @@ from .measurement_readers import AccumulationReader, CheckReader, Readers, Reque
 from .milestones import Milestones
 from .numerics.guard import NumericalGuard
 from .result_saver import ResultSaver
+from .result_writer import ResultWriter
 from .snapshot_procedure import SnapshotProcedure
 from .snapshots.replicated import ReplicatedSnapshots
 from .snapshotter import RankSnapshotter
@@ -299,22 +300,26 @@ class RankComponents:
         points: CoordinationPoints,
         collector: MeasurementCollector,
     ) -> ResultSaver:
-        return ResultSaver(
+        writer = ResultWriter(
             group=self.core.group,
             steps=self.core.steps,
             trainings=self.core.trainings,
-            keep_best=self.core.keep_best,
-            memory=self.storage.memory,
+            replicas=self.storage.memory,
             checkpoints=self.storage.checkpoints,
             snapshotter=self.storage.snapshotter,
-            resume_check=self.checks.resume_check,
-            guard=self.checks.guard,
-            live_state=self.checks.live_state,
-            final_save=self.stopping.final_save,
+            save_protocol=self.stopping.final_save,
             snapshot_procedure=procedure,
             checkpoint_dir=self.core.context.checkpoint_dir,
+        )
+        return ResultSaver(
+            steps=self.core.steps,
+            trainings=self.core.trainings,
+            keep_best=self.core.keep_best,
+            guard=self.checks.guard,
+            live_state=self.checks.live_state,
             collector=collector,
-            points=points,
+            conclude_resume_check_if_due=points.conclude_resume_check_at_end,
+            writer=writer,
         )
 
     def _create_readers(self) -> Readers:

@@ -195,9 +195,9 @@ def latest_failures(failures: Sequence[Failure], *, window: int = 0) -> Sequence
 
 
 def _all_agents_gave_up(log_state: LogState) -> FatalFailures | None:
-    """Fail the run if all agents have given up after their workers died or were evicted.
+    """Fail the run if all agents have exited instead of restarting dead or evicted workers.
 
-    An agent that was killed, lost or asked to leave only interrupts the run.
+    An agent that was killed, lost or drained only interrupts the run.
     """
     if log_state.stop_request is not None or not log_state.nodes:
         return None

@@ -36,7 +36,8 @@ class Cut:
 
     last_settled: int
     first_needed: int
-    # The `node.ready` events that were still valid at `last_settled`.
+    # The sequence numbers of the `node.ready` events of the nodes that remained spares in the last
+    # settled attempt. The `WorldChanged` event at `first_needed` lists them.
     spare_announcements: tuple[int, ...] = ()
 
     def keeps(self, kind: str, seq: int) -> bool:
@@ -55,18 +56,32 @@ def find_cut(log: Iterable[Logged]) -> Cut | None:
     The first attempt to be kept must either belong to an earlier run, or have started at least
     `SETTLED_AFTER` seconds of training ago without continuing a series of failures. The latest two
     attempts are always kept.
+
+    For example, a run has four attempts::
+
+        attempt                      A    B    C    D
+        sequence number of start    10   20   30   40
+        hours of training before     0    1    2    5
+        restarts_without_progress    0    1    1    2
+
+    C started three hours of training before D, but D's count shows that B and C failed without
+    progress in between. A replay needs both failures, so it cannot start at C. B is also old
+    enough, and its failure is the first of that series. The result is
+    ``Cut(last_settled=10, first_needed=20)``.
     """
     worlds = ((entry.seq, entry.event) for entry in log if isinstance(entry.event, WorldChanged))
     starts = [(seq, world) for seq, world in worlds if world.status == "running"]
     for index in reversed(range(1, len(starts) - 1)):
         previous_seq, _ = starts[index - 1]
-        seq, world = starts[index]
+        seq, candidate = starts[index]  # The attempt that would be the first to be kept.
         _, following = starts[index + 1]
         _, latest = starts[-1]
 
-        is_old = latest.worked_seconds - world.worked_seconds >= SETTLED_AFTER
-        continues_failures = following.restarts_without_progress > 1
-        is_settled = is_old and not continues_failures
-        if world.run != latest.run or is_settled:
-            return Cut(previous_seq, seq, world.spare_announcements)
+        is_old = latest.worked_seconds - candidate.worked_seconds >= SETTLED_AFTER
+        # The count is recorded when an attempt starts, so only the following attempt shows how the
+        # candidate ended. The candidate's failure adds 1, and the rest is from earlier attempts.
+        earlier_failures_still_count = following.restarts_without_progress > 1
+        are_earlier_attempts_settled = is_old and not earlier_failures_still_count
+        if candidate.run != latest.run or are_earlier_attempts_settled:
+            return Cut(previous_seq, seq, candidate.spare_announcements)
     return None

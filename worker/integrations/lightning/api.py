@@ -62,7 +62,7 @@ def attach(
     _compat.probe(trainer)
     _check_strategy(trainer, package)
     declared_world_size = topology.match_world_size(trainer)
-    check = functools.partial(_check_setup, trainer, package)
+    check = functools.partial(_check_callbacks, trainer, package)
     original: Callable[..., None] = trainer.fit
 
     # The script attaches before each call, perhaps with another State.
@@ -105,8 +105,8 @@ def _check_strategy(trainer: Any, package: Any) -> None:
         )
 
 
-def _check_setup(trainer: Any, package: Any) -> None:
-    """Check the callbacks, which include the module's own only inside ``fit``."""
+def _check_callbacks(trainer: Any, package: Any) -> None:
+    """Reject unsupported callbacks. This runs in ``fit``, which adds the module's callbacks."""
     for name, hint in _REJECTED_CALLBACKS.items():
         rejected = getattr(package.callbacks, name)
         if any(isinstance(callback, rejected) for callback in trainer.callbacks):

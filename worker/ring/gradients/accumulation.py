@@ -153,7 +153,8 @@ class AccumulatedStep(msgspec.Struct, frozen=True):
     rounds: int
     samples: int
     metrics: dict[str, float]  # The mean of each metric over the micro-batches that logged it.
-    nonfinite: tuple[tuple[int, tuple[int, ...]], ...]  # See `Step.nonfinite`.
+    # A pair (slot, sample IDs) for each micro-batch whose gradient or loss is not finite.
+    nonfinite: tuple[tuple[int, tuple[int, ...]], ...]
     noise_samples: float  # The gradient noise scale in samples, or 0 if it is not measured.
 
 
@@ -223,7 +224,10 @@ class Accumulation:
         return self._schedule or {}
 
     def continues_after(self, round_index: int) -> bool:
-        """Return whether the optimizer step needs a further round after the current one."""
+        """Return whether the optimizer step needs a further round after the current one.
+
+        Call this before `add` counts the current round, whose index is ``round_index``.
+        """
         if self._schedule is None:
             return False
         if isinstance(self._schedule, GradientNoise):

@@ -442,7 +442,7 @@ class FlatPacker:
         is_on_host = on_device is None and layout.device == HOST
         if is_on_host and accumulator is None and layout.main_dtype == torch.float32:
             views = layout.host_views(result)
-            sections = views.sections
+            sections = views.section_values
             totals = views.parameters
         else:
             sections = _sections_on_device(layout, result, on_device)

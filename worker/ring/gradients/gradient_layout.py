@@ -31,7 +31,7 @@ class HostViews(NamedTuple):
 
     buffer: Buffer
     gradients: torch.Tensor  # The bytes of the gradient sections.
-    sections: list[torch.Tensor]  # The values of each section.
+    section_values: list[torch.Tensor]  # One view for each section that is not empty.
     parameters: list[torch.Tensor]  # One view for each parameter, in the order of the layout.
 
 
@@ -101,17 +101,17 @@ class GradientLayout:
             oldest = next(iter(self._host_views))
             del self._host_views[oldest]
         gradients = torch.from_numpy(buffer[: self.nbytes])
-        sections = self.section_views(gradients)
-        views = HostViews(buffer, gradients, sections, self.parameter_views(sections))
+        section_values = self.section_views(gradients)
+        views = HostViews(buffer, gradients, section_values, self.parameter_views(section_values))
         self._host_views[id(buffer)] = views
         return views
 
-    def parameter_views(self, sections: Sequence[torch.Tensor]) -> list[torch.Tensor]:
+    def parameter_views(self, section_values: Sequence[torch.Tensor]) -> list[torch.Tensor]:
         """Split the values of the gradient sections into one view for each parameter."""
         nonempty_dtypes = [dtype for dtype, lengths in self._lengths.items() if sum(lengths)]
         parts = {
             dtype: iter(values.split(self._lengths[dtype]))
-            for dtype, values in zip(nonempty_dtypes, sections, strict=True)
+            for dtype, values in zip(nonempty_dtypes, section_values, strict=True)
         }
         views = []
         for dtype, shape in zip(self._dtypes, self._real_shapes, strict=True):
@@ -147,5 +147,5 @@ def aligned(size: int) -> int:
 
 
 def real_shape(tensor: torch.Tensor) -> tuple[int, ...]:
-    """Return the shape of ``as_real(tensor)``."""
+    """Return a tensor's shape, with a further dimension of size 2 if the tensor is complex."""
     return (*tensor.shape, 2) if tensor.is_complex() else tuple(tensor.shape)

@@ -81,7 +81,10 @@ class MergeRules:
         return any(fnmatch.fnmatchcase(name, pattern) for pattern, _ in self._merges)
 
     def function_for(self, name: str) -> Merge | None:
-        """Return the function of the last rule that `covers` a buffer, or None for the mean."""
+        """Return the function of the last rule that matches a buffer, or None for the mean.
+
+        Call this only if `covers` returns True for the buffer.
+        """
         matches = [merge for pattern, merge in self._merges if fnmatch.fnmatchcase(name, pattern)]
         return matches[-1]
 

@@ -45,7 +45,7 @@ class ModuleRestorer:
     A *target* is a live tensor of the module into which a saved tensor is read directly. The
     *extras* are what ``state_dict()`` omits, such as gradients and non-persistent buffers.
 
-    :meth:`load` removes the live gradients, so that they are never in memory twice.
+    If gradients were saved, :meth:`load` removes the live gradients to avoid holding both sets.
     :meth:`load_gradients` then puts each saved dense gradient into one of three tensors:
 
     * Its *bucket view*, if it was a view of a DDP bucket, whose memory remains allocated anyway.
@@ -83,7 +83,7 @@ class ModuleRestorer:
         self.hook_changed_weights = False
 
     def load(self, live_tensors: LiveTensors, *, was_restored: bool, is_resized: bool) -> None:
-        """Release the module's gradients, and load everything else.
+        """Load everything except gradients, and release the live gradients if any were saved.
 
         Args:
             live_tensors: Selects the targets.

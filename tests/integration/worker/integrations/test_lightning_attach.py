@@ -115,7 +115,7 @@ def test_unsupported_settings_are_rejected(package: Any) -> None:
             package.Trainer(accelerator="cpu", devices=2, strategy="ddp_spawn"), package
         )
     with pytest.raises(UsageError, match="StochasticWeightAveraging"):
-        api._check_setup(
+        api._check_callbacks(
             package.Trainer(callbacks=[package.callbacks.StochasticWeightAveraging(0.1)]), package
         )
 
