@@ -67,22 +67,30 @@ def attach(
 
     # The script attaches before each call, perhaps with another State.
     if isinstance(original, _AttachedFit):
+        # The first call has replaced the declared layout, so the Trainer already matches the job.
+        declared_world_size = original.declared_world_size
         original = original.original
 
     def fit(*args: Any, **kwargs: Any) -> None:
         with Fit(trainer, handle, check, declared_world_size, replay=replay).installed():
             original(*args, **kwargs)
 
-    trainer.fit = _AttachedFit(fit, original)
+    trainer.fit = _AttachedFit(fit, original, declared_world_size)
 
 
 class _AttachedFit:
     """The replacement of ``Trainer.fit``, which another call of :func:`attach` replaces in turn."""
 
-    def __init__(self, fit: Callable[..., None], original: Callable[..., None]) -> None:
+    def __init__(
+        self,
+        fit: Callable[..., None],
+        original: Callable[..., None],
+        declared_world_size: int | None,
+    ) -> None:
         functools.update_wrapper(self, original)
         self._fit = fit
         self.original = original
+        self.declared_world_size = declared_world_size
 
     def __call__(self, *args: Any, **kwargs: Any) -> None:
         self._fit(*args, **kwargs)

@@ -18,7 +18,7 @@ from torch.utils.data import DataLoader, RandomSampler
 
 import reknit.lightning
 from reknit._utils.errors import StateError, UsageError
-from reknit.worker.integrations.lightning import _compat, api, batches, topology
+from reknit.worker.integrations.lightning import _compat, api, batches
 from reknit.worker.integrations.lightning.checkpoint_files import CheckpointFiles
 from reknit.worker.integrations.lightning.fit import Fit
 from reknit.worker.state.loops.pipeline import Pipeline
@@ -182,7 +182,10 @@ def test_layout_follows_the_job(
     trainer = package.Trainer(
         accelerator="cpu", strategy="ddp", num_nodes=num_nodes, devices=devices
     )
-    assert topology.match_world_size(trainer) == declared
+    monkeypatch.setattr(api, "TrainerHandle", lambda *_, **__: SimpleNamespace(saves=True))
+    for _ in range(2):  # A script may attach before each call of `fit`.
+        api.attach(trainer)
+        assert trainer.fit.declared_world_size == declared
     assert (
         trainer.strategy.launcher.launch(lambda: trainer.distributed_sampler_kwargs["num_replicas"])
         == 6
