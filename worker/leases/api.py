@@ -120,6 +120,7 @@ class Lease:
         # Results and finished shards are stored here only without a launcher.
         self._local_results: dict[int, bytes] = {}
         self._local_finished_shards: set[int] = set()
+        self._has_finished_local_pass = False
 
     def __len__(self) -> int:
         """Return the number of shards in all epochs."""
@@ -189,13 +190,7 @@ class Lease:
 
         key = (context.job, context.run, self.name)
         if key in _finished_leases:
-            raise UsageError(
-                f"this process has already iterated over reknit.lease({self.name!r}), "
-                "and a name can be used only once per run",
-                hint=(
-                    f"use a different name for each pass: reknit.lease(f'{self.name}-{{epoch}}', …)"
-                ),
-            )
+            raise self._repeated_pass_error()
         if context.sources:  # Workers that start later must run the same sources.
             script_snapshot.save_loaded(Path(context.sources))
 
@@ -230,6 +225,9 @@ class Lease:
 
     def _local_shards(self) -> Iterator[Shard]:
         """Yield all shards in this process, which runs without a launcher."""
+        if self._has_finished_local_pass:
+            raise self._repeated_pass_error()
+
         waiting = collections.deque(
             number for number in range(len(self)) if number not in self._local_finished_shards
         )
@@ -258,6 +256,14 @@ class Lease:
             failed,
             len(failed),
             "catch ShardsFailed to continue without the failed shards",
+        )
+        self._has_finished_local_pass = True
+
+    def _repeated_pass_error(self) -> UsageError:
+        return UsageError(
+            f"this process has already iterated over reknit.lease({self.name!r}), "
+            "and a name can be used only once per run",
+            hint=f"use a different name for each pass: reknit.lease(f'{self.name}-{{epoch}}', …)",
         )
 
     def _items(self, position: int) -> list[Any]:

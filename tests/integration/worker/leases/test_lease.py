@@ -77,6 +77,13 @@ def test_each_item_is_leased_once_and_results_keep_source_order(anywhere: str) -
     assert work.results()[2]["where"].tolist() == [6, 7, 8]
 
 
+def test_second_pass_over_finished_lease_is_rejected(anywhere: str) -> None:
+    work = reknit.lease("l", [1, 2])
+    assert work_on(work) == [1, 2]
+    with pytest.raises(UsageError, match="already iterated"):
+        work_on(work)
+
+
 def test_priority_changes_lease_order_but_not_result_order(anywhere: str) -> None:
     work, seen = reknit.lease("l", [3, 1, 4, 1, 5], priority=sum), []
     for shard in work:
