@@ -7,6 +7,7 @@ control directory themselves, and call `start_broker`.
 from __future__ import annotations
 
 import contextlib
+import itertools
 import json
 import os
 import time
@@ -64,7 +65,7 @@ def parse_endpoint(nats: str, replicas: int = 0) -> Endpoint:
         return msgspec.structs.replace(endpoint, replicas=replicas or endpoint.replicas)
 
     try:
-        brokers = [_parse_address(part.strip()) for part in nats.split(",")]
+        brokers = [_parse_address(address) for address in _split_addresses(nats)]
     except ValueError:
         # The invalid part can be a fragment of a password, so the whole value is masked.
         raise _invalid_address_error(nats) from None
@@ -107,6 +108,19 @@ def _endpoint_in_credentials(file: Path) -> Endpoint | None:
             hint="create a new file with `reknit secure node NAME`",
         )
     return Endpoint(url=url, key=path)
+
+
+def _split_addresses(nats: str) -> list[str]:
+    """Split a list of addresses. Raises `ValueError` if a comma may be part of a password.
+
+    For example, `user:123,x@host` would otherwise name the host `user` with the port 123.
+    """
+    addresses = [address.strip() for address in nats.split(",")]
+    for previous, address in itertools.pairwise(addresses):
+        may_end_password = "@" in address and "://" not in address
+        if may_end_password and "@" not in previous:
+            raise ValueError("ambiguous comma")
+    return addresses
 
 
 def _parse_address(nats: str) -> Endpoint:

@@ -42,3 +42,10 @@ def test_saved_port_is_kept_when_start_fails_for_another_reason(tmp_path: Path) 
 def test_address_with_unclosed_bracket_is_rejected() -> None:
     with pytest.raises(UsageError, match="invalid broker address"):
         parse_endpoint("[::1:4222")
+
+
+def test_start_of_a_password_is_not_mistaken_for_a_port() -> None:
+    with pytest.raises(UsageError, match="invalid broker address") as raised:
+        parse_endpoint("nats://user:123,x@host")
+    assert "123" not in str(raised.value)
+    assert parse_endpoint("first:123,nats://user:x@second").password == "x"

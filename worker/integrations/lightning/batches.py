@@ -78,6 +78,17 @@ def unpack(packed: tuple[Any, ...]) -> Any:
     return _build_and_verify(kind, contents)
 
 
+def check_classes(packed: tuple[Any, ...]) -> None:
+    """Raise ``StateError`` if :func:`unpack` would not find a class. No constructor is called."""
+    if len(packed) == 1:
+        return
+    module, name, contents, extras = packed
+    _find_container_class(module, name)
+    _map(check_classes, contents)
+    if extras is not None:
+        check_classes(extras)
+
+
 def _contents(batch: Any) -> dict[Any, Any] | list[Any]:
     if dataclasses.is_dataclass(batch):
         names = [field.name for field in dataclasses.fields(batch)]

@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any
 
-from reknit._utils.errors import UsageError
+from reknit._utils.errors import StateError, UsageError
 from reknit.worker.state.api import TrainerHandle
 from reknit.worker.state.declared.held_modules import HeldModules
 from reknit.worker.state.loops import skipping
@@ -441,11 +441,20 @@ class Fit:
             "has_ended": not self._is_in_epochs,
             "sampler_epoch": self._sampler_epoch,
             "initial_path": self._checkpoint_argument.initial_path,
-            "prefetched_batches": [batches.pack(batch) for batch in prefetched or ()],
+            "prefetched_batches": [self._pack_batch(batch) for batch in prefetched or ()],
             "samples_per_batch": self._samples_per_batch,
             "accumulation": self._trainer.accumulate_grad_batches,
             "has_validated": _compat.has_validated(self._trainer),
         }
+
+    def _pack_batch(self, batch: Any) -> tuple[Any, ...]:
+        packed = batches.pack(batch)
+        try:
+            batches.check_classes(packed)
+        except StateError as error:
+            # An error here would end a job that may never have to resume.
+            self._warn(f"{error}; {error.hint}")
+        return packed
 
     def _warn(self, reason: str) -> None:
         self._loops.warn(reason)

@@ -35,6 +35,7 @@ from reknit.events import DatasetFingerprint
 from reknit.job.sampling import stream_position
 from reknit.job.sampling.sample_order import CountedSchedule, SampleSchedule, slot_seed
 from reknit.job.sampling.stream_position import LaneNote, StreamLayout, StreamPosition
+from reknit.worker.process import script_misuse
 from reknit.worker.state.tensors import content_digest
 
 from .batches import Batches, Collate, Fetch, Fetched, Seeder
@@ -233,7 +234,14 @@ def _clone(value: Any) -> Any:
     try:
         return copy.deepcopy(value)
     except Exception:  # noqa: BLE001 - A custom class can raise any exception.
-        return value  # A sample that cannot be copied, such as an open file, is still usable.
+        # Such a sample, which may hold an open file, is usable as long as it is not modified.
+        script_misuse.warn_once(
+            "uncopyable sample",
+            f"a sample contains a {type(value).__name__}, which cannot be copied. If the script "
+            "modifies or consumes it, a repeated micro-batch gets different data. Yield tensors "
+            "or plain values from the dataset instead",
+        )
+        return value
 
 
 def _pack_resume_point(resume_point: ResumePoint | None) -> bytes:

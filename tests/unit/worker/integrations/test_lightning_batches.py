@@ -119,3 +119,13 @@ class Tree:
 def test_unsavable_attribute_of_nested_batch_is_not_lost_silently() -> None:
     with pytest.raises(StateError, match="Tree cannot be restored"):
         batches.unpack(batches.pack(Tree([Tree([])])))
+
+
+def test_local_class_is_reported_before_a_resume() -> None:
+    @dataclasses.dataclass
+    class Local:
+        label: int
+
+    batches.check_classes(batches.pack({"inputs": [Tree([])]}))
+    with pytest.raises(StateError, match="Local cannot be restored"):
+        batches.check_classes(batches.pack({"inputs": [Local(1)]}))

@@ -59,3 +59,16 @@ def test_reread_custom_samples_are_unmodified() -> None:
     reader(request)
     reader(request)
     assert labels == [[0, 1], [0, 1]]
+
+
+class Generators(IterableDataset):
+    def __iter__(self) -> Iterator[Iterator[int]]:
+        return ((token for token in range(length)) for length in range(4))
+
+
+def test_sample_that_cannot_be_copied_causes_one_warning(capfd: pytest.CaptureFixture[str]) -> None:
+    partitioner = Partitioner(Generators(), 1, lambda _: None)
+    layout = StreamLayout(slots=1, size=2, lanes=1)
+    reader = StreamReader(partitioner, layout, list, is_batched=False, seed=0)
+    reader(BatchRequest(BatchKey(0, 0, 0), 0, BatchPosition(0, 0, 0, is_last_epoch=True)))
+    assert capfd.readouterr().err.count("a generator, which cannot be copied") == 1
