@@ -47,6 +47,7 @@ def decide(state: ShardsState, input_: ReducerInput) -> Decision[ShardsState]:
         state = apply_event(state, event, input_.seq, input_.trace)
         state = _apply_to_leases(state, event, input_.seq)
 
+    # A script may still process leased work items after the run has finished.
     is_done = state.over and not state.leases.leases
     if is_done or not input_.live:
         return Decision(state)
@@ -57,6 +58,7 @@ def decide(state: ShardsState, input_: ReducerInput) -> Decision[ShardsState]:
         publications.append(_plan_publication(state, plan))
     publications += grant_leases(state.leases, state.job, state.granted_seq)
 
+    # Each input repeats the decision until its event is stored, so omit recently queued events.
     new, requested_at = not_yet_requested(publications, state.requested_at, input_.now)
     state = dataclasses.replace(state, tracker=tracker, requested_at=requested_at)
     if plan is not None and any(publication.event is plan for publication in new):

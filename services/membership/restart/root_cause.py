@@ -56,6 +56,7 @@ def root_cause(attempt: Attempt) -> WorkerFailed | None:
         exit_ for exit_ in failed if not _may_be_secondary(exit_, after_timeout=bool(timed_out))
     ]
 
+    # The attempt has ended, so only the ranks of lost nodes can lack an exit.
     lost = [member for member in attempt.members if member.worker not in attempt.exits]
     if not lost and not failed:  # A node that was declared lost has returned and stopped its ranks.
         lost = [member for member in attempt.members if member.node in attempt.lost]
@@ -110,7 +111,7 @@ def _has_timed_out(exit_: WorkerExited) -> bool:
     return exit_.code == -signal.SIGABRT and bool(_WATCHDOG_TIMEOUT.search(exit_.stderr_tail))
 
 
-def _was_waiting(exit_: WorkerExited) -> bool:
+def _reported_collective_stall(exit_: WorkerExited) -> bool:
     return exit_.stall is not None and bool(exit_.stall.collective)
 
 
@@ -119,7 +120,7 @@ def _may_be_secondary(exit_: WorkerExited, *, after_timeout: bool) -> bool:
 
     `after_timeout` specifies whether any rank of the attempt has timed out.
     """
-    was_interrupted = after_timeout and _was_waiting(exit_)
+    was_interrupted = after_timeout and _reported_collective_stall(exit_)
     error = exit_.error
     if error is None:
         if exit_.code == -signal.SIGABRT:
@@ -130,12 +131,12 @@ def _may_be_secondary(exit_: WorkerExited, *, after_timeout: bool) -> bool:
         return False
     # After its own timeout, a rank may raise anything, because the output of the collective is
     # invalid.
-    if _was_communicating(exit_):
+    if _failed_in_communication(exit_):
         return True
     return was_interrupted and bool(_COMMUNICATION_ERROR.search(error.traceback))
 
 
-def _was_communicating(exit_: WorkerExited) -> bool:
+def _failed_in_communication(exit_: WorkerExited) -> bool:
     if _has_timed_out(exit_):
         return True
     return exit_.error is not None and exit_.error.communication
@@ -144,7 +145,7 @@ def _was_communicating(exit_: WorkerExited) -> bool:
 def _timeout_failure(attempt: Attempt, timed_out: Sequence[WorkerExited]) -> WorkerFailed:
     """Return the root cause of an attempt in which ranks have timed out."""
     symptom = _exit_failure(attempt, timed_out[0])
-    observed = {exit_.worker for exit_ in timed_out if _was_waiting(exit_)}
+    observed = {exit_.worker for exit_ in timed_out if _reported_collective_stall(exit_)}
     if not observed:
         return hang_failure(
             attempt,
@@ -169,7 +170,7 @@ def _final_stall(exit_: WorkerExited) -> Stall | None:
     `diagnose` suspects the ranks that were not waiting in a collective. A communication error shows
     that a rank was waiting, even if it has reported no stall.
     """
-    if _was_communicating(exit_) and not _was_waiting(exit_):
+    if _failed_in_communication(exit_) and not _reported_collective_stall(exit_):
         return _UNOBSERVED_WAIT
     return exit_.stall
 

@@ -22,8 +22,12 @@ def awaits_more_nodes(
 ) -> bool:
     """Return whether an attempt that could start should wait for further nodes.
 
-    The first attempt waits for any node that may still join, and later attempts only for known
-    nodes. The waits for health checks need no timeout here, because the agents enforce it.
+    The first attempt waits for any node that may still join. A later attempt waits for:
+
+    1. The health checks of *returning* nodes, which ran the previous attempt and are needed again.
+       The agents enforce the timeout of these checks.
+    2. Returning nodes that are not prepared yet, for up to `RETURN_TIMEOUT` after the quorum.
+    3. Other *known* nodes, such as live spares, for up to ``--last-call`` after the quorum.
     """
     previous = state.log_state.attempts.latest
     if previous is None:
@@ -52,9 +56,9 @@ def _returning_nodes(
 ) -> set[str]:
     """Return the nodes of the previous attempt that should run again or supply a snapshot.
 
-    A waiting node is ready before the nodes that have just stopped their ranks. If the attempt
-    started without them, they would cause another restart as soon as they are ready, and the two
-    groups would alternate forever.
+    A spare is ready sooner than a node that must first stop its ranks. If the attempt started with
+    only the spares, the returning nodes would cause another restart, and the two groups would
+    alternate forever. Nodes that are withheld because of flapping count only as snapshot holders.
     """
     survivors = previous.nodes - previous.lost.keys() - growth.withheld_nodes(state.log_state)
     holders = snapshot_holders(state.log_state, state.local, selected)
@@ -62,7 +66,7 @@ def _returning_nodes(
 
 
 def _is_prepared(local: LocalObservations, node: str, ready: set[str], selected: set[str]) -> bool:
-    """Return whether a node can start ranks, or serve its snapshot at a known address."""
+    """Return whether a node is ready and, unless it is selected, has a known snapshot address."""
     if node not in ready:
         return False
     return node in selected or node in local.restart.snapshot_addresses
@@ -72,7 +76,7 @@ def _awaits_known_nodes(
     state: MembershipState, previous: Attempt, ready: set[str], now: float
 ) -> bool:
     """Return whether a restart could use known nodes that may become ready during the last call."""
-    # Nodes of the previous attempt may not have found a new event log yet.
+    # If the event log was replaced, nodes of the previous attempt may not have rejoined yet.
     unregistered = previous.nodes - state.log_state.nodes.keys()
     known = _unquarantined_nodes(state, now) | unregistered
     expected = min(_max_node_count(state.log_state), len(known))

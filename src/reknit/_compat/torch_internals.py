@@ -24,26 +24,6 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     import torch
 
-# The backends whose waits the flight recorder shows. `FakeProcessGroup` never waits.
-_OBSERVABLE_BACKENDS = ("ProcessGroupGloo", "ProcessGroupNCCL", "FakeProcessGroup")
-_COLLECTIVE_MODULES = (
-    "torch.distributed.distributed_c10d",
-    "torch.distributed._functional_collectives",
-    "torch.distributed.utils",
-)
-_COLLECTIVE_PREFIXES = ("all_", "barrier", "broadcast", "gather", "reduce", "scatter")
-_DDP_COLLECTIVES = ("_verify_param_shape_across_processes", "_sync_params_and_buffers")
-# These calls may wait for any length of time in a healthy job.
-_OPEN_ENDED_CALLS = (
-    "send",
-    "recv",
-    "isend",
-    "irecv",
-    "batch_isend_irecv",
-    "monitored_barrier",
-    "new_group",
-    "split_group",
-)
 # DDP's default sample rate, which it does not expose.
 _DDP_LOGGING_SAMPLE_RATE = 100
 _DTENSOR_RANDOM_MODULE = "torch.distributed.tensor._random"
@@ -381,7 +361,7 @@ def worker_info(info: Any) -> Iterator[None]:
         worker._worker_info = before
 
 
-# --- Process groups ---
+# --- Accelerator memory ---
 
 
 def accelerator_use() -> tuple[object, ...]:
@@ -410,6 +390,30 @@ def reserved_memory(device_module: Any, index: int) -> int | None:
         return int(device_module.memory_reserved(index))
     except (AttributeError, RuntimeError):
         return None
+
+
+# --- Process groups ---
+
+# The backends whose waits the flight recorder shows. `FakeProcessGroup` never waits.
+_OBSERVABLE_BACKENDS = ("ProcessGroupGloo", "ProcessGroupNCCL", "FakeProcessGroup")
+_COLLECTIVE_MODULES = (
+    "torch.distributed.distributed_c10d",
+    "torch.distributed._functional_collectives",
+    "torch.distributed.utils",
+)
+_COLLECTIVE_PREFIXES = ("all_", "barrier", "broadcast", "gather", "reduce", "scatter")
+_DDP_COLLECTIVES = ("_verify_param_shape_across_processes", "_sync_params_and_buffers")
+# These calls may wait for any length of time in a healthy job.
+_OPEN_ENDED_CALLS = (
+    "send",
+    "recv",
+    "isend",
+    "irecv",
+    "batch_isend_irecv",
+    "monitored_barrier",
+    "new_group",
+    "split_group",
+)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

@@ -9,7 +9,8 @@ one order. Suppose that a subscriber misses these messages during a disconnect::
 
 It should receive the steps before the end of the job. `MergedSubscription` therefore queues the
 records, and delivers each event after the queued records that precede it. `streams.precedes`
-defines that order.
+defines that order. After a disconnect, the order is best effort: events wait for missed records for
+at most `_LEDGER_WAIT`, and not at all if the broker is a cluster.
 
 One NATS subscription receives the live messages of both streams, so that their order is kept.
 Both classes extend the hooks that `LogSubscription` documents.

@@ -32,6 +32,8 @@ from .service_health import SERVICES, wait_for_services
 _STARTUP_TIMEOUT = 30.0  # Seconds for all services to start replying.
 # Seconds to wait for the heartbeats of running jobs. Nodes send at least two per second.
 _HEARTBEAT_WINDOW = 1.0
+_SERVICE_STOP_TIMEOUT = 5.0  # Seconds for the services to stop gracefully.
+_KILL_TIMEOUT = 3.0  # Seconds for processes to exit after SIGKILL.
 PID_FILE = "up.json"
 
 
@@ -143,8 +145,10 @@ class _Supervisor:
         self._directory = directory
         self._host = host
         self._port = control_settings.port
-        self._supervisor = process_supervisor.ProcessSupervisor(self._on_process_change)
-        self._plane = ControlPlane(directory, directory, self._supervisor, self._note)
+        self._services = process_supervisor.ProcessSupervisor(self._on_process_change)
+        self._plane = ControlPlane(
+            directory, logs=directory, supervisor=self._services, notify=self._note
+        )
         self._exit_code = 0
         self._has_started = False
         self._stop = asyncio.Event()
@@ -176,7 +180,7 @@ class _Supervisor:
             if bus is not None:
                 with contextlib.suppress(ReknitError):
                     await bus.close()
-            await self._supervisor.stop(5.0)
+            await self._services.stop(_SERVICE_STOP_TIMEOUT)
             self._plane.stop()
             state_files.writer.flush(state_files.FLUSH_TIMEOUT)
             if self._plane.hosts_broker:  # Otherwise, the files belong to another `reknit up`.
@@ -198,7 +202,7 @@ class _Supervisor:
 
     def _on_signal(self, number: int) -> None:
         if self._stop.is_set():
-            self._supervisor.kill()
+            self._services.kill()
             self._plane.kill()
         self._exit_code = 0 if number == signal.SIGTERM else 128 + number
         self._stop.set()
@@ -212,7 +216,7 @@ class _Supervisor:
     def _record_processes(self) -> None:
         file = UpFile(
             supervisor=ProcessId.of(os.getpid(), "up"),
-            children=(*self._plane.process_ids, *self._supervisor.process_ids),
+            children=(*self._plane.process_ids, *self._services.process_ids),
         )
         state_files.writer.submit(lambda: self._write_pid_file(file))
 
@@ -336,7 +340,7 @@ def _terminate(
     _wait(processes, timeout)
     for process in processes:
         _signal(process, signal.SIGKILL)
-    return _wait(processes, 3.0)
+    return _wait(processes, _KILL_TIMEOUT)
 
 
 def _signal(process: ProcessId, number: int) -> None:

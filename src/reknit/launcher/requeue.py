@@ -1,4 +1,4 @@
-"""Matches an unnamed command of a requeued Slurm job with the job that it started earlier.
+"""Matches an unnamed command of a requeued Slurm job with the reknit job that it started earlier.
 
 A batch script can run the same command for several experiments::
 
@@ -8,7 +8,8 @@ Each invocation therefore leaves a *claim*, which assigns it a job number and re
 flags and environment. Here, the claims for jobs 1 and 2 differ in `SEED`. After a requeue, the
 invocation with `SEED=2` resumes job 2, even if variables such as `HOSTNAME` have changed.
 
-`claim_files` stores the claims. All functions in this module are pure.
+A *job* is a reknit job, unless it is called a Slurm job. `claim_files` stores the claims.
+All functions in this module are pure.
 
 See docs/design/job-names.md.
 """
@@ -123,6 +124,7 @@ def choose_claim(new: Invocation, claims: Sequence[Claim], running: Collection[P
         claims: The claims of the same command in the same Slurm job, oldest first.
         running: The launchers of those claims that are running on this host.
     """
+    # The latest claim of each job since the latest requeue.
     current = {claim.job: claim for claim in claims if claim.invocation.requeues == new.requeues}
     interrupted = set()
     for claim in current.values():

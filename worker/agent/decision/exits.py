@@ -78,7 +78,7 @@ def after_exit(
 
     `code` is the exit status, or the negated signal number. `registered` refers to this process,
     and `ever_registered` to any process with the same worker ID. `paused` means that no worker of
-    the job is training.
+    the job is training. `failures` counts the consecutive failures before this exit.
     """
     if code == 0:
         return RestartDecision("done", delay_seconds=0.0, failures=0, reason="its script exited")
@@ -123,13 +123,13 @@ def on_dying(state: AgentState, trigger: Dying) -> AgentDecision:
     record = state.living_record(trigger.worker, pid=trigger.pid)
     if record is None or record.phase == "forking":
         return AgentDecision(state)
-    if _is_done(record) or state.is_run_over:
+    if _has_reported_outcome(record) or state.is_run_over:
         return AgentDecision(state)
 
     expected = _is_exit_expected(state, record)
     others = {}
     for other in state.living_records:
-        if other.worker not in trigger.also_dying or _is_done(other):
+        if other.worker not in trigger.also_dying or _has_reported_outcome(other):
             continue
         if _is_exit_expected(state, other) == expected:
             others[other.worker] = other.pid
@@ -148,7 +148,7 @@ def on_dying(state: AgentState, trigger: Dying) -> AgentDecision:
     return AgentDecision(state, (Post(dying, f"dying/{record.worker}/{record.incarnation}"),))
 
 
-def _is_done(record: WorkerRecord) -> bool:
+def _has_reported_outcome(record: WorkerRecord) -> bool:
     """Return whether the worker has already reported that it finished or failed."""
     return bool(record.participation.finished or record.error)
 
@@ -222,9 +222,14 @@ def _restart_or_retire(
 ) -> AgentDecision:
     """Decide what follows a worker's exit.
 
-    If a worker crashes during `reknit drain --replace`, it is not restarted, because its successor
-    is already starting. Otherwise, a worker that should still run is restarted if its exit was
-    unexpected, or if `respawn` is set, as for an evicted worker that failed to rejoin.
+    The first rule that applies decides. A *retired* worker is not restarted.
+
+    1. The worker crashed during `reknit drain --replace`: its successor takes over.
+    2. The agent is stopping, or no longer wants the worker: retire the worker.
+    3. The agent killed the process in order to restart it (`respawn`), as for an evicted worker
+       that failed to rejoin: apply the restart policy.
+    4. The job rejected the worker, or the exit was expected: retire the worker.
+    5. Any other exit: apply the restart policy.
     """
     description = _describe_exit(record, trigger)
     if record.successor and not expected:
@@ -265,7 +270,12 @@ def _with_log(description: str, trigger: Exited) -> str:
 
 
 def _retire(state: AgentState, record: WorkerRecord, trigger: Exited) -> AgentDecision:
-    """Record the outcome of a worker that is not restarted."""
+    """Record the outcome of a worker that is not restarted.
+
+    A nonzero exit code is ignored if the worker was stopped or was leaving. Otherwise, it becomes
+    the root cause, unless the agent is already failing. The typical case is a script that finishes
+    training and then raises an error while it saves the model.
+    """
     was_stopped = bool(record.stop_reason) or record.participation.leaving
     has_failed = trigger.code != 0 and not was_stopped
 
@@ -293,6 +303,7 @@ def _apply_restart_policy(
     """Apply the verdict of `after_exit`, which may also be not to restart the worker."""
     # A worker that its agent killed counts as failed, even if it managed to exit with code 0.
     code = _KILLED if record.respawn else trigger.code
+    # A process that works on leased shards has started successfully, even without registering.
     plan = after_exit(
         code,
         registered=record.participation.registered or record.participation.leasing,

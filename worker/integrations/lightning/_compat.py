@@ -68,7 +68,7 @@ _CHECKPOINT_ATTRIBUTES = (
     "_last_global_step_saved",
     "_last_checkpoint_saved",
 )
-# Lightning 2.5.0 lacks it.
+# Lightning 2.5.0 lacks these attributes.
 _NEWER_CHECKPOINT_ATTRIBUTES = ("_defer_save_until_validation",)
 _RESULT_ATTRIBUTES = ("has_reset", "_forward_cache", "_computed", "_update_count")
 # Two keys of `fit_loop.state_dict()`.
@@ -115,6 +115,7 @@ def probe(trainer: Any) -> None:
     """
     package = package_of(trainer)
     try:
+        # The results are not needed. Each call raises an error if a private name has changed.
         operator.attrgetter(*METHODS.values(), *_ATTRIBUTES, *_OTHER_NAMES)(trainer)
         for loop in _LOOPS:
             operator.attrgetter(f"{loop}.on_iteration_done")(trainer)
@@ -348,7 +349,7 @@ def read_results(trainer: Any, metric_names: Mapping[int, str]) -> tuple[dict[st
         is_restorable = result.is_tensor or id(result.value) in metric_names
         if is_restorable and result.meta.sync.group is None:
             saved[key] = _read_result(result, metric_names)
-        elif result.meta.on_epoch:
+        elif result.meta.on_epoch:  # Other values do not accumulate across steps.
             omitted.append(result.meta.name)
     return saved, omitted
 

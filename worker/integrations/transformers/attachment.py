@@ -199,6 +199,7 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
         self._training.run_epoch(epoch, original)
 
     def _get_batch_samples(self, _: object, *args: Any, **kwargs: Any) -> Any:
+        """Fetch from the iterator that ``State`` tracks, instead of the Trainer's iterator."""
         batches = self._training.start_step()
         return self._original_get_batch_samples(batches, *args, **kwargs)
 

@@ -1,4 +1,8 @@
-"""Lays out a captured ``State`` in one flat buffer, and loads it from there.
+"""Lays out a captured ``State`` in one flat buffer, loads it, and compares states.
+
+The buffer holds the tensors. Its `Layout` includes a *signature* (the name, dtype and shape of each
+module tensor) and a *skeleton* (the items without their tensor data). The skeleton's `RING` item
+holds the metadata that only ring mode needs.
 
 Example::
 
@@ -65,17 +69,16 @@ def capture(tracked: Tracked) -> Capture:
 
     tensors = tracked.tensors()
     signature = signature_of(tensors)
-    ring = {
+    ring_metadata = {
         "initially_trained": tracked.initial_setup.trained,
         "initial_groups": tracked.initial_setup.groups,
         "caches": sorted(tracked.caches),
     }
     captured = serializer.capture(
-        tracked.items, tracked.items_to_save() | {RING: ring}, gradients=False
+        tracked.items, tracked.items_to_save() | {RING: ring_metadata}, gradients=False
     )
 
-    # The digests find a module tensor by its location, which is not always its key in
-    # `state_dict()`.
+    # Name the entries as in the signature, which can differ from the keys of `state_dict()`.
     names: dict[int, str] = {}
     for name, tensor in tensors:
         index = captured.indices.get(serializer.identity(tensor))
@@ -111,21 +114,22 @@ def load(tracked: Tracked, layout: Layout, data: Memory | ReadRange) -> None:
 
     saved = FlatState(skeleton, layout, data, has_accelerator=tracked.items.device() is not None)
     restorer = Restorer(tracked.items, saved)
-    ring = restorer.decode(_encoded_value(skeleton.items[RING]))
-    _restore_groups(tracked, skeleton, ring["initial_groups"])
+    ring_metadata = restorer.decode(_encoded_value(skeleton.items[RING]))
+    _restore_groups(tracked, skeleton, ring_metadata["initial_groups"])
 
     # The restore also sets `requires_grad`, so that a layer that was unfrozen in step 1000 remains
     # unfrozen. But if the user has edited the script to freeze different layers from the start,
     # the edit takes precedence. Otherwise resuming would silently undo it.
-    chosen = [
+    edited_requires_grad = [
         (parameter, parameter.requires_grad)
         for name, parameter in tracked.parameters()
-        if tracked.initial_setup.trained.get(name) != ring["initially_trained"].get(name)
+        if tracked.initial_setup.trained.get(name) != ring_metadata["initially_trained"].get(name)
     ]
+    # A ring worker restores alone, so its own condition needs no agreement with other ranks.
     restorer.restore(names, is_true_on_all=bool)
-    for parameter, requires_grad in chosen:
+    for parameter, requires_grad in edited_requires_grad:
         parameter.requires_grad_(requires_grad)
-    tracked.restore_caches(ring["caches"])
+    tracked.restore_caches(ring_metadata["caches"])
 
 
 def _encoded_value(item: Any) -> Any:
@@ -166,13 +170,11 @@ def _names_to_load(tracked: Tracked, skeleton: Skeleton) -> set[str]:
         saved.discard(ACCUMULATION_KEY)
 
     declared_values = set(tracked.items.plain_values())
-    saved_values = {
-        name for name, (kind, *_) in skeleton.items.items() if kind in ("value", "declared value")
-    }
     # Plain values may be added or removed, but both scripts must have the same other objects.
-    saved_objects = saved - saved_values - {ACCUMULATION_KEY}
-    declared_objects = declared - declared_values - {ACCUMULATION_KEY}
-    if saved_objects != declared_objects:
+    saved_objects = saved - _plain_value_names(skeleton)
+    declared_objects = declared - declared_values
+    mismatched = (saved_objects ^ declared_objects) - {ACCUMULATION_KEY}
+    if mismatched:
         raise StateError(
             f"the saved state contains {sorted(saved)}, but the script declares {sorted(declared)}"
         )
@@ -182,6 +184,12 @@ def _names_to_load(tracked: Tracked, skeleton: Skeleton) -> set[str]:
             f"absent {name}", f"the saved state does not contain {name}, which keeps its value"
         )
     return saved
+
+
+def _plain_value_names(skeleton: Skeleton) -> set[str]:
+    return {
+        name for name, (kind, *_) in skeleton.items.items() if kind in ("value", "declared value")
+    }
 
 
 def _check_parameters(tracked: Tracked, layout: Layout) -> None:

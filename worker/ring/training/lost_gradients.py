@@ -13,6 +13,7 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Iterable, Iterator
 from functools import partial
+from typing import NamedTuple
 
 import torch
 
@@ -24,6 +25,13 @@ from .hooks import StepHook
 from .step_api import Step
 
 
+class _MissedGradient(NamedTuple):
+    """A gradient that was overwritten before its optimizer stepped."""
+
+    computed_step: int
+    update_step: int  # The later step in which the optimizer stepped without that gradient.
+
+
 @dataclasses.dataclass(slots=True)
 class _History:
     """What one optimizer has done with its gradients."""
@@ -32,13 +40,15 @@ class _History:
     has_stepped: bool = False
     # The first step whose gradient was neither used nor cleared by the script.
     unused_since: int | None = None
-    # The step of an unused gradient, and the later step in which the optimizer stepped without it.
-    missed_steps: tuple[int, int] | None = None
+    missed_gradient: _MissedGradient | None = None
     # The script clears its gradients after its step.
     clears_gradients: bool = False
 
     def record_idle(self, step: int, gradient: torch.Tensor | None) -> None:
-        """Record that the optimizer has skipped a step, and any nonzero gradient that remains."""
+        """Record that the optimizer has skipped a step, and any nonzero gradient that remains.
+
+        A non-finite gradient does not count, because a `GradScaler` skips such steps on purpose.
+        """
         if gradient is None:
             self.unused_since = None
         elif self.unused_since is None and torch.isfinite(gradient).all():
@@ -50,18 +60,18 @@ class _History:
         self.clears_gradients = True
 
     def record_update(self, step: int) -> None:
-        """Record that the optimizer is about to step, without any earlier unused gradient."""
+        """Record that the optimizer is about to step, so that any unused gradient is missed."""
         if self.unused_since is not None:
-            self.missed_steps = self.unused_since, step
+            self.missed_gradient = _MissedGradient(self.unused_since, step)
             self.unused_since = None
 
-    def take_lost_steps(self) -> tuple[int, int] | None:
-        """Return and forget `missed_steps`, once the script is known to clear its gradients."""
+    def take_reportable_gradient(self) -> _MissedGradient | None:
+        """Return and forget `missed_gradient`, once the script is known to clear its gradients."""
         if not self.clears_gradients:
             return None
-        steps = self.missed_steps
-        self.missed_steps = None
-        return steps
+        missed = self.missed_gradient
+        self.missed_gradient = None
+        return missed
 
 
 class LostGradientCheck(StepHook):
@@ -70,12 +80,19 @@ class LostGradientCheck(StepHook):
     The check needs two observations, which can occur in either order:
 
     * The optimizer skips a step, the script leaves the gradient in ``.grad``, and the optimizer
-      steps later (`_History.missed_steps`).
+      steps later (`_History.missed_gradient`).
     * The script clears the gradients after the optimizer's step (`_History.clears_gradients`),
       which shows that it expects them to accumulate otherwise.
 
     The first alone is not a mistake: a script that never calls ``zero_grad()`` relies on each step
     to overwrite ``.grad``. The check raises an error early in a run, and only warns later.
+
+    In each step, the hooks update an optimizer's `_History` in this order::
+
+        before_micro_batches      Sets `unused_since` or `clears_gradients` from the previous step.
+        after_micro_batches       Resets `has_stepped`.
+        _before_optimizer_step    Turns `unused_since` into `missed_gradient`.
+        _after_optimizer_step     Sets `has_stepped`.
     """
 
     def __init__(self, tracked: Tracked) -> None:
@@ -114,6 +131,7 @@ class LostGradientCheck(StepHook):
         if not stepped:
             return  # `GradientUseCheck` covers this case.
 
+        # The gradient of a shared parameter is used if any of its optimizers has stepped.
         used = {id(p) for name in stepped for p in parameters_of(self._optimizers[name])}
         for name, optimizer in self._optimizers.items():
             if name not in stepped:
@@ -122,12 +140,13 @@ class LostGradientCheck(StepHook):
                 self._histories[name].record_idle(self._applied_step, gradient)
 
         for name in stepped:
-            self._record_if_cleared(name, step)
+            self._check_cleared_gradients(name, step)
 
-    def _record_if_cleared(self, name: str, step: int) -> None:
+    def _check_cleared_gradients(self, name: str, step: int) -> None:
+        """Record whether the script has cleared the gradients, which may reject the script."""
         history = self._histories[name]
         # Reading gradients waits for the device, so later steps do it only after a missed gradient.
-        should_inspect = step < script_misuse.EARLY or history.missed_steps is not None
+        should_inspect = step < script_misuse.EARLY or history.missed_gradient is not None
         if should_inspect and first_nonzero_gradient(parameters_of(self._optimizers[name])) is None:
             history.record_cleared()
             self._check_lost_gradients(name)
@@ -147,11 +166,11 @@ class LostGradientCheck(StepHook):
         A script that clears the gradients after the optimizer's step assumes that they are kept
         until then.
         """
-        lost_steps = self._histories[name].take_lost_steps()
-        if lost_steps is None:
+        missed = self._histories[name].take_reportable_gradient()
+        if missed is None:
             return
 
-        since, step = lost_steps
+        since, step = missed
         script_misuse.refuse(
             step,
             f"lost gradient of {name}",

@@ -168,7 +168,7 @@ class SlotRecorder:
             return _ordered_sum(part.weight for part in self._weighted_losses)
         if self._zero_weight:
             return 0.0
-        return float(self._size)
+        return float(self._size)  # This includes a skipped micro-batch, as `skip` clears weights.
 
     @property
     def scale(self) -> float:

@@ -241,7 +241,7 @@ class Items:
         }
 
     def plain_values(self) -> dict[str, Any]:
-        """Return the items that are neither generators nor objects with ``state_dict()``."""
+        """Return the items for which :func:`needs_object` is false."""
         return {name: item for name, item in self.values.items() if not needs_object(item)}
 
     def lacks_optimizer(self) -> bool:

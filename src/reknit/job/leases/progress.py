@@ -40,6 +40,7 @@ def describe_resumed(before: Leases, now: Leases) -> str:
         if entry["done"] and entry["lease"] not in before.current_leases
     ]
     if opened:
+        # In this hint, "never" is the value of the option `--resume`.
         return f"{'; '.join(opened)}; --resume never processes all shards again"
     return ""
 

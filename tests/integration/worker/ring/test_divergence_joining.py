@@ -81,7 +81,7 @@ def test_joining_worker_corrupted_before_admission_resyncs(make_ring):
     assert set(ring.finish()) == {baseline_digest(LONG)}
     (reported,) = ring.events(WorkerDiverged)
     assert (reported.worker, reported.observer, reported.step) == ("c", "c", corrupted[0] + 1)
-    assert joining.ring_thread.catch_up_client.restarts == 2
+    assert joining.ring_thread.catch_up_client.state_fetches == 2
 
 
 def test_mismatch_with_single_member_marks_run_unverified(make_ring):

@@ -60,7 +60,7 @@ class _StreamTask(NamedTuple):
     """The parameters of the next attempt to read a catch-up stream."""
 
     sources: list[Member]  # In order of preference.
-    generation: int  # The latest generation when the attempt starts.
+    generation: int  # The latest generation at the start, whether or not it admits this worker.
     is_admitted: bool  # This worker is already a member, and only needs the remaining results.
 
 
@@ -156,8 +156,8 @@ class CatchUpClient:
         self._first_step = 0
         # The latest errors, for diagnostics.
         self.failures: list[str] = []
-        # How often the client has started with a new copy of the state.
-        self.restarts = 0
+        # The number of copies of the state that were requested, including the first.
+        self.state_fetches = 0
 
         # Any thread sets this in `invalidate_state`, and the resulting restart clears it.
         self._state_invalid = False
@@ -235,7 +235,7 @@ class CatchUpClient:
         self._fetcher.cancel()
         if thread is not None and thread is not threading.current_thread():
             thread.join()
-        self._fetcher.stop()  # Until it exits, the thread can start a new fetch.
+        self._fetcher.stop()  # The client thread may have started a fetch after `cancel`.
 
     @property
     def source(self) -> str:
@@ -278,10 +278,6 @@ class CatchUpClient:
                 self._read_stream(task.sources[0], is_admitted=task.is_admitted)
             except _STREAM_ERRORS as error:
                 self._recover_from_error(task, error)
-                if self._state_invalid:
-                    self._restart(
-                        "the received state does not match the results from the catch-up source"
-                    )
             else:
                 self._retries.record_success()
 
@@ -290,8 +286,14 @@ class CatchUpClient:
         self._log_error(task.sources[0], error)
         if isinstance(error, _BacklogExceeded):  # The source is not at fault.
             self._restart(str(error))
-            return
+        else:
+            self._handle_source_failure(task, error)
 
+        if self._state_invalid:
+            self._restart("the received state does not match the results from the catch-up source")
+
+    def _handle_source_failure(self, task: _StreamTask, error: Exception) -> None:
+        """Select the next member. Restart after repeated gaps, or pause if all members failed."""
         self._retries.record_failure()
         with self._condition:
             self._admission.record_failure(task.generation)
@@ -356,7 +358,7 @@ class CatchUpClient:
         first = start.first_step
         chain = start.chain
 
-        if self._reader.last_step is None and not is_admitted:
+        if self._reader.next_step is None and not is_admitted:
             self._adopt_new_stream(first, chain)
         elif first != self._reader.next_step or chain != self._reader.chain:
             raise _StreamGap(
@@ -370,9 +372,9 @@ class CatchUpClient:
             self._reader.move_to(first, chain)
             self._first_step = first
             self._update_limit()
-            self.restarts += 1
+            self.state_fetches += 1
 
-        _log.debug("catching up with the run", step=first, times=self.restarts)
+        _log.debug("catching up with the run", step=first, times=self.state_fetches)
         self._fetcher.cancel()
         self._driver.handle_event(ev.CatchUpRestarted(first, chain))
         self._fetcher.fetch(first, chain)
@@ -405,7 +407,11 @@ class CatchUpClient:
     # ------------------------------------------------------------------------------- Error handling
 
     def _restart(self, reason: str) -> None:
-        """Restart with a new copy of the training state, with exponential backoff if it recurs."""
+        """Discard the queued results and the stream position, with backoff if this recurs.
+
+        Without a position, the next stream leads to `_adopt_new_stream`, which reports the new
+        position to the driver and fetches the state.
+        """
         self._fetcher.cancel()
         seconds = self._retries.record_restart(reason)
         with self._condition:

@@ -95,7 +95,7 @@ def test_new_worker_at_step_zero_needs_no_state_copy(fake_run):
     fake_run.advance(4)
     fake_run.caught_up(c)
     assert c.applied == [0, 1, 2, 3]
-    assert c.client.restarts == 0
+    assert c.client.state_fetches == 0
 
 
 def test_results_queue_up_while_script_is_busy(fake_run):
@@ -111,7 +111,7 @@ def test_results_queue_up_while_script_is_busy(fake_run):
     wait_until(lambda: len(c.received) == 8)
     c.gate.set()
     fake_run.caught_up(c)
-    assert c.client.restarts == 0, c.failures
+    assert c.client.state_fetches == 0, c.failures
 
 
 @pytest.mark.parametrize("chain", ["right", "wrong"])
@@ -125,7 +125,7 @@ def test_worker_resyncs_when_its_last_result_is_stale_or_wrong(fake_run, chain):
     fake_run.follow(c, held=c.driver.state.step - 1)
     fake_run.caught_up(c)
     assert c.loads == [5]
-    assert c.client.restarts == 1
+    assert c.client.state_fetches == 1
 
 
 # Failing sources
@@ -262,7 +262,7 @@ def test_slow_joining_worker_restarts_with_backoff_and_warns(fake_run, capfd):
     c = fake_run.add_joining(pace=0.05, limit=BacklogLimit(300 * size))
     fake_run.go(0.002)
     fake_run.follow(c)
-    wait_until(lambda: c.client.restarts >= 3, 60)
+    wait_until(lambda: c.client.state_fetches >= 3, 60)
     stderr = capfd.readouterr().err
     assert "cannot keep up with the run" in stderr
     assert "applies results more slowly" in stderr
@@ -289,7 +289,7 @@ def test_state_is_requested_again_when_backlog_overflows(fake_run, proxies):
     )
     fake_run.follow(c)
     fake_run.go(0.002)
-    wait_until(lambda: c.client.restarts >= 2)
+    wait_until(lambda: c.client.state_fetches >= 2)
     fake_run.halt()
     assert any("the state has not arrived yet" in failure for failure in c.failures)
     fetch.set_sources = original
