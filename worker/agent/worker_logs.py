@@ -15,7 +15,8 @@ from reknit._utils.worker_log_tail import read_tail
 from .decision import log_space
 from .decision.log_space import Fault
 
-_READ_TIMEOUT = 5.0
+# `tail` does not queue a read if the writer thread has been blocked for longer than this.
+_MAX_BLOCKED_SECONDS = 5.0
 
 
 class WorkerLogs:
@@ -77,7 +78,7 @@ class WorkerLogs:
     async def tail(self, worker: str) -> bytes:
         """Return the last lines of a worker's log file, or empty bytes if they are unavailable."""
         directory = self._directory
-        if directory is None or state_files.writer.blocked_seconds > _READ_TIMEOUT:
+        if directory is None or state_files.writer.blocked_seconds > _MAX_BLOCKED_SECONDS:
             return b""
         return await asyncio.wrap_future(
             state_files.writer.call(lambda: read_tail(directory, worker))
@@ -102,16 +103,14 @@ class WorkerLogs:
             self._on_error(error)
             return
         if log_space.is_nearly_full(usage.free, usage.total):
-            self._record_fault_and_free_space("almost no space left on device", is_full=True)
+            self._handle_fault("almost no space left on device", is_full=True)
         else:
             self._fault = log_space.after_successful_probe(self._fault, time.monotonic())
 
     def _on_error(self, error: OSError) -> None:
-        self._record_fault_and_free_space(
-            error.strerror or str(error), is_full=state_files.is_out_of_space(error)
-        )
+        self._handle_fault(error.strerror or str(error), is_full=state_files.is_out_of_space(error))
 
-    def _record_fault_and_free_space(self, cause: str, *, is_full: bool) -> None:
+    def _handle_fault(self, cause: str, *, is_full: bool) -> None:
         """Record a fault, and delete all log files if the disk has just become full."""
         was_full = self._is_full
         self._fault = Fault(cause, is_full, time.monotonic())

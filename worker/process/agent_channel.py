@@ -51,6 +51,9 @@ _MAX_MESSAGE_BYTES = 128 * 1024
 _MAX_DESCRIPTORS = 3
 
 
+# ------------------------------------------------------------------------------- Startup and health
+
+
 class Start(msgspec.Struct, frozen=True, tag=True):
     """From the agent: the idle rank process must run the training script."""
 
@@ -83,8 +86,9 @@ class Progress(msgspec.Struct, frozen=True, tag=True):
     # The number of collectives that the rank has started, if it is known.
     collective_count: int | None = None
     metrics: dict[str, LoggedValue] = {}
+    # The rank's recent time in collectives, which reveals stragglers.
     waits: Waits | None = None
-    # What the counters and the stack show before the rank reports `stall`.
+    # A stall that may still be too short to be reported as `stall`.
     short_stall: Stall | None = None
 
 
@@ -98,6 +102,15 @@ class Raised(msgspec.Struct, frozen=True, tag=True):
     """To the agent: the script has raised an exception and is about to exit."""
 
     error: RankError
+
+
+class MilestonePassed(msgspec.Struct, frozen=True, tag=True):
+    """To the agent: publish that a part of a start or restart is complete."""
+
+    event: MilestoneReached
+
+
+# --------------------------------------------------------------------------- Attaching and resuming
 
 
 class Attach(msgspec.Struct, frozen=True, tag=True):
@@ -136,11 +149,13 @@ class Attached(msgspec.Struct, frozen=True, tag=True):
     files: dict[str, str]
     # Where the agent serves these files.
     address: str
+    # The intervals between periodic checkpoints.
     checkpoint_steps: int
     checkpoint_seconds: float
     # The reduction servers that have been offered so far.
     servers: tuple[ReductionServerJoined, ...] = ()
     on_resume_mismatch: Literal["alert", "stop"] = "alert"
+    # Whether to restart on purpose, early in the job and in its second epoch (`--test-resume`).
     test_resume: bool = False
     resume_tests: ResumeTestProgress = ResumeTestProgress()
     # The highest number of steps that a rank has completed, in this run or one that it resumes.
@@ -150,6 +165,7 @@ class Attached(msgspec.Struct, frozen=True, tag=True):
     # The generation and step of this run's latest checkpoint, if the event log has one.
     latest_checkpoint: tuple[int, int] | None = None
     history: History = History()
+    # A step from which to test a resume, independently of `test_resume`.
     test_resume_at: int | None = None
     allow_dataset_change: bool = False
     on_numerical_fault: Literal["rollback", "alert"] = "rollback"
@@ -176,28 +192,19 @@ class Attached(msgspec.Struct, frozen=True, tag=True):
         return attached
 
 
-class HistoryDecided(msgspec.Struct, frozen=True, tag=True):
-    """To the agent, from rank 0: publish that a rollback or a skip was applied or refused."""
-
-    event: HistoryChanged | HistoryChangeRefused
-
-
 class EventLogReplaced(msgspec.Struct, frozen=True, tag=True):
     """From the agent: the new value of ``Attached.event_log``."""
 
     event_log: str
 
 
-class ServerChanged(msgspec.Struct, frozen=True, tag=True):
-    """From the agent: a reduction server has joined or left."""
+class ResumeCompared(msgspec.Struct, frozen=True, tag=True):
+    """To the agent: publish whether the steps that were repeated after a restart were identical."""
 
-    event: ReductionServerJoined | ReductionServerLeft
+    event: ResumeChecked
 
 
-class ServersSelected(msgspec.Struct, frozen=True, tag=True):
-    """To the agent: publish which reduction servers the ranks use."""
-
-    event: ReductionSelected
+# ------------------------------------------------------------------------ Snapshots and checkpoints
 
 
 class HoldFile(msgspec.Struct, frozen=True, tag=True):
@@ -212,6 +219,19 @@ class ReleaseFile(msgspec.Struct, frozen=True, tag=True):
     name: str
 
 
+class Peers(msgspec.Struct, frozen=True, tag=True):
+    """To the agent: the addresses at which the nodes of an attempt serve their snapshot files."""
+
+    generation: int
+    addresses: dict[str, str]  # By node, including this one.
+
+
+class ReplicationChanged(msgspec.Struct, frozen=True, tag=True):
+    """To the agent: copying the rank's snapshots to another node has failed or works again."""
+
+    error: str | None  # None if it works again.
+
+
 class SaveRequested(msgspec.Struct, frozen=True, tag=True):
     """From the agent: a user has requested a checkpoint with at least ``step`` steps."""
 
@@ -224,22 +244,39 @@ class CheckpointEnded(msgspec.Struct, frozen=True, tag=True):
     event: CheckpointCommitted | CheckpointFailed
 
 
-class ReplicationChanged(msgspec.Struct, frozen=True, tag=True):
-    """To the agent: copying the rank's snapshots to another node has failed or works again."""
-
-    error: str | None  # None if it works again.
-
-
 class ResultChanged(msgspec.Struct, frozen=True, tag=True):
     """To the agent: whether the job would lack its final checkpoint if the rank exited now."""
 
     error: str | None  # Why that checkpoint is not durable. None clears an earlier error.
 
 
-class ResumeCompared(msgspec.Struct, frozen=True, tag=True):
-    """To the agent: publish whether the steps that were repeated after a restart were identical."""
+class FinalSaveStarted(msgspec.Struct, frozen=True, tag=True):
+    """To the agent: the ranks are saving for a stop or after a loop, so no saver is needed."""
 
-    event: ResumeChecked
+
+class FinalSaveEnded(msgspec.Struct, frozen=True, tag=True):
+    """To the agent: the save that ``FinalSaveStarted`` announced has ended."""
+
+    # The generation and step of the latest snapshot in memory, if a checkpoint is at least as new.
+    saved: tuple[int, int] | None
+
+
+SaverStatus = Literal["running", "succeeded", "failed"]
+
+
+class SaverChanged(msgspec.Struct, frozen=True, tag=True):
+    """From the agent: a saver has started or ended."""
+
+    status: SaverStatus
+
+
+class SaverEnded(msgspec.Struct, frozen=True, tag=True):
+    """To the agent, from a saver: the result of the save."""
+
+    problem: str | None  # None if the latest complete snapshot needs no further checkpoint.
+
+
+# ------------------------------------------------------------------- Numerical faults and rollbacks
 
 
 class FaultFound(msgspec.Struct, frozen=True, tag=True):
@@ -250,6 +287,21 @@ class FaultFound(msgspec.Struct, frozen=True, tag=True):
 
     outcome: FaultOutcome
     fault: NumericalFault
+
+
+class SpikesChanged(msgspec.Struct, frozen=True, tag=True):
+    """To the agent: publish the spikes of the loss."""
+
+    event: LossSpikesChanged
+
+
+class HistoryDecided(msgspec.Struct, frozen=True, tag=True):
+    """To the agent, from rank 0: publish that a rollback or a skip was applied or refused."""
+
+    event: HistoryChanged | HistoryChangeRefused
+
+
+# ----------------------------------------------------------------------------------------- Resizing
 
 
 class SizesRestricted(msgspec.Struct, frozen=True, tag=True):
@@ -273,16 +325,22 @@ class ResizeAllowed(msgspec.Struct, frozen=True, tag=True):
     """To the agent, from rank 0: restart the ranks for the deferred resize."""
 
 
-class SpikesChanged(msgspec.Struct, frozen=True, tag=True):
-    """To the agent: publish the spikes of the loss."""
-
-    event: LossSpikesChanged
+# -------------------------------------------------------------------------------- Reduction servers
 
 
-class MilestonePassed(msgspec.Struct, frozen=True, tag=True):
-    """To the agent: publish that a part of a start or restart is complete."""
+class ServerChanged(msgspec.Struct, frozen=True, tag=True):
+    """From the agent: a reduction server has joined or left."""
 
-    event: MilestoneReached
+    event: ReductionServerJoined | ReductionServerLeft
+
+
+class ServersSelected(msgspec.Struct, frozen=True, tag=True):
+    """To the agent: publish which reduction servers the ranks use."""
+
+    event: ReductionSelected
+
+
+# ------------------------------------------------------------------------------------ Graceful stop
 
 
 class Looping(msgspec.Struct, frozen=True, tag=True):
@@ -295,10 +353,6 @@ class Looping(msgspec.Struct, frozen=True, tag=True):
     sigterm_pending: bool = False
 
 
-class Terminating(msgspec.Struct, frozen=True, tag=True):
-    """From the agent: a stop signal follows, which ``state.loop()`` must not defer."""
-
-
 class StopRequested(msgspec.Struct, frozen=True, tag=True):
     """From the agent: save at a step boundary, and then reply with ``ReadyToStop``."""
 
@@ -307,45 +361,19 @@ class StopRequested(msgspec.Struct, frozen=True, tag=True):
     checkpoint_seconds: float | None  # The duration of the job's latest checkpoint.
 
 
-class Peers(msgspec.Struct, frozen=True, tag=True):
-    """To the agent: the addresses at which the nodes of an attempt serve their snapshot files."""
-
-    generation: int
-    addresses: dict[str, str]  # By node, including this one.
-
-
-class FinalSaveStarted(msgspec.Struct, frozen=True, tag=True):
-    """To the agent: the ranks are saving for a stop or after a loop, so no saver is needed."""
-
-
-class FinalSaveEnded(msgspec.Struct, frozen=True, tag=True):
-    """To the agent: the save that ``FinalSaveStarted`` announced has ended."""
-
-    # The latest snapshot in memory, if a checkpoint is at least as new.
-    saved: tuple[int, int] | None
-
-
-SaverStatus = Literal["running", "succeeded", "failed"]
-
-
-class SaverChanged(msgspec.Struct, frozen=True, tag=True):
-    """From the agent: a saver has started or ended."""
-
-    status: SaverStatus
-
-
-class SaverEnded(msgspec.Struct, frozen=True, tag=True):
-    """To the agent, from a saver: the result of the save."""
-
-    problem: str | None  # None if the latest complete snapshot needs no further checkpoint.
-
-
 class ReadyToStop(msgspec.Struct, frozen=True, tag=True):
     """To the agent: the rank has saved its state and is waiting for the stop signal."""
 
 
+class Terminating(msgspec.Struct, frozen=True, tag=True):
+    """From the agent: a stop signal follows, which ``state.loop()`` must not defer."""
+
+
 class SignalSent(msgspec.Struct, frozen=True, tag=True):
     """From the agent: the stop signal has been sent."""
+
+
+# -------------------------------------------------------------------------------------- The channel
 
 
 FromAgent = (
@@ -410,6 +438,7 @@ def attach(channel: socket.socket, step_counter: int) -> Attached:
     send(channel, Attach(), [step_counter])
     while True:
         reply, _ = receive(channel)
+        # If the agent is stopping this rank, `Terminating` may precede the reply.
         if not isinstance(reply, Terminating):
             assert isinstance(reply, Attached)
             return reply

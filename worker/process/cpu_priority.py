@@ -23,8 +23,8 @@ import psutil
 # Niceness increment for background work, which then gets about a tenth of the normal CPU share.
 _DEFAULT_INCREMENT = 10
 # Niceness increment for the imports of a standby, which then gets about a third of the normal CPU
-# share. It is smaller than the default because lost workers are replaced more slowly until it has
-# finished.
+# share. It is smaller than the default because lost workers are replaced more slowly until the
+# imports have finished.
 WHILE_LOADING = 5
 # Maximum seconds that a joining worker runs at low priority, so that it can join even if all cores
 # are busy.
@@ -133,6 +133,6 @@ def _renice(old: int, new: int) -> None:
 
 def _renice_thread(thread: int, old: int, new: int) -> None:
     with contextlib.suppress(OSError):
-        # A thread whose priority was lowered permanently has a different niceness.
+        # Skip a thread whose niceness differs, for example after `lower_thread_priority`.
         if os.getpriority(os.PRIO_PROCESS, thread) == old:
             os.setpriority(os.PRIO_PROCESS, thread, new)

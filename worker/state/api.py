@@ -323,7 +323,8 @@ _loops: Loops | None = None
 def _ensure_process_loops(*, is_trainer: bool) -> Loops:
     """Return the loops that all ``State``s of this rank share.
 
-    The first call creates them, and is collective. Later calls ignore ``is_trainer``.
+    The first call creates them, and is collective. ``is_trainer`` is whether a Trainer runs the
+    script's first training, so later calls ignore it.
     """
     # Scripts that run without reknit's launcher should not pay for these imports.
     from .coordinator import Coordinator  # noqa: PLC0415

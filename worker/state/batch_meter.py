@@ -4,7 +4,8 @@ This module performs no I/O; see docs/design/resizing.md.
 
 * An *update* is an optimizer step together with the iterations whose gradients it applies.
 * An update is *irregular* if its length proves nothing, as at the start or end of an epoch.
-* The *usual* update is the size that the other updates have at one world size.
+* The *size* of an update is its number of iterations and samples (see :class:`Update`).
+* The *usual* update is the size that nearly all regular updates have at one world size.
 
 For example, a script steps if ``(i + 1) % accumulation == 0``, and a resize raises ``accumulation``
 from 2 to 6. If it resumes at ``i == 4``, its first update has only 2 iterations. That is either a
@@ -23,7 +24,8 @@ from typing import NamedTuple
 # The share of updates that must be equal for their size to count as usual. It is below 1 because a
 # gradient scaler occasionally skips an optimizer step, which joins two accumulations.
 _USUAL_SHARE = 0.9
-# A comparison is abandoned once more updates than this have shown no usual size.
+# A comparison is abandoned once more updates than this have shown no usual size, and saving is
+# then allowed again. The limit fits a short update, two irregular ones and two equal ones.
 _COMPARED_UPDATES = 4
 
 
@@ -115,9 +117,9 @@ class _Comparison:
             if iterations >= self._max_iterations(first):
                 self.saving = _Saving.ALLOWED
 
-    def on_loop_start(self, *, interrupts_accumulation: bool) -> None:
+    def on_loop_start(self, *, has_pending_iterations: bool) -> None:
         """Mark the update at the boundary between two loops as irregular."""
-        if interrupts_accumulation:
+        if has_pending_iterations:
             self.on_update(_IrregularUpdate())
         elif self.updates:
             # That update has ended the previous loop, so it was allowed to be short.
@@ -130,7 +132,7 @@ class _Comparison:
         return not keeps_global_batch and first.iterations < self._max_iterations(first)
 
     def _max_iterations(self, first: Update) -> int:
-        """Return the longest accumulation that the script may use at the size of ``first``.
+        """Return the longest accumulation that the script may use at the world size of ``first``.
 
         For example, a script accumulated 2 iterations on 6 ranks, and now runs on 2 ranks. It may
         keep 2, or scale to the equivalent 6. It may also compute ``17 // world_size``, which was
@@ -139,10 +141,13 @@ class _Comparison:
         before = self.before
         equivalent = before.iterations_like(first)
         exclusive_limit = before._replace(iterations=before.iterations + 1).iterations_like(first)
-        return max(before.iterations, math.ceil(equivalent), math.ceil(exclusive_limit) - 1)
+        if_kept = before.iterations
+        if_scaled = math.ceil(equivalent)
+        if_floor_divided = math.ceil(exclusive_limit) - 1
+        return max(if_kept, if_scaled, if_floor_divided)
 
-    def usual_update(self) -> Update | None:
-        """Return the usual update at the new size, or ``None`` if it is not known yet.
+    def infer_usual_update(self) -> Update | None:
+        """Return the usual update at the new world size, or ``None`` if it is not known yet.
 
         It follows from the script's declaration, or else from two equal updates in a row. At least
         one update must have been recorded.
@@ -172,7 +177,7 @@ class _Comparison:
         return None
 
     def findings(self, usual: Update) -> list[ChangedBatch | ShortUpdate]:
-        """Return what the resize has changed, given the usual update at the new size."""
+        """Return what the resize has changed, given the usual update at the new world size."""
         findings: list[ChangedBatch | ShortUpdate] = []
         before = self.before.samples
         after = usual.samples
@@ -226,6 +231,7 @@ class BatchMeter:
         """
         if self._latest_update is None:
             return None
+        # Directly after a resume, both sides are 0, so the saved update is returned.
         if self._update_counts[self._latest_update] < _USUAL_SHARE * self._update_counts.total():
             return None
         return self._latest_update
@@ -261,7 +267,7 @@ class BatchMeter:
         irregular.
         """
         if self._comparison is not None:
-            self._comparison.on_loop_start(interrupts_accumulation=self._accumulated_iterations > 0)
+            self._comparison.on_loop_start(has_pending_iterations=self._accumulated_iterations > 0)
         self._accumulated_iterations = 0
         self._is_irregular = is_accumulating
 
@@ -299,7 +305,7 @@ class BatchMeter:
             return []
 
         comparison.on_update(update)
-        usual = comparison.usual_update()
+        usual = comparison.infer_usual_update()
         if usual is not None:
             self._comparison = None
             return comparison.findings(usual)

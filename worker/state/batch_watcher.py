@@ -39,7 +39,7 @@ class SavedBatches(TypedDict, total=False):
     """
 
     update: list[Any] | None  # The fields of the usual `Update`, if it is known.
-    steps_at_epoch_end: bool  # Whether an epoch has ended with a shortened accumulation.
+    steps_at_epoch_end: bool  # Whether any epoch has ended with a shortened accumulation.
 
 
 class BatchWatcher:
@@ -72,9 +72,9 @@ class BatchWatcher:
         # The remaining flags serve only the warning of `_check_epoch_end`.
         # Whether the current loop has started in the middle of its epoch.
         self._is_resumed_epoch = False
-        # Whether an epoch has ended with a shortened accumulation.
+        # Whether any epoch has ended with a shortened accumulation.
         self._has_short_last_update = False
-        # Whether a resumed epoch has ended inside an accumulation.
+        # Whether the latest resumed epoch that ended without an update left unapplied gradients.
         self._has_missed_epoch_end = False
 
     def state_dict(self) -> SavedBatches:

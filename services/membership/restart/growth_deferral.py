@@ -26,12 +26,14 @@ def deferral(
     log_state: LogState, attempt: Attempt, waiting: Collection[str], now: float
 ) -> GrowthDeferred | None:
     """Return why a running attempt does not restart for the waiting nodes yet, or ``None``."""
-    if not waiting or attempt.plan.is_active:
+    if not waiting:
         return None
+    if attempt.plan.is_active:
+        return None  # A resize has already been requested or announced.
     if now < attempt.started_at - CLOCK_TOLERANCE:
         return None  # The broker's clock was set back.
     if log_state.growth.requested.intersection(waiting):
-        return None
+        return None  # A request to scale, restart or drain admits the nodes that were waiting then.
 
     nodes = tuple(sorted(waiting))
     if deferred := _deferral_for_backoff(log_state, attempt, nodes, now):
@@ -84,8 +86,9 @@ def deferral_of_targets(
     is_scaled_by_user = log_state.scale_request.workers is not None and not log_state.is_autoscaled
     if not is_scaled_by_user:
         return None
-    if not log_state.targets or not log_state.targets.keys() <= proposed.targets.keys():
-        return None
+    keeps_all_nodes = log_state.targets.keys() <= proposed.targets.keys()
+    if not log_state.targets or not keeps_all_nodes:
+        return None  # The first targets and the removal of a node are not growth.
     return deferral(log_state, attempt, proposed.targets.keys() - log_state.targets.keys(), now)
 
 

@@ -34,9 +34,9 @@ _log = log.get("registry")
 class ServiceDiscovery:
     """Registers this process as a NATS service and discovers other services."""
 
-    def __init__(self, connection: Connection, handlers: RequestServer) -> None:
+    def __init__(self, connection: Connection, request_server: RequestServer) -> None:
         self._connection = connection
-        self._request_server = handlers
+        self._request_server = request_server
 
     def announce(
         self,

@@ -82,6 +82,8 @@ from .term_lease import RunView, TermLease
 LAUNCHER = "launcher"
 # Seconds that the remaining processes may take to exit after the agent.
 _SERVICE_GRACE = 5.0
+# Seconds for which unpublished events may delay the summary.
+_BUS_FLUSH_TIMEOUT = 2.0
 
 
 class _RunResult(enum.Enum):
@@ -153,7 +155,8 @@ class Launcher:
         # This node's place in the run. Joining an existing run replaces the name and the spec.
         self._node = launch.node
         self._joined_spec = launch.spec
-        # Whether this launcher has submitted or joined a run.
+        # Whether this launcher has submitted or joined a run. Its agent joins later, which sets
+        # `_observer.has_joined`.
         self.has_joined_run = False
         self._lease: TermLease | None = None
         # Holds the file lock that reserves the node's name.
@@ -275,18 +278,15 @@ class Launcher:
         is_first_run = not self.has_joined_run
         self.has_joined_run = True
         self._record_processes()
-        await bus.serve(run_service(self._launch.job), self._node, self._reply_with_run)
-        if is_first_run:  # These registrations also apply to any later run.
-            await bus.serve(run_service(self._launch.job), ACTIVE_RUN, self._reply_with_run)
-            bus.add_connection_lost_callback(self._renew_lease)
+        await self._register_handlers(bus, is_first_run=is_first_run)
 
         lease = self._start_lease(bus)
         self._lease = lease
-        register = functools.partial(self._log_recovery.on_new_log, bus)
-        bus.add_new_log_callback(register)
+        recover_log = functools.partial(self._log_recovery.on_new_log, bus)
+        bus.add_new_log_callback(recover_log)
         if bus.event_log_id != joined_run.event_log:
             # The event log was replaced before the callback above was installed.
-            register()
+            recover_log()
 
         subscription = await self._follow_events(bus)
         await lease.wait_for_claim()
@@ -294,20 +294,28 @@ class Launcher:
             await self._start_helpers(bus)
         has_lost_claim = lease.is_superseded
         if has_lost_claim:
+            # The lease requests the end of a superseded run through `_request_end`.
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self._observer.run_finished.wait(), FINISH_EVENT_TIMEOUT)
         else:
             await self._run_agent(bus)
-        bus.remove_new_log_callback(register)
+        bus.remove_new_log_callback(recover_log)
 
         finished = self._observer.status.finished
         is_withdrawn = finished is not None and finished.withdrawn
         was_displaced = has_lost_claim or is_withdrawn
         if self._stop_causes.requested.is_set() or not was_displaced:
-            return _RunResult.ENDED
+            return _RunResult.ENDED  # `_conclude` still needs the events and the lease.
         await subscription.stop()
         await lease.release()
         return _RunResult.DISPLACED
+
+    async def _register_handlers(self, bus: Bus, *, is_first_run: bool) -> None:
+        """Reply to pings for this run, and update the lease when the connection is lost."""
+        await bus.serve(run_service(self._launch.job), self._node, self._reply_with_run)
+        if is_first_run:  # These registrations also apply to any later run.
+            await bus.serve(run_service(self._launch.job), ACTIVE_RUN, self._reply_with_run)
+            bus.add_connection_lost_callback(self._renew_lease)
 
     async def _follow_events(self, bus: Bus) -> LogSubscription:
         """Replay the job's stored events, and subscribe to the later ones."""
@@ -454,7 +462,9 @@ class Launcher:
         """Return whether this node must exit if the broker stays unreachable."""
         if self._lease is not None and self._lease.is_superseded:
             return True
-        return not self._broker.is_external and self._joined_spec.mode != "ring"
+        # An external broker may be restarted, and a ring can train without a broker.
+        can_outlast_outage = self._broker.is_external or self._joined_spec.mode == "ring"
+        return not can_outlast_outage
 
     def _give_up_on_broker(self, timeout: float) -> None:
         self._stop_causes.record_broker_loss(
@@ -507,7 +517,7 @@ class Launcher:
         await update_status_from_storage(self._observer, self._screen)
         status = self._observer.status
         if outcome == "failed" and self._stop_causes.fatal_error and status.finished is None:
-            # The run is only interrupted.
+            # This node has failed, but the run has not finished, so it is listed as stopped.
             self._outcome_text = summarize_outcome(status, "stopped")
         else:
             self._outcome_text = summarize_outcome(status, outcome)
@@ -531,7 +541,7 @@ class Launcher:
         proof = None
         if outcome != "drained" and bus.connected:
             proof = await verify_ledger(bus, self._launch.job, self._notify)
-        await bus.flush(2.0)
+        await bus.flush(_BUS_FLUSH_TIMEOUT)
         return RunSummary(
             outcome=outcome,
             reason=reason,

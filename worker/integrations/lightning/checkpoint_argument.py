@@ -35,8 +35,8 @@ class CheckpointArgument:
             return
 
         if path:
-            # The checkpoint would replace the counters of an earlier `fit`, with which Lightning
-            # might skip its loop.
+            # The withheld checkpoint would have overwritten the counters of an earlier `fit`. Reset
+            # them, or Lightning might consider this `fit` finished and skip its loop.
             counters = _compat.read_counters(self._trainer)
             _compat.load_counters(self._trainer, _compat.zeroed(counters))
         load_path(None)

@@ -30,7 +30,7 @@ This path contains no files, so the Trainer loads nothing from it.
 
 class _Phase(enum.Enum):
     BEFORE_EPOCHS = enum.auto()
-    IN_EPOCHS = enum.auto()  # From the first `run_epoch` on.
+    IN_EPOCHS = enum.auto()  # From the first `run_epoch` on, which follows `before_epoch`.
 
 
 class Training:
@@ -38,7 +38,8 @@ class Training:
 
     The constructor declares the items, and restores the Trainer's counters. Each epoch calls
     :meth:`before_epoch` and :meth:`run_epoch`, each step calls :meth:`start_step`, and
-    :meth:`finish` ends the training.
+    :meth:`finish` ends the training. A completed step is *uncounted* until the next
+    :meth:`start_step` reports it to ``State``, so that a snapshot includes its logs and evaluation.
 
     After a restart, the Trainer's loop still starts at epoch 0. If the state was saved 30 steps
     into epoch 2 of 5, :meth:`run_epoch` turns the Trainer's epoch 0 into the rest of epoch 2. It
@@ -55,7 +56,8 @@ class Training:
         resumes: Whether a saved state was found.
     """
 
-    _generations: BufferedGenerations  # Set by the first `before_epoch`.
+    # The text that TRL's online trainers have generated. The first `before_epoch` sets this.
+    _completions: BufferedGenerations
 
     def __init__(
         self,
@@ -84,17 +86,7 @@ class Training:
         self._progress = TrainerProgress(trainer, self._requested_checkpoint.path)
 
         args = trainer.args
-        items = {
-            "model": trainer.model_wrapped,
-            "scheduler": trainer.lr_scheduler,
-            "trainer": self._progress,
-            "callbacks": CallbackStates(trainer),
-            # The directory distinguishes the trainings of a script.
-            "trainer_output_dir": ascii(args.output_dir),
-        }
-        if not trainer.is_deepspeed_enabled:  # The engine includes its optimizer.
-            items["optimizer"] = unwrap_optimizer(trainer.optimizer)
-        self._loops = self._handle.start(**items)
+        self._loops = self._handle.start(**self._standard_items())
         for setting in settings.inexact_settings(trainer):
             self._loops.warn(setting)
         best_checkpoint.claim_directory(args, self._loops.report)
@@ -106,13 +98,28 @@ class Training:
         if self.resumes and args.should_save:
             checkpoint_files.remove_temporary_files(Path(args.output_dir))
 
+    def _standard_items(self) -> dict[str, Any]:
+        """Return the items that ``State`` saves for every Trainer."""
+        trainer = self._trainer
+        items = {
+            "model": trainer.model_wrapped,
+            "scheduler": trainer.lr_scheduler,
+            "trainer": self._progress,
+            "callbacks": CallbackStates(trainer),
+            # The directory distinguishes the trainings of a script.
+            "trainer_output_dir": ascii(trainer.args.output_dir),
+        }
+        if not trainer.is_deepspeed_enabled:  # The engine includes its optimizer.
+            items["optimizer"] = unwrap_optimizer(trainer.optimizer)
+        return items
+
     def before_epoch(self) -> None:
         """Start an epoch in ``State``, before the other callbacks run their hooks for it."""
         if self._phase is _Phase.BEFORE_EPOCHS:
             # The other callbacks have now run their `on_train_begin`.
             self._declare_attributes()
             self._loops.start()
-            self._generations.discard_if_incomplete(self._loops.is_true_on_all)
+            self._completions.discard_if_incomplete(self._loops.is_true_on_all)
         self._loops.start_epoch()
 
     def mark_irregular(self) -> None:
@@ -144,8 +151,8 @@ class Training:
         items["held_modules"] = HeldModules(
             owners, declared, self._loops.warn, self._loops.report_difference
         )
-        self._generations = BufferedGenerations(trainer, self._loops.warn)
-        items["buffered_generations"] = self._generations
+        self._completions = BufferedGenerations(trainer, self._loops.warn)
+        items["buffered_generations"] = self._completions
 
         self._handle.declare(**items)
         for name in items:
@@ -173,14 +180,14 @@ class Training:
         self._loader = self._epoch_loader(epoch)
 
         # The Trainer must not create a second iterator, which would draw a seed and start workers.
-        unused = WithIterator(self._loader, lambda: iter(()))
+        empty_loader = WithIterator(self._loader, lambda: iter(()))
         trained_steps = trainer.state.global_step - self._progress.position.first_step
         try:
             if trained_steps >= epoch.num_update_steps_per_epoch:
                 # The dataset has shrunk, so the Trainer would end the epoch without requesting a
-                # batch.
+                # batch. The loader must still be opened, because that completes the resume.
                 self._loops.open_batches(self._loader, replay=self._replay)
-            original(epoch._replace(train_dataloader=unused, start_time=self._start_time))
+            original(epoch._replace(train_dataloader=empty_loader, start_time=self._start_time))
         except BaseException:
             self._loops.close()
             raise
@@ -264,8 +271,8 @@ class Training:
                 replay=self._replay,
                 has_other_batch_size=self._progress.has_other_batch_size,
             )
-            # Opening the loader completes a resume, which may load the generations again.
-            self._generations.discard_if_incomplete(self._loops.is_true_on_all)
+            # Opening the loader completes a resume, which may load the completions again.
+            self._completions.discard_if_incomplete(self._loops.is_true_on_all)
 
         if self._has_uncounted_step:
             self._count_previous_step(starts_epoch=is_first)
@@ -296,8 +303,7 @@ class Training:
             self._loops.stop_early()
             return start_time
 
-        expected = position.best_checkpoint if self._loops.is_skipped else None
-        position.best_checkpoint = best_checkpoint.identify(self._trainer, expected=expected)
+        self._record_best_checkpoint()
         if position.finished:
             # The restored run had already finished, so this call has trained nothing.
             self._loops.stop_early()
@@ -313,6 +319,16 @@ class Training:
         else:
             self._loops.finish(has_uncounted_step=self._has_uncounted_step)
         return self._start_time
+
+    def _record_best_checkpoint(self) -> None:
+        """Record a digest of the checkpoint that ``load_best_model_at_end`` is about to load.
+
+        If a restart skips this training, the digest must equal the saved one, because the script
+        would otherwise continue with different weights.
+        """
+        position = self._progress.position
+        expected = position.best_checkpoint if self._loops.is_skipped else None
+        position.best_checkpoint = best_checkpoint.identify(self._trainer, expected=expected)
 
     def _record_time(self) -> None:
         self._progress.position.seconds = time.time() - self._start_time

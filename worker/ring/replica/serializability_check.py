@@ -55,6 +55,8 @@ class SerializabilityCheck:
     def check(self) -> None:
         """Between two steps, check the tracked objects as far as the time budget allows.
 
+        A new item, or an optimizer whose state has changed in size, is always checked.
+
         Raises:
             StateError: If an optimizer updates an untracked tensor, which would differ between
                 workers.
@@ -98,13 +100,13 @@ def _state_size(item: Any) -> tuple[int, ...]:
 def serialization_problem(name: str, item: Any) -> str | None:
     """Return why an object's state or a plain value cannot be serialized, or None if it can."""
 
-    def take(tensor: torch.Tensor, path: str) -> int:
+    def on_tensor(tensor: torch.Tensor, path: str) -> int:
         check_tensor(tensor, path)
-        return 0
+        return 0  # Any tensor index works, because the encoded state is discarded.
 
     try:
         state = item.state_dict() if has_state_dict(item) else item
-        Encoder(take).encode(state, name)
+        Encoder(on_tensor).encode(state, name)
     except StateError as error:
         return str(error)
     except Exception as error:  # noqa: BLE001 - reknit's own call must not fail the script.

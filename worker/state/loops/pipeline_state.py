@@ -4,13 +4,17 @@ A *pipeline* is a loop's iterable with the loaders and samplers inside it. Its *
 integers and index lists, and the *owner* of a variable is the object that holds it.
 
 An integer is state if it has changed since a loop first saw its owner. It is restored only if the
-restarted script presents that first value again, so a value that the script has chosen, such as a
-new batch size, is never overwritten. For example, with a sampler that counts its epochs:
+restarted script has not chosen a different value, such as a new batch size. For example, with a
+sampler that counts its epochs:
 
 1. The first loop observes ``sampler.epoch == 0``, which its history keeps as ``initial``.
 2. The fourth loop starts with 3, so a snapshot saves ``value=3, initial=0``.
 3. After a restart, the new sampler has 0 again, so the resume sets it to 3. If the script had set
    it to 7, it would remain 7.
+
+A value that an earlier restore or the owner's ``load_state_dict()`` has set is not a choice of the
+script. An RNG or a reordered index list is restored even if it differs from its first value, except
+on a rank that a resize has added. :func:`may_restore` implements these rules.
 """
 
 from __future__ import annotations
@@ -61,7 +65,7 @@ class VariableHistory:
     restored_digest: int | None = None
 
     def mark_changed_by_loop(self) -> None:
-        """Record that a loop has advanced the variable, so that sharing it causes a warning."""
+        """Record that a loop has advanced the variable, so that later loops depend on this loop."""
         self.changes_in_loop = True
 
 
@@ -209,14 +213,18 @@ def digest(value: Any) -> int:
 
 
 def save(readings: Iterable[VariableReading]) -> list[SavedVariable]:
-    """Return the readings that a resume of their loop needs."""
+    """Return the readings that a resume of their loop needs.
+
+    Call this at the snapshot, with the readings from the start of the loop. It also reads the
+    present value of each integer whose owner has a ``state_dict()``.
+    """
     saved = []
     for reading in readings:
-        loaded = _integer_in_owner_state(reading.variable)
-        has_advanced = loaded is not None and loaded != reading.value
+        at_snapshot = _integer_in_owner_state(reading.variable)
+        has_advanced = at_snapshot is not None and at_snapshot != reading.value
         # Even an unchanged RNG is saved, because it may have been seeded from the clock.
         if not reading.is_initial or has_advanced or isinstance(reading.variable, RngVariable):
-            saved.append(reading.save(loaded))
+            saved.append(reading.save(loaded=at_snapshot))
     return saved
 
 

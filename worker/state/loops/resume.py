@@ -127,7 +127,8 @@ class LoopResume:
         has_saved_position = self.values["iterable"] is not None
         if self.saved.resized or not has_saved_position:
             # The innermost iterable may also be a declared item. Restoring that item would load a
-            # position that may be invalid at this world size, and would repeat or omit samples.
+            # position that may be invalid at this world size, or that the loop has not saved for a
+            # resume. Either could repeat or omit samples.
             # `PositionTransfer.position_to_load` decides what to load when its loop starts.
             names -= set(self.values.get("iterable_names", ()))
         # The script may still add objects or parameter groups before it reaches the inner loop.

@@ -19,7 +19,7 @@ from reknit.worker.state.verification.verdict import Condition
 class Iterations(TypedDict):
     """What is known about one ``state.loop()`` call, over all iterations of the loops around it.
 
-    Both flags start as false and are never reset. If both are set, the loop skips no more steps.
+    Both flags start as false and are never reset. A loop with ``has_inner_loop`` skips no steps.
     """
 
     has_steps: bool  # Whether an iteration has ended without an inner loop.

@@ -172,7 +172,7 @@ def connect_next(
 
     Raises:
         LinkBroken: The peer's port is closed, the peer does not respond, or one end rejected the
-            other.
+            other. Its `unmade` flag is set, because the link was never established.
         MembershipChangedError: The membership changed.
     """
 
@@ -192,12 +192,14 @@ def connect_next(
             deadline = time.monotonic() + HELLO_TIMEOUT
         offer = Offer()
         send_offer = offer if share_memory else _no_offer
-        taken = False
+        is_offer_accepted = False
         try:
             if tls is not None:
                 sock = tls.connect(sock, _HandshakeSocket(sock, membership_changed, deadline))
             transport = _HandshakeSocket(sock, membership_changed, deadline)
-            taken = peer_authentication.initiate(transport, greeting, secret, send_offer)
+            is_offer_accepted = peer_authentication.initiate(
+                transport, greeting, secret, send_offer
+            )
         except Refused as error:
             sock.close()
             if membership_changed():
@@ -216,7 +218,8 @@ def connect_next(
             sock.close()
             raise
         finally:
-            outgoing = offer.settle(taken=taken)
+            # This closes the shared-memory segment unless the peer has accepted it.
+            outgoing = offer.settle(taken=is_offer_accepted)
         return Link(sock, "next", greeting.generation, on_error, outgoing=outgoing)
     raise MembershipChangedError("the membership changed while connecting")
 

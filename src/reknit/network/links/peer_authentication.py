@@ -3,8 +3,9 @@
 The proofs are bound to the job, the generation, both workers and the purpose of the connection:
 
     client -> {hello: [job, purpose, generation, worker, incarnation, to], nonce}
-    server -> {nonce, proof = HMAC(secret, "server" | hello | nonce), handoff} or {refused: reason}
-    client -> {proof = HMAC(secret, "client" | hello | nonce), token}
+    server -> {nonce, proof = HMAC(secret, "server" | hello | client nonce), handoff}
+           or {refused: reason}
+    client -> {proof = HMAC(secret, "client" | hello | server nonce), token}
     server -> {ok: true, shared_memory} or {refused: reason}
 
 `handoff` names the server's `shared_memory.HandoffSocket`. A client on the same host sends a
@@ -34,6 +35,7 @@ if TYPE_CHECKING:  # Agents import this module and must not load NumPy.
 _LENGTH = struct.Struct("<I")
 _MAX_MESSAGE = 4096
 _MAX_REASON = 300
+# "authority" belongs to the TLS handshake, which also uses `receive_message`.
 _TEXT_FIELDS = ("refused", "handoff", "authority")
 
 

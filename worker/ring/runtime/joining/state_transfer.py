@@ -7,7 +7,8 @@
            or {step, chain, layout, ledger, script, size}, the bytes, {hash}
 
 `chain` is the rolling hash of all results before `step`. `hash` is the xxh3-128 of the encoded
-layout and the bytes. Clients that ask at the same time share one copy.
+layout and the bytes. `ledger` holds the ledger records that may not be stored yet, and `script` is
+the position in a data stream. Concurrent requests share one copy.
 """
 
 from __future__ import annotations
@@ -39,6 +40,19 @@ from reknit.worker.ring.runtime.driver import RingDriver
 MAX_REQUEST_BYTES = 4096
 # The number of errors that a client keeps for diagnostics.
 MAX_FAILURES_KEPT = 16
+_RETRY_DELAY = 0.1
+# The header includes serialized values, which may be as large as the model.
+_MAX_HEADER_BYTES = 1 << 31
+# Seconds that a peer has to reach the requested step, before the state is requested from another
+# peer.
+_SOURCE_TIMEOUT = 20.0
+
+# After these errors, the client tries the next source.
+_CONNECTION_ERRORS = (Refused, OSError, Broken)
+_MALFORMED_REPLY_ERRORS = (WireError, KeyError, TypeError, ValueError, OverflowError)
+_SOURCE_ERRORS = _CONNECTION_ERRORS + _MALFORMED_REPLY_ERRORS
+
+_log = log.get("learning")
 
 
 class _Unavailable(Exception):
@@ -67,7 +81,8 @@ class StateServer(SideServer):
         super().__init__("state", self._serve_copy)
         self._driver = driver
         self._prepare = prepare
-        # The copies that are still in use, which further clients can share.
+        # The copies that are still in use, which further clients can share. The inherited `_lock`
+        # guards this set.
         self._copies: weakref.WeakSet[StateCopy] = weakref.WeakSet()
 
     def _serve_copy(self, sock: socket.socket) -> None:
@@ -99,7 +114,7 @@ class StateServer(SideServer):
                 with driver.lock:
                     if request.copy is not None:
                         break
-                    self._check(request)
+                    self._raise_if_unavailable(request)
                     driver.wait(
                         max(0.0, last_sent + peer_connection.KEEPALIVE_INTERVAL - time.monotonic())
                     )
@@ -114,8 +129,8 @@ class StateServer(SideServer):
             self._copies.add(request.copy)
         return request.copy
 
-    def _check(self, request: CopyRequest) -> None:
-        """Raise `_Unavailable` if this worker cannot provide the requested copy of its state."""
+    def _raise_if_unavailable(self, request: CopyRequest) -> None:
+        """Raise `_Unavailable` if the copy cannot be provided. The driver's lock must be held."""
         driver = self._driver
         if driver.state.closed:
             raise _Unavailable("this worker is shutting down")
@@ -175,16 +190,6 @@ def _require_bytes(value: object) -> bytes:
     return value
 
 
-_RETRY_DELAY = 0.1
-# The header includes serialized values, which may be as large as the model.
-_MAX_HEADER_BYTES = 1 << 31
-# Seconds that a peer has to reach the requested step, before the state is requested from another
-# peer.
-_SOURCE_TIMEOUT = 20.0
-
-_log = log.get("learning")
-
-
 class StateNotSerializable(Broken):
     """Raised when the training state cannot be serialized, so that no worker can send it."""
 
@@ -210,7 +215,9 @@ class StateFetcher:
     state before step 105 may arrive when the stream has only reached step 102. That copy is kept
     as `early_copy` until `record_chain_after` supplies the hash after step 104.
 
-    `_condition` guards the attributes, and is acquired before the driver's lock.
+    `_condition` guards changes to the request, the sources, the socket and the thread, and is
+    acquired before the driver's lock. `_cancelled` polls without it. Only the fetcher thread uses
+    `_slow_copies`, and `failures` is replaced instead of mutated.
 
     Args:
         on_mismatch: Called if a copy does not match the rolling hash. It must cause a new `fetch`
@@ -310,16 +317,7 @@ class StateFetcher:
             except StateNotSerializable as error:
                 self._driver.refuse(f"failed to fetch the training state: {error}")
                 return  # The refusal ends this worker, so no further fetch is needed.
-            except (
-                Refused,
-                OSError,
-                Broken,
-                WireError,
-                KeyError,
-                TypeError,
-                ValueError,
-                OverflowError,
-            ) as error:
+            except _SOURCE_ERRORS as error:
                 turn += 1
                 self._record_failure(f"{source.worker}: {type(error).__name__}: {error}")
                 with self._condition:
@@ -383,6 +381,7 @@ class StateFetcher:
 
         A copy is dropped if it is unwanted or too old, deferred if its expected rolling hash is not
         known yet, and rejected if that hash differs. Otherwise it is offered to the protocol.
+        The request stays open unless the protocol accepts the copy.
         """
         request = self._request
         if request is None or copy.step < request.min_step:
