@@ -187,7 +187,7 @@ class Attempt:
 
     @property
     def is_intact(self) -> bool:
-        """Whether all ranks are running, and their stop has not been published."""
+        """Whether all ranks are running and no stop is published. A rank may still be hanging."""
         return not (self.stopping or self.exits or self.lost)
 
     @property

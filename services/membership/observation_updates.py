@@ -187,7 +187,10 @@ def _update_computation(
 def note_event(
     log_state: LogState, local: LocalObservations, event: Event, now: float
 ) -> LocalObservations:
-    """Update the failure detector's timers with an event, such as a broken connection."""
+    """Update the failure detector's timers with an event, such as a broken connection.
+
+    The event must already have been applied to `log_state`, which shows whether it was accepted.
+    """
     match event:
         case WorldChanged():
             local = _new_world(log_state, local, event, now)
@@ -240,6 +243,7 @@ def _new_world(
         if member.worker not in windows or is_restarted:
             windows[member.worker] = INITIAL_WINDOW.restart_timeout(now)
 
+    # Forget the workers that have left, and the reports about the links of the previous ring.
     names = {member.worker for member in event.members}
     names.update(worker.worker for worker in log_state.waiting)
     agents = set(filter(is_node_key, windows))

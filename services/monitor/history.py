@@ -62,7 +62,8 @@ class JobHistory:
     Attributes:
         training_started: When training started, or 0 if it has not started yet.
         latest: Time of the latest event.
-        samples: Cumulative number of committed samples. It does not decrease after a restore.
+        samples: Cumulative number of committed samples, or of micro-batches if their size is
+            unknown. It does not decrease after a restore.
         step_seconds: The step time, in restart mode with `State`.
         collective_rate: Collectives per second, in restart mode without `State`.
         logged: Metrics that the script logs.
@@ -167,7 +168,8 @@ class JobHistory:
 
         def thin(series: Series) -> Series:
             if series:
-                return (tuple(points_between(series, 0.0, math.inf, FINISHED_RUN_POINTS)),)
+                only_level = tuple(points_between(series, 0.0, math.inf, FINISHED_RUN_POINTS))
+                return (only_level,)
             return ()
 
         return dataclasses.replace(
@@ -188,7 +190,7 @@ class JobHistory:
         return (*self.earlier_runs, self.summary(status))
 
     def summary(self, status: Status) -> Run:
-        """Return a summary of the current run."""
+        """Return a summary of the current run, whose outcome is "interrupted" until it finishes."""
         points = points_between(self.loss, 0.0, math.inf, SUMMARY_POINTS)
         outcome = status.finished.outcome if status.finished else "interrupted"
         samples = int(latest_high(self.samples)) if self.samples else None

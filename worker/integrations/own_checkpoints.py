@@ -29,7 +29,11 @@ class RequestedCheckpoint:
         return cls(argument, path, is_withheld)
 
     def check_new_run(self) -> None:
-        """Raise ``UsageError`` if the checkpoint was withheld in favor of a damaged state."""
+        """Check the argument when training starts without a state from reknit.
+
+        Raises:
+            UsageError: If the path was withheld, so a saved state existed but was not restored.
+        """
         if self.is_withheld and self.path is not None:
             raise UsageError(
                 f"reknit's saved state cannot be read, and the Trainer has not loaded {self.path}",
@@ -39,7 +43,7 @@ class RequestedCheckpoint:
     def check_resume(
         self, initial_path: str | None, *, is_latest: bool, report: Callable[[str], None]
     ) -> None:
-        """Accept the path with which the run began, and the Trainer's latest checkpoint.
+        """On a resume, accept only the run's initial path or the Trainer's latest checkpoint.
 
         Raises:
             UsageError: For any other path, which may be a deliberate rollback.

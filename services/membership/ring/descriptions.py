@@ -15,6 +15,8 @@ from reknit.services.membership.state import LogState
 from .failure_detector import Verdict
 
 _MAX_NAMES = 4
+# From this number of dead workers on, the text groups them by cause.
+_MIN_FAILURES_TO_GROUP = 4
 _GROUP_SUMMARIES = {
     "exit": "processes exited or scripts raised exceptions",
     "dying": "processes are exiting",
@@ -57,7 +59,7 @@ def _summarize_evidence(evidence: Sequence[Evidence]) -> str:
 
 def describe_departures(log_state: LogState, verdict: Verdict) -> list[str]:
     """Describe the workers that died, left or finished."""
-    if len(verdict.dead) < _MAX_NAMES:
+    if len(verdict.dead) < _MIN_FAILURES_TO_GROUP:
         clauses = _describe_each_failure(verdict)
     else:
         clauses = _describe_failures_by_source(verdict)
@@ -69,6 +71,7 @@ def describe_departures(log_state: LogState, verdict: Verdict) -> list[str]:
 
 
 def _describe_each_failure(verdict: Verdict) -> list[str]:
+    # Each entry becomes a clause. Its key is the summary and the worker, or None if it is shared.
     groups: dict[tuple[str, str | None], list[str]] = {}
     for worker, evidence in verdict.dead.items():
         summary = _summarize_evidence(evidence)

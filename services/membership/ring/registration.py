@@ -6,10 +6,14 @@ lifetimes. `on_registered` handles these cases:
 * The ID is new. The worker is accepted if its run configuration (`terms`) and its data match the
   job's. It then waits until a membership change admits it to the ring.
 * The ID has a higher incarnation on the same node, for example because its agent has restarted it.
-  The same checks apply, and the previous incarnation counts as dead.
+  The same checks apply, and the previous incarnation counts as dead. If an evicted process returns
+  with a higher incarnation, that counts as a rejoin instead.
 * The ID is in use by any other live process. The new worker is rejected.
 * The same incarnation registers again. If it was evicted, it must sync the training state and be
   admitted again. If it is still live, only its details, such as its broker connection, are updated.
+* The incarnation was already rejected, or has ended without an eviction. The event is ignored.
+
+Accepting a worker also marks any other worker with the same address as dead.
 
 A rejection is only recorded here, in `refusals`. The next tick publishes it as `WorkerRefused`,
 which `on_refused` then receives from the event log.
@@ -46,18 +50,18 @@ from .compatibility import (
 
 def on_registered(log_state: LogState, event: WorkerRegistered, seq: int) -> LogState:
     """Accept a worker's request to join the job, reject it, or recognize it as a duplicate."""
-    process = (event.worker, event.incarnation)
-    if log_state.spec is None or process in log_state.compatibility.refusals:
+    key = (event.worker, event.incarnation)
+    if log_state.spec is None or key in log_state.compatibility.refusals:
         return log_state
 
     previous = log_state.workers.get(event.worker)
     if previous is not None and _is_same_registration(previous, event):
         return _on_registered_again(log_state, previous, event, seq)
-    if process in log_state.endings:
+    if key in log_state.endings:
         return log_state
     if reason := _rejection_reason(log_state, event):
         updated = frozen.replace(
-            log_state.compatibility, refusals=put(log_state.compatibility.refusals, process, reason)
+            log_state.compatibility, refusals=put(log_state.compatibility.refusals, key, reason)
         )
         return frozen.replace(log_state, compatibility=updated)
 
@@ -80,7 +84,7 @@ def _replace_incarnation(
         evidence = make_evidence("join", event.worker, event.worker, detail)
         return end_worker(log_state, previous, "died", evidence)
     if previous.is_process(event.node, event.pid):
-        return _on_returned(log_state, previous)
+        return _count_rejoin_if_evicted(log_state, previous)
     return log_state
 
 
@@ -88,6 +92,7 @@ def _accept(log_state: LogState, event: WorkerRegistered, seq: int) -> LogState:
     """Register a worker. The first accepted worker defines the run's configuration."""
     log_state = mark_node_found(log_state, event.node)
     log_state = _retire_address(log_state, event)
+    # This must precede the update of `terms`, whose absence identifies the first worker.
     log_state = _record_inexact(log_state, event)
     if log_state.terms is None:
         log_state = frozen.replace(log_state, terms=event.terms)
@@ -162,6 +167,7 @@ def _on_registered_again(
     """Handle a process that registers a second time, after an eviction or in a new event log."""
     ending = log_state.endings.get(previous.key)
     terms = event.terms
+    # A new event log may lack the configuration. This worker was accepted before, so it defines it.
     run_terms = terms if log_state.terms is None else log_state.terms
     log_state = frozen.replace(log_state, terms=run_terms)
     if ending is None:
@@ -175,7 +181,7 @@ def _on_registered_again(
     if ending.how != "evicted":
         return log_state
 
-    log_state = _on_returned(log_state, previous)
+    log_state = _count_rejoin_if_evicted(log_state, previous)
     log_state = frozen.replace(log_state, endings=without(log_state.endings, previous.key))
     return update_worker(
         log_state,
@@ -189,8 +195,8 @@ def _on_registered_again(
     )
 
 
-def _on_returned(log_state: LogState, previous: Worker) -> LogState:
-    """Record that an evicted worker has rejoined.
+def _count_rejoin_if_evicted(log_state: LogState, previous: Worker) -> LogState:
+    """Count a rejoin against the node, if `endings` still lists the worker as evicted.
 
     A node whose workers rejoin too often is quarantined.
     """
@@ -219,14 +225,14 @@ def _retire_address(log_state: LogState, event: WorkerRegistered) -> LogState:
 
 def on_refused(log_state: LogState, event: WorkerRefused) -> LogState:
     """Record that a worker was rejected, either when it registered or later by its peers."""
-    process = (event.worker, event.incarnation)
+    key = (event.worker, event.incarnation)
     updated = frozen.replace(
         log_state.compatibility,
-        announced_refusals=log_state.compatibility.announced_refusals | {process},
+        announced_refusals=log_state.compatibility.announced_refusals | {key},
     )
     log_state = frozen.replace(log_state, compatibility=updated)
-    worker = live_incarnation(log_state, *process)
-    if worker is None or process in log_state.compatibility.refusals:
+    worker = live_incarnation(log_state, *key)
+    if worker is None or key in log_state.compatibility.refusals:
         # The worker has already ended, or it was rejected when it registered. In the second case, a
         # live worker with the same ID and incarnation is a different process, and must remain.
         return log_state
@@ -235,7 +241,7 @@ def on_refused(log_state: LogState, event: WorkerRefused) -> LogState:
     evidence = make_evidence("verification", event.worker, "peers", detail)
     updated = frozen.replace(
         log_state.compatibility,
-        refusals=put(log_state.compatibility.refusals, process, event.reason),
+        refusals=put(log_state.compatibility.refusals, key, event.reason),
     )
     log_state = frozen.replace(log_state, compatibility=updated)
     return end_worker(log_state, worker, "died", evidence)

@@ -6,8 +6,8 @@ to nats-py:
 * A pending request fails immediately when the connection breaks or the broker denies its subject.
   nats-py waits for the timeout in both cases.
 * `subscribe` raises if the broker denies the subject. nats-py only calls an error callback.
-* The first connection attempt has a timeout and reports why it failed. Rejected credentials are not
-  retried.
+* The first connection attempt has a timeout and reports why it failed. It does not retry rejected
+  credentials.
 * After some errors nats-py closes its client permanently. This module creates a new client and
   subscribes again.
 * Messages that a slow subscriber dropped are counted by subject, and the subscriber is notified.
@@ -47,7 +47,9 @@ _MAX_WAIT_FACTOR = 5.0
 # A bounded subscription drops messages beyond these two limits.
 PENDING_MESSAGES = 64 * 1024
 PENDING_BYTES = 64 * 1024 * 1024
+# Seconds for one connection attempt.
 CONNECT_TIMEOUT = 2
+# Seconds between pings, and the number of unanswered pings that the client tolerates.
 PING_INTERVAL = 2
 PINGS_OUTSTANDING = 2
 # Seconds without a reconnect attempt after which nats-py's reconnect task is presumed dead.
@@ -60,6 +62,10 @@ _RECHECK_INTERVAL = 0.25
 _CALLBACK_WAIT = 0.005
 # Seconds within which a replacement client must connect.
 _NEW_CLIENT_TIMEOUT = 30.0
+# The pause between two replacement clients doubles up to this many seconds.
+_MAX_NEW_CLIENT_PAUSE = 5.0
+# Seconds for the broker to accept or deny a subscription.
+_SUBSCRIBE_TIMEOUT = 2.0
 
 _log = log.get("bus")
 
@@ -360,7 +366,10 @@ class Connection:
     ) -> Subscriber:
         """Call `callback` for each message on a subject, in order.
 
-        The subscription survives reconnects.
+        The subscription survives reconnects. See `Subscriber` for `queue` and `bounded`.
+
+        Raises:
+            Forbidden: If the broker is connected and denies permission to subscribe.
         """
         subscriber = Subscriber(
             subject, callback, self._subscribers.discard, queue=queue, bounded=bounded
@@ -370,7 +379,7 @@ class Connection:
             await subscriber.activate(self._client)
             if self.connected:
                 # Afterward, the broker has accepted or denied the subscription.
-                await self.round_trip(2.0)
+                await self.round_trip(_SUBSCRIBE_TIMEOUT)
         except (RequestError, nats.errors.Error):
             pass  # The connection broke. nats-py or `_recreate_client` will resubscribe.
         except asyncio.CancelledError:
@@ -491,12 +500,12 @@ class Connection:
         while not self._closing:
             try:
                 await self._connect(_NEW_CLIENT_TIMEOUT)
-            except ControlPlaneUnreachable as error:
+            except ControlPlaneUnreachable as error:  # Includes `Unauthorized`.
                 self._usable.clear()
                 self._last_error = str(error)
                 await self._replace_client()
                 await asyncio.sleep(pause * random.uniform(0.5, 1.5))
-                pause = min(2 * pause, 5.0)
+                pause = min(2 * pause, _MAX_NEW_CLIENT_PAUSE)
                 continue
             for call in self.on_reconnect:
                 call()

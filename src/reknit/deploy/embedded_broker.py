@@ -130,8 +130,8 @@ class Broker:
         self._given_credentials = credentials
         self._authority_dir = secure
         self._key_file = str(key_path(secure)) if secure else None
-        self._files = BrokerStore(store)
-        self.store = self._files.path
+        self._store_files = BrokerStore(store)
+        self.store = self._store_files.path
         self.host = host
         self.storage = BrokerStorage(self.store)
         self._requested_port = port
@@ -145,6 +145,7 @@ class Broker:
 
     @property
     def _working_files(self) -> BrokerStore:
+        """The files that the server uses: `_store_files`, or the local copy in `storage`."""
         return BrokerStore(self.storage.directory)
 
     @property
@@ -185,7 +186,7 @@ class Broker:
             raise ReknitError("a broker with die_with_parent must be started from the main thread")
 
         program = binary()
-        lock = self._files.lock()
+        lock = self._store_files.lock()
         try:
             credentials = self._establish_credentials()
             migrate_event_log(self._authority_dir, self.store, ACCOUNT)
@@ -197,10 +198,10 @@ class Broker:
             self.stop()
             raise
         finally:
-            os.close(lock)
+            os.close(lock)  # A running server holds the lock through its inherited descriptor.
 
-        if not self._temporary and self._files.saved_port() != port:
-            self._files.save_port(port)
+        if not self._temporary and self._store_files.saved_port() != port:
+            self._store_files.save_port(port)
         self._port = port
         self._endpoint = self._build_endpoint(port, credentials)
         return self._endpoint
@@ -209,8 +210,8 @@ class Broker:
         """Ensure that the store has credentials, and remember them for the next start."""
         is_first_start = self._credentials is None
         if is_first_start and self._given_credentials is not None:
-            self._files.save_credentials(self._given_credentials)
-        self._credentials = self._files.load_or_create_credentials(default=self._credentials)
+            self._store_files.save_credentials(self._given_credentials)
+        self._credentials = self._store_files.load_or_create_credentials(default=self._credentials)
         return self._credentials
 
     def _build_endpoint(self, port: int, credentials: BrokerCredentials) -> Endpoint:
@@ -300,7 +301,7 @@ class Broker:
             return self._requested_port
         if self._temporary:
             return self._port
-        return self._files.saved_port() or self._port
+        return self._store_files.saved_port() or self._port
 
     def _free_port(self) -> int:
         host = loopback() if self.host == "localhost" else self.host
@@ -356,7 +357,7 @@ class Broker:
                     raise _PortTaken
                 raise ControlPlaneUnreachable(
                     f"nats-server exited with code {code}: {messages or 'no log'}",
-                    hint=f"see {self._files.log}",
+                    hint=f"see {self._store_files.log}",
                 )
             problem = _probe(_connect_address(self.host), port, credentials, self._key_file)
             if problem is None:
@@ -365,7 +366,7 @@ class Broker:
         self.kill()
         raise ControlPlaneUnreachable(
             f"nats-server did not respond on port {port} within {_STARTUP_TIMEOUT:g} s: {problem}",
-            hint=f"see {self._files.log}",
+            hint=f"see {self._store_files.log}",
         )
 
     def _config(self, port: int, credentials: BrokerCredentials) -> str:
@@ -416,7 +417,7 @@ class Broker:
         if self._requested_port:
             hint = "choose a different port with --port, or 0 for a free one"
         else:
-            previous = self._files.port_file
+            previous = self._store_files.port_file
             hint = (
                 f"stop that process, choose a port with --port, or remove {previous} to select a "
                 "free port"

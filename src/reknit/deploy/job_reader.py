@@ -50,6 +50,7 @@ from . import broker_lookup
 _HEARTBEAT_WINDOW = 0.8  # Seconds. It covers the longest interval of an agent, which is 0.5 s.
 T = TypeVar("T")
 SOURCE = "cli"
+_OWN_ROLE = ""  # Connects with the role of the credentials file.
 _REPLY_TIMEOUT = 0.4  # Seconds to wait for a launcher's reply to a liveness request.
 ACTIVE_RUN = "_run"  # Request to which a job's launchers reply with the ID of the active run.
 
@@ -87,7 +88,7 @@ class JobReader:
         await asyncio.sleep(seconds)
         return list(latest.values())
 
-    async def alive(self, nodes: Sequence[str]) -> set[str]:
+    async def ping_nodes(self, nodes: Sequence[str]) -> set[str]:
         """Return the subset of `nodes` on which `reknit run` is running and responds to a ping."""
         if not self.live:
             return set()
@@ -160,7 +161,7 @@ async def open_job(settings: Settings) -> AsyncIterator[JobReader]:
 async def _open_local_job(home: Home, name: str) -> AsyncIterator[JobReader]:
     directory = local_job_directory(home, name)
     with broker_lookup.open_broker_for_reading(home, directory) as (local_broker, live):
-        endpoint = local_broker.acting_as(role="", job=directory.name)
+        endpoint = local_broker.acting_as(role=_OWN_ROLE, job=directory.name)
         async with _connected(endpoint) as bus:
             yield JobReader(bus, directory.name, directory, live, endpoint)
 
@@ -186,8 +187,9 @@ async def _open_remote_job(home: Home, settings: Settings) -> AsyncIterator[JobR
     if name:
         name = valid_name(name, "job")
 
-    endpoint = broker.acting_as(role="", job=name)
+    endpoint = broker.acting_as(role=_OWN_ROLE, job=name)
     async with _connected(endpoint) as bus:
+        # Check that the job exists, or select the latest job if there is still no name.
         job = await _resolve_on_broker(bus, name, endpoint.job)
         yield JobReader(bus, job, home.job(job), live=True, endpoint=endpoint)
 
@@ -203,7 +205,11 @@ def read_job(settings: Settings, read: Callable[[JobReader], Awaitable[T]]) -> T
 
 
 def needs_broker_lookup(settings: Settings) -> bool:
-    """Return whether the job must be looked up on the broker instead of on this machine."""
+    """Return whether a command that needs only the job's checkpoint location must use the broker.
+
+    A local job has that location on disk, so only an explicit `--nats` flag overrides it.
+    `open_job` needs the events, and also uses a broker from the environment or a config file.
+    """
     home = Home.at(settings.control.home)
     name = settings.job.job
     if not settings.control.nats:
@@ -246,7 +252,7 @@ def _is_remote_job(home: Home, name: str) -> bool:
 async def _resolve_on_broker(bus: Bus, name: str, scope: str) -> str:
     """Return `name` after checking that the broker has a job of that name.
 
-    An empty name selects the latest job.
+    An empty name selects the latest job. `scope` limits the search to the jobs that `bus` may read.
     """
     jobs: dict[str, None] = {}  # An ordered set, with the most recently active job last.
     for received in await bus.backlog(job=scope, areas=["job"]):
@@ -327,7 +333,7 @@ async def with_heartbeats(reader: JobReader, status: Status) -> tuple[Status, Li
     # Reduction servers can outlive the job's nodes, so their heartbeats do not show that the job is
     # running.
     has_live_node = any(not isinstance(heartbeat, ServerHeartbeat) for heartbeat in heartbeats)
-    if has_live_node or await reader.alive(list(status.nodes)):
+    if has_live_node or await reader.ping_nodes(list(status.nodes)):
         return status, RUNNING
     return status, reader.liveness_without_heartbeats(status)
 
@@ -358,7 +364,10 @@ def unknown_state_error(job: str, liveness: Liveness) -> ControlPlaneUnreachable
 
 @contextlib.asynccontextmanager
 async def open_active_job(
-    settings: Settings, *, must_live: bool = True, advise: Callable[[Status], str] | None = None
+    settings: Settings,
+    *,
+    require_running: bool = True,
+    advise: Callable[[Status], str] | None = None,
 ) -> AsyncIterator[tuple[JobReader, Status, Liveness]]:
     """Connect to an unfinished job in order to publish a request to it.
 
@@ -368,9 +377,9 @@ async def open_active_job(
         The reader, the job's status, and the liveness of its nodes.
 
     Raises:
-        UsageError: If the job has no unfinished run, or if `must_live` is set and none of its nodes
-            is running.
-        ControlPlaneUnreachable: If `must_live` is set and it is unknown whether the job is running.
+        UsageError: If the job has no unfinished run, or if `require_running` is set and none of
+            its nodes is running.
+        ControlPlaneUnreachable: If `require_running` is set and the job's state is unknown.
     """
     async with open_job(settings) as reader:
         status, liveness = await build_status(reader)
@@ -383,9 +392,9 @@ async def open_active_job(
                 f"job {reader.job!r} has already finished: {status.finished.outcome}",
                 hint=hint or f"run it again with `reknit run --job {reader.job} …`",
             )
-        if must_live and liveness.state == "unknown":
+        if require_running and liveness.state == "unknown":
             raise unknown_state_error(reader.job, liveness)
-        if must_live and liveness.state == "absent":
+        if require_running and liveness.state == "absent":
             resume_hint = (
                 f"repeat its `reknit run --job {reader.job} …` command to resume it, or run "
                 f"`reknit stop --job {reader.job}`"

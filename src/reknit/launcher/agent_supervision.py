@@ -23,12 +23,14 @@ _POLL_INTERVAL = 0.25
 _QUIET_POLL_INTERVAL = 2.0
 # Seconds for which the status checks stay frequent, to show the dashboard's URL promptly.
 _STARTUP_SECONDS = 10.0
-# Seconds that the agent may take to exit, beyond its grace period.
+# The agent enforces the grace period itself. The launcher's deadline is only for an agent that
+# hangs, so it is much later: this many grace periods, plus a margin in seconds.
+_AGENT_EXIT_GRACE_PERIODS = 2
 _AGENT_EXIT_MARGIN = 10.0
 
 
 class BrokerTimeout:
-    """Measures for how long the broker has been unreachable. With 0 `seconds`, it never expires."""
+    """The timer for the launcher's `check_broker` callback. With 0 `seconds`, it never expires."""
 
     def __init__(self, seconds: float) -> None:
         self.seconds = seconds
@@ -85,12 +87,13 @@ class AgentSupervision:
     async def run(self, background: Tasks) -> None:
         """Return when the agent has exited and will not be restarted."""
         agent_exit = asyncio.create_task(self.supervisor.wait(AGENT))
-        stopping = background.start(self.stop_causes.requested.wait())
+        stop_requested = background.start(self.stop_causes.requested.wait())
         while not agent_exit.done():
-            await self._wait_for_next_check(agent_exit, stopping)
+            await self._wait_for_next_check(agent_exit, stop_requested)
             self.display.show()
             await self.display.subscribe_heartbeats(self.bus)
             self._kill_if_overdue()
+            # Signals are handled first, because a fatal error would prevent their forwarding.
             await self._stop_after_signal()
             self.check_broker()
             self._stop_after_fatal_error()
@@ -106,22 +109,24 @@ class AgentSupervision:
             await self.forward_stop_signal()
 
     def _stop_after_fatal_error(self) -> None:
+        """Send SIGTERM on every check, until the supervisor itself terminates all processes."""
         if self.stop_causes.fatal_error and not self.supervisor.stopping():
             self.supervisor.signal(AGENT, signal.SIGTERM)
             if isinstance(self._phase, _Running):
                 self._enter_stopping()
 
     def _enter_stopping(self) -> None:
-        self._phase = _Stopping(kill_at=time.monotonic() + 2 * self.grace + _AGENT_EXIT_MARGIN)
+        timeout = _AGENT_EXIT_GRACE_PERIODS * self.grace + _AGENT_EXIT_MARGIN
+        self._phase = _Stopping(kill_at=time.monotonic() + timeout)
 
     async def _wait_for_next_check(
-        self, agent_exit: asyncio.Future[Any], stopping: asyncio.Future[Any]
+        self, agent_exit: asyncio.Future[Any], stop_requested: asyncio.Future[Any]
     ) -> None:
-        has_started = time.monotonic() - self.launched_at >= _STARTUP_SECONDS
-        is_steady = has_started and self.bus.connected and not stopping.done()
+        is_past_startup = time.monotonic() - self.launched_at >= _STARTUP_SECONDS
+        is_steady = is_past_startup and self.bus.connected and not stop_requested.done()
         if is_steady and not self.has_progress_bar:
             await asyncio.wait(
-                {agent_exit, stopping},
+                {agent_exit, stop_requested},
                 timeout=_QUIET_POLL_INTERVAL,
                 return_when=asyncio.FIRST_COMPLETED,
             )

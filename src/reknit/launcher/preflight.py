@@ -1,8 +1,14 @@
 """Checks the storage, the transport and the number of workers before any process is started.
 
-The storage checks distinguish two kinds of faults. A lasting fault, such as a missing permission,
-needs a different setting, and the helpers return its description. A temporary fault, such as a
-full disk, raises `_TemporaryFault`, so that each caller can choose to ignore, retry or report it.
+A *lasting* fault of a checkpoint directory, such as a missing permission, needs a different
+setting. A full disk or an outage is *temporary*. The checks react as follows::
+
+                              Lasting fault   Full disk          Outage
+    probe_lasting_fault       returns it      StoreUnreachable   StoreUnreachable
+    check_checkpoint_dir      UsageError      passes             passes
+    wait_for_checkpoint_dir   UsageError      UsageError         retries
+
+Every fault of an object store or of its local cache counts as lasting.
 """
 
 from __future__ import annotations
@@ -50,7 +56,7 @@ class StorageFault(NamedTuple):
 
 
 class _TemporaryFault(CheckpointError):
-    """A directory is full, or its file system has an outage."""
+    """A directory is full, or its file system has an outage. No public function raises this."""
 
 
 def check_checkpoint_dir(location: Path | str, job: str) -> None:
@@ -58,7 +64,7 @@ def check_checkpoint_dir(location: Path | str, job: str) -> None:
 
     A missing directory is created, but a missing object store bucket is not. A directory that is
     full or unavailable passes, because this node may be needed by a run that is training or can
-    resume from memory.
+    resume from memory. An object store fails if it is unreachable or its local cache is full.
     """
     with contextlib.suppress(StoreUnreachable):
         _raise_fault(location, probe_lasting_fault(location, job))
@@ -78,6 +84,7 @@ def wait_for_checkpoint_dir(location: str, job: str) -> None:
     try:
         fault = call_with_retries(lambda: _probe_location(location, job), location)
     except _TemporaryFault as error:
+        # The disk is full: `call_with_retries` handles the faults whose `__cause__` is an outage.
         hint = "free some space, or set --checkpoint-dir to another directory"
         fault = StorageFault(str(error), hint)
     _raise_fault(location, fault)
@@ -149,10 +156,10 @@ def _probe_location(location: Path | str, job: str) -> StorageFault | None:
     return None if problem is None else StorageFault(problem, hint)
 
 
-def _create_and_probe(root: Path, job: str, mode: int = 0o777) -> str | None:
+def _create_and_probe(root: Path, subdirectory: str, mode: int = 0o777) -> str | None:
     """Create `root` and write a test file. Return the description of a lasting fault, or None."""
-    job_directory = root / job
-    for path in (*reversed(job_directory.parents), job_directory):
+    target = root / subdirectory
+    for path in (*reversed(target.parents), target):
         if problem := _why_not_a_directory(path):
             return problem
 
@@ -162,7 +169,7 @@ def _create_and_probe(root: Path, job: str, mode: int = 0o777) -> str | None:
         return _describe_or_raise("the directory cannot be created", error)
 
     # `Path.is_dir` may raise an error during an outage.
-    directory = job_directory if os.path.isdir(job_directory) else root  # noqa: PTH112
+    directory = target if os.path.isdir(target) else root  # noqa: PTH112
     try:
         os.scandir(directory).close()
     except OSError as error:
@@ -202,7 +209,10 @@ def _describe_or_raise(problem: str, error: OSError) -> str:
 
 
 async def check_transport(name: str, node: str) -> None:
-    """Raise `UsageError` if this node cannot use an all-reduce transport, such as `nccl`."""
+    """Raise `UsageError` if this node cannot use an all-reduce transport, such as `nccl`.
+
+    If the probe crashes or times out, the check passes and the workers report any problem.
+    """
     if name == "tcp":
         return
     process = await asyncio.create_subprocess_exec(

@@ -4,7 +4,7 @@ A *snapshot* is a copy of the training state in the node's memory, so it is lost
 exits. After SIGTERM, the workers normally write a checkpoint at the end of their step. If they
 hang, run a long evaluation, or have crashed, the agent must save the snapshot instead:
 
-1. `on_snapshots_changed` sets `may_be_unsaved`, which keeps the agent from exiting.
+1. `on_snapshots_changed` sets `may_be_unsaved`, which delays the exit, as a running save does.
 2. Once the agent is exiting, `reconcile` gives the workers time to save, and then returns
    `SaveSnapshot`. That action does nothing if a checkpoint already contains the snapshot.
 3. `on_save_ended` lets the agent exit, unless the snapshots have changed again. If the deadline
@@ -62,6 +62,7 @@ def note_event(state: AgentState, event: Event) -> AgentState:
 
 
 def _is_caused_by_worker(failure: JobFinished) -> bool:
+    # `unattributed` means that the ranks have failed, but the evidence identifies none of them.
     return bool(failure.root_worker) or failure.unattributed
 
 
@@ -98,6 +99,7 @@ def reconcile(state: AgentState, now: float) -> AgentDecision:
         return decision
     if saving.is_running or _may_workers_save(state, since, now):
         return AgentDecision(state)
+    # The flag is cleared before the save, so that a change during the save causes a second one.
     saving = replace(saving, may_be_unsaved=False, is_running=True)
     return AgentDecision(replace(state, saving=saving), (SaveSnapshot(saving.after_failure),))
 

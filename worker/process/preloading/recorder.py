@@ -7,6 +7,10 @@ script has started up.
 The finder leaves the search to the other finders. It only notes when an outermost import of an
 installed module starts and ends, which separates the effects of that import from those of the
 script's own code.
+
+The *forkserver*, from which workers are forked, can import the modules in `SHARED`, such as torch,
+once for all workers. Such a module is reported as *shareable* if the script has not influenced how
+it is loaded.
 """
 
 from __future__ import annotations
@@ -142,7 +146,8 @@ class _Recorder:
     :meth:`find_spec` patches the loader of each outermost import, so that the process state is read
     before and after it. A change between two imports is attributed to the script. The recording
     stops permanently at the first import that a standby could not repeat, because later ones may
-    depend on it.
+    depend on it. One exception is a package that is first imported after a process group or a
+    device is in use: that package is omitted, and the recording continues.
     """
 
     def __init__(self, agent: socket.socket, script_directory: str) -> None:
@@ -169,10 +174,12 @@ class _Recorder:
         self, name: str, path: Sequence[str] | None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
         """Return what the other finders return. Implements ``MetaPathFinder``."""
+        # A nested import is part of the outermost one, and matters only if it may be shareable.
         if self.is_importing and name not in SHARED:
             return None
         if not self._is_recorded_thread():
             return None
+        # The agent is notified even if the recording has stopped.
         if name == "torch":
             channel.send(self._agent, channel.ImportingTorch())
         if self._has_stopped or self not in sys.meta_path:
@@ -231,7 +238,7 @@ class _Recorder:
         before_creation = self._read_state_or_stop() if is_extension else None
 
         def exec_module(module: ModuleType) -> None:
-            del loader.exec_module
+            del loader.exec_module  # Removes the patch, so the calls below reach the original.
             is_recording = not self._has_stopped and self._is_recorded_thread()
             if self.is_importing or not is_recording:
                 loader.exec_module(module)
@@ -247,7 +254,8 @@ class _Recorder:
             finally:
                 self.is_importing = False
                 self._latest = self._read_state_or_stop()
-            self._report_or_stop(name, before, modules_before, _resident_bytes() - resident)
+            added_bytes = _resident_bytes() - resident
+            self._report_or_stop(name, before, self._latest, modules_before, added_bytes)
 
         loader.exec_module = exec_module
 
@@ -259,11 +267,16 @@ class _Recorder:
             return self._latest
 
     def _report_or_stop(
-        self, name: str, before: _ProcessState, modules_before: set[str], resident_bytes: int
+        self,
+        name: str,
+        before: _ProcessState,
+        after: _ProcessState,
+        modules_before: set[str],
+        resident_bytes: int,
     ) -> None:
         """Send a completed import to the agent, or stop recording if it cannot be repeated."""
         loaded = sys.modules.keys() - modules_before
-        if self._has_stopped or not self._can_be_repeated(before, loaded):
+        if self._has_stopped or not self._can_be_repeated(before, after, loaded):
             self._has_stopped = True
             return
 
@@ -292,9 +305,10 @@ class _Recorder:
         if not channel.send(self._agent, channel.Imported(recorded)):
             self._has_stopped = True
 
-    def _can_be_repeated(self, before: _ProcessState, loaded: set[str]) -> bool:
+    def _can_be_repeated(
+        self, before: _ProcessState, after: _ProcessState, loaded: set[str]
+    ) -> bool:
         """Return whether the latest import would have the same effect before the script starts."""
-        after = self._latest
         # The import has used a GPU or created a process group, which a standby must not do.
         if after.resources != before.resources:
             return False

@@ -22,7 +22,8 @@ NO_DIGEST = 0
 # What a digest covers: a step's result, the parameters and buffers, or the optimizer's tensors.
 Subject = Literal["result", "weights", "state"]
 
-# The number of differing sketch bytes, out of eight, that a bit flip cannot explain.
+# The number of differing sketch bytes, out of eight, from which the script is blamed. A bit flip
+# changes at most one byte, whereas a different optimizer update changes nearly all of them.
 _SCRIPT_THRESHOLD = 5
 
 _PLURAL: dict[Subject, str] = {"result": "results", "weights": "weights", "state": "states"}
@@ -51,7 +52,7 @@ class Ballot:
     Attributes:
         digest: `NO_DIGEST` if the member has not computed it.
         verified: False if the member has received its state and has not compared it since.
-        sketch: One byte from each of eight regions of the data, or 0 if unknown.
+        sketch: A one-byte hash of each of eight small regions of the data, or 0 if unknown.
     """
 
     worker: str

@@ -18,7 +18,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 MAX_COPIES_PER_PART = 3
-"""The number of copies of a part that a node may hold.
+"""The number of copies of a part (one rank's share of a snapshot) that a node may hold.
 
 Two snapshots alternate. A third copy exists while a replica arrives, or while a slow checkpoint is
 being written.
@@ -33,7 +33,7 @@ def headroom(size: int) -> int:
 
 
 class Demand(NamedTuple):
-    """One rank's input to the placement. Sizes are in bytes."""
+    """One rank's needs, which the caller combines into a `NodeDemand`. Sizes are in bytes."""
 
     size: int  # Its part of one snapshot.
     leaving: bool  # Whether its node is about to leave the job.

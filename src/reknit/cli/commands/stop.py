@@ -79,7 +79,7 @@ async def _stop(
 
     If it is unknown whether nodes are running, only `force` ends the run directly.
     """
-    async with open_active_job(settings, must_live=False) as (reader, status, liveness):
+    async with open_active_job(settings, require_running=False) as (reader, status, liveness):
         if liveness.state == "absent":
             await _mark_as_stopped(reader, status.run, reason)
             output.note(f"job {reader.job} had been interrupted and is now marked as stopped")

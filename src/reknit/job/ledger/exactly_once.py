@@ -7,7 +7,8 @@ Example::
 
 The input is the run's history of committed steps, which `run_histories` builds from
 `shards.committed` events (*records*). The history must have no gaps or contradictions, and the
-sample order of each epoch must not repeat a sample, unless a custom sampler does so.
+sample order of each epoch must not repeat a sample, unless a custom sampler does so. Steps that
+a checkpoint lists as already verified need no records.
 
 If the event log does not fit in memory, use `run_histories.read` and `prove` instead of `verify`.
 """
@@ -17,6 +18,7 @@ from __future__ import annotations
 import itertools
 from array import array
 from collections.abc import Iterable, Iterator, Sequence
+from typing import NamedTuple
 
 import numpy as np
 
@@ -71,7 +73,7 @@ def prove(history: StepHistory | None, max_counted: int = MAX_COUNTED) -> Proof:
         return Proof()
     problems = history.problems + [conflict.text for conflict in history.steps.contradictions]
     problems += [*_find_gaps(history), *_find_stale_records(history)]
-    missing = ""
+    notes = []  # Steps that the proof does not cover. Unlike problems, they do not make it fail.
     epochs: tuple[EpochProof, ...] = ()
     schedule = history.schedule
     spans = _proven_spans(history)
@@ -86,14 +88,14 @@ def prove(history: StepHistory | None, max_counted: int = MAX_COUNTED) -> Proof:
             for proof in epochs
             if proof.has_faulty_order
         ]
-        completion_problems, missing = _check_completion(history, schedule)
-        problems += completion_problems
+        completion = _check_completion(history, schedule)
+        if completion.problem:
+            problems.append(completion.problem)
+        if completion.note:
+            notes.append(completion.note)
     if history.script_loaded_steps:
-        first_steps = f"the first {history.script_loaded_steps} steps come"
-        if history.script_loaded_steps == 1:
-            first_steps = "the first step comes"
-        loaded = f"{first_steps} from a state that the script loaded itself"
-        missing = f"{missing}; {loaded}" if missing else loaded
+        notes.append(_describe_loaded_steps(history.script_loaded_steps))
+
     untruncated_problem_count = None
     if len(problems) > MAX_PROBLEMS:
         untruncated_problem_count = len(problems)
@@ -116,13 +118,21 @@ def prove(history: StepHistory | None, max_counted: int = MAX_COUNTED) -> Proof:
         duplicates=history.steps.duplicates,
         problems=tuple(problems),
         untruncated_problem_count=untruncated_problem_count,
-        missing=missing,
+        missing="; ".join(notes),
         claim=_claim(schedule, epochs, history),
     )
 
 
+def _describe_loaded_steps(count: int) -> str:
+    first_steps = "the first step comes" if count == 1 else f"the first {count} steps come"
+    return f"{first_steps} from a state that the script loaded itself"
+
+
 def _proven_spans(history: StepHistory) -> list[StepSpan]:
-    """Return the committed steps, including those that only a checkpoint records as verified."""
+    """Return the committed steps, including those that only a checkpoint records as verified.
+
+    Use only `first` and `end` of each span. A checkpoint's span has placeholders in other fields.
+    """
     if not history.verified_steps:
         return history.steps.spans
     stored = StepSpan(
@@ -240,12 +250,13 @@ def _verify_indexed_epochs(
         steps = sum(end - first for first, end in segments)
         samples = sum(_sample_count(schedule, first, end) for first, end in segments)
         complete = steps == steps_per_epoch and samples == schedule.samples_per_epoch
-        counted = schedule.samples <= budget
+        fits_budget = schedule.samples <= budget
         is_exactly_once = complete
-        if complete and counted:
+        if complete and fits_budget:
             budget -= schedule.samples
             is_exactly_once = _all_distinct(schedule, epoch)
-        method = Method.COUNTED if counted else Method.BY_CONSTRUCTION
+        # An incomplete epoch is not verified, and reports the method that would have applied.
+        method = Method.COUNTED if fits_budget else Method.BY_CONSTRUCTION
         proofs.append(EpochProof(epoch, steps, steps_per_epoch, samples, is_exactly_once, method))
     return tuple(proofs)
 
@@ -304,28 +315,29 @@ def _all_distinct(schedule: IndexedSchedule, epoch: int) -> bool:
     return int(seen.sum()) == schedule.samples_per_epoch
 
 
-def _check_completion(history: StepHistory, schedule: SampleSchedule) -> tuple[list[str], str]:
-    """Check whether all training steps of a run were committed.
+class _Completion(NamedTuple):
+    problem: str = ""  # Set if a completed run lacks the records of its last steps.
+    note: str = ""  # Describes the steps that have not run, which is not an error.
 
-    Returns a list of problems, which is non-empty if a completed run lacks steps, and a description
-    of the steps that have not run.
-    """
+
+def _check_completion(history: StepHistory, schedule: SampleSchedule) -> _Completion:
+    """Check whether all training steps of a run were committed."""
     count = max(history.steps.end, history.verified_steps)
     if count >= schedule.steps:
-        return [], ""
+        return _Completion()
     finished = history.finished
     if schedule.open_ended:  # The data or the script determines the last step.
-        problems = []
+        problem = ""
         if finished is not None and finished.outcome == "completed" and count < finished.step:
-            problems.append("the run completed, but there is no record of its last steps")
-        return problems, ""
+            problem = "the run completed, but there is no record of its last steps"
+        return _Completion(problem=problem)
 
     rest = f"steps {count}..{schedule.steps - 1}"
     if finished is None:
-        return [], f"{rest} are not committed yet"
+        return _Completion(note=f"{rest} are not committed yet")
     if finished.outcome != "completed":
-        return [], f"{rest} were never run: the run {finished.outcome}"
+        return _Completion(note=f"{rest} were never run: the run {finished.outcome}")
     # `finished.step` is the number of steps that the script ran, or 0 if it is unknown.
     if 0 < finished.step <= count:
-        return [], f"{rest} were never run: the script left the loop early"
-    return [f"the run completed, but there is no record of {rest}"], ""
+        return _Completion(note=f"{rest} were never run: the script left the loop early")
+    return _Completion(problem=f"the run completed, but there is no record of {rest}")

@@ -43,6 +43,7 @@ def remember(  # noqa: PLR0911 - One case per event type.
         case JobSubmitted(run=summary.spec.run):
             inherited = None if event.continuation is None else event.continuation.checkpoint
             return replace(summary, spec=event, checkpoint=inherited)
+        # In restart mode, only a running membership starts an attempt.
         case WorldChanged(run=summary.spec.run) if (
             event.mode == "ring" or event.status == "running"
         ):
@@ -53,6 +54,7 @@ def remember(  # noqa: PLR0911 - One case per event type.
                 checks = checks_after(summary.world.numerical_checks, event)
                 return replace(summary, world=replace(summary.world, numerical_checks=checks))
         case UsableSizesReported() | MilestoneReached() if summary.world is not None:
+            # `limits_after` accepts only the events of the generation that the limits name.
             limits = replace(summary.world.size_limits, generation=summary.world.generation)
             limits = limits_after(limits, event, summary.spec.run)
             return replace(summary, world=replace(summary.world, size_limits=limits))

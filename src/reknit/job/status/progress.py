@@ -29,8 +29,9 @@ def with_event(status: Status, event: Event) -> Status:
     match event:
         case StepsCommitted() if event.metrics and event.run == status.run:
             logged = {name: LoggedValue(value, event.last) for name, value in event.metrics.items()}
+            # The first source of a metric takes precedence.
             changes = {"metrics": merge_metrics([logged, previous.metrics])}
-        case _ if status.mode == "ring":
+        case _ if status.mode == "ring":  # The remaining cases apply only to restart mode.
             return status
         case MilestoneReached(milestone="restore") if event.run == status.run:
             changes = {"step": event.step}  # Only a restore can decrease the step.

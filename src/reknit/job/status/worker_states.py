@@ -6,7 +6,8 @@ In ring mode, a worker normally passes through these states::
 
 In restart mode, `node.ready` makes a process `ready`, or `spare` during an attempt, and the start
 of an attempt makes its ranks `active`. In both modes, a worker that is evicted or unreachable
-becomes `lost`, and one that exits unexpectedly becomes `dead`.
+becomes `lost`, and a rejected worker becomes `refused`. A worker becomes `dead` if it exits
+unexpectedly, or with any exit code after it was lost.
 
 `memberships` has the transitions that a membership change causes.
 """
@@ -65,6 +66,7 @@ def apply_worker_event(status: Status, event: WorkerEvent, now: float) -> Status
     if previous is None or incarnation > previous.incarnation:
         previous = WorkerStatus(name, incarnation, since=now)
 
+    # First apply the effects on the job and the node. `_next_worker_status` updates the worker.
     is_registered = previous.state not in ("starting", "refused", *GONE)
     match event:
         case WorkerStarted():
