@@ -1,4 +1,4 @@
-"""Removes abandoned and expired checkpoints from a directory or an object store.
+"""Removes interrupted saves and expired checkpoints from a directory or an object store.
 
 A checkpoint is committed when its manifest is written. A directory without a manifest is either a
 save in progress, which must be kept, or the remains of an interrupted save. The run in the
@@ -8,8 +8,11 @@ checkpoint's ID determines how the two are distinguished:
 * For any other run, the directory is deleted only if that run is known to have ended.
 
 A *term* is a numbered period in which one run owns the job's checkpoints. Only the holder of the
-latest term may commit or delete them. A *saver* writes an in-memory snapshot without the script,
-and its *claim* is a file that keeps the savers of other nodes from writing the same snapshot.
+latest term may commit or delete them. This is not enforced for a run that claims no term in this
+directory, for which `RunRecords.held_term` returns None.
+
+A *saver* writes an in-memory snapshot without the script, and its *claim* is a file that keeps the
+savers of other nodes from writing the same snapshot.
 """
 
 from __future__ import annotations
@@ -91,15 +94,16 @@ def clean_up_checkpoints(
 
     _remove_saver_claims(entries, ended_runs)
     for directory in unlisted:
-        if has_manifest(directory.path):
+        if has_manifest(directory.path):  # The listing has missed a recent commit.
             committed.add(directory.checkpoint)
-        elif _is_abandoned(directory, run, catalog, ended_runs):
+        elif _is_interrupted_save(directory, run, catalog, ended_runs):
             _remove_uncommitted(directory.path)
 
     missing = [checkpoint for checkpoint in catalog.kept if checkpoint not in committed]
     deleted = dict.fromkeys(missing, "its files are missing")
     deleted |= _apply_retention(listed, run, keep=keep, goal=goal, keep_every=keep_every)
 
+    # The writers list their files in reports, which are needed only until the commit.
     for directory in directories:
         if directory.checkpoint in catalog.kept:
             remove_reports(directory.path)
@@ -142,7 +146,7 @@ def _owning_runs(directories: Iterable[_Directory], entries: Iterable[StoragePat
     return runs
 
 
-def _is_abandoned(
+def _is_interrupted_save(
     directory: _Directory, run: str, catalog: Catalog, ended_runs: Collection[str]
 ) -> bool:
     owner = run_of(directory.checkpoint)
@@ -156,12 +160,13 @@ def _apply_retention(
 ) -> dict[str, str]:
     """Delete the expired checkpoints, and return the reason for each, by ID."""
     expired = find_deletable(listed, run=run, keep=keep, goal=goal, keep_every=keep_every)
-    expired += tuple(find_expired_abandoned(listed, run=run, keep=keep))
+    rolled_back = find_expired_abandoned(listed, run=run, keep=keep)
+    expired += tuple(rolled_back)
     if not expired:
         return {}
 
     # The latest checkpoints must survive a power failure before their predecessors are deleted.
-    for item in listed[:keep]:
+    for item in listed[:keep]:  # The listing starts with the latest checkpoint.
         if item.manifest is not None and not item.problem:
             sync_and_clean(item.path, item.manifest)
 
@@ -196,9 +201,10 @@ def _remove_saver_claims(entries: Iterable[StoragePath], runs: Collection[str]) 
 
 
 def _remove_uncommitted(path: StoragePath) -> None:
+    """Delete a save that the job no longer needs, even if its writer is still running."""
     remove_reports(path)
     remove_leftover_files(path, frozenset())
-    # A delayed writer may have committed the files meanwhile.
+    # If a delayed writer has added a manifest meanwhile, it refers to the files just deleted.
     (path / MANIFEST).unlink(missing_ok=True)
     remove_step_record(path)
     remove_directory(path)

@@ -69,6 +69,7 @@ class Totals:
         alerts: Number of times that each (alert, severity) was raised.
         save_times: Time from the request of each checkpoint to its commit.
         saved_at: Unix time of the latest checkpoint.
+        saved_bytes: Size of the latest checkpoint.
     """
 
     steps: int = 0

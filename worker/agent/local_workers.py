@@ -23,7 +23,8 @@ class LocalWorkers:
     """The running worker processes of one node, with their logs and orphans.
 
     The agent calls `add` after a fork. Once the process is reaped, it calls `remove`,
-    `kill_orphans`, and then `clean_up_worker`. The dictionaries are keyed by worker ID.
+    `kill_orphans`, and then `clean_up_worker`. The dictionaries are keyed by worker ID. A `guard`
+    argument is the PID of the subreaper that adopts the orphans.
     """
 
     def __init__(

@@ -68,7 +68,7 @@ class NodeReporter:
         self._process_states = dict(states)
 
     def report_state_directory(self) -> None:
-        """Print a message if the state directory has failed or recovered since the last call."""
+        """Record the state directory's health for heartbeats, and print a failure or recovery."""
         problem = self._workers.logs.problem
         is_usable = problem is None
         was_usable = self._state_directory_problem is None

@@ -158,6 +158,7 @@ class Ranks:
         For example, this node ran generation 3 and then became a spare. Its snapshots are obsolete
         once generation 4, which runs on other nodes, has written a checkpoint.
         """
+        # The agent also calls `on_event` in ring mode, whose snapshots must be kept.
         if self._context.mode == "restart" and checkpoint_generation > self._group.generation:
             for name in self._snapshots.paths():
                 self._snapshots.release(name)
@@ -185,7 +186,7 @@ class Ranks:
         self._group.send_to_attached(agent_channel.EventLogReplaced(event_log))
 
     def announce_saver(self, status: agent_channel.SaverStatus) -> None:
-        """Notify the ranks that a saver has started or ended. The agent outlives the saver."""
+        """Notify the ranks that a saver, which writes their snapshot, has started or ended."""
         self._group.send_to_attached(agent_channel.SaverChanged(status))
         if status == "running":
             self._messages.report_snapshots()
@@ -265,20 +266,20 @@ class Ranks:
             agent_channel.send(process.channel, start, descriptors)
 
     def stop(
-        self, worker: str, number: int, request: agent_channel.StopRequested, *, graceful: bool
+        self, worker: str, signum: int, request: agent_channel.StopRequested, *, graceful: bool
     ) -> None:
         """Send a stop signal to a rank and its process group, as torchrun does.
 
         Args:
             worker: The worker ID of the rank.
-            number: The signal number.
+            signum: The signal number.
             request: The message that asks the rank to save.
             graceful: Whether all ranks are healthy. If so, a script that uses ``State`` saves
                 before it gets the signal.
         """
         self._messages.receive_all(worker)
         process = self._group.processes[worker]
-        process.request_stop(self._running[worker], number, request, graceful=graceful)
+        process.request_stop(self._running[worker], signum, request, graceful=graceful)
 
     def send_deferred_signals(self) -> None:
         """Send the stop signals that were deferred to let the ranks save their state.

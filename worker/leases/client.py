@@ -43,7 +43,7 @@ class LeaseClient:
 
     The script's thread alternates between :meth:`take` and :meth:`finish`, and then calls
     :meth:`close`. The bus thread runs ``_on_event`` and ``_tick``, so ``_condition`` guards all
-    mutable fields.
+    mutable fields. Its lock is reentrant, and must be held for ``_publish``.
 
     :meth:`close` does not release unfinished shards. If the script raises an exception in shard 7,
     the service must receive the failure report while this worker still holds shard 7, to count the

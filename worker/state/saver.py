@@ -1,13 +1,22 @@
-"""Writes the latest snapshot as a checkpoint without the script, with one process on each node.
+"""Writes a snapshot as a checkpoint without the script, with one process on each node.
 
 For example, the ranks crash at step 95, and the job ends. The snapshot of step 90 exists only in
 the shared memory that the agents hold. Each agent starts a *saver* process, which calls
 :func:`save_with_group`. The savers form a Gloo group, and divide the *parts* of the snapshot among
-themselves. A part is the data of one rank.
+themselves. A part is the data of one rank. Its *header*, a `Part`, also identifies the snapshot.
 
 This needs no accelerator, and works with fewer nodes than took the snapshot, as long as they hold a
 copy of every part. The ranks may still be running, so the savers check before the commit that the
 ranks have neither overwritten the snapshot nor committed a later step.
+
+The savers normally write the latest snapshot, unless a checkpoint has the same or a later step. A
+snapshot from after the loop's end is an exception, because the code after the loop may use the
+variables of the last iteration. With snapshots of step 90 and of the loop's end at step 100:
+
+    Step 100 is committed   The run has failed   The savers write
+    no                      yes or no            step 90, so that a resume repeats step 100
+    yes                     yes                  step 90, for the same reason
+    yes                     no                   nothing
 """
 
 from __future__ import annotations
@@ -45,7 +54,7 @@ from .verification.verdict import Trace
 # With `--preload off`, a node may have to import torch first.
 _RENDEZVOUS_TIMEOUT = datetime.timedelta(seconds=60)
 # The ID distinguishes several attempts to save the same snapshot.
-_ATTEMPT_ID_BITS = 20
+_SAVER_ID_BITS = 20
 
 
 def save_with_group(request: GroupSave, agent: socket.socket) -> None:
@@ -113,6 +122,7 @@ def _save_snapshot(
         # A rollback has discarded the steps in these snapshots.
         return
     if not headers:
+        # The agent prints this after "failed to save the latest snapshot:".
         raise CheckpointError(
             "some of its parts are only on nodes that have left or are unresponsive"
         )
@@ -154,21 +164,17 @@ def _write_files(
     after_failure: bool,
 ) -> None:
     """Write this node's parts to storage, without committing them. This is collective."""
-    attempt = group.broadcast(secrets.randbits(_ATTEMPT_ID_BITS), int, source=0)
+    saver_id = group.broadcast(secrets.randbits(_SAVER_ID_BITS), int, source=0)
     evaluation = None
     if header.evaluation is not None:
         evaluation = {metric_of(context.keep_best): header.evaluation}
-    checkpoints.start(parts, saver=attempt, after_failure=after_failure, evaluation=evaluation)
+    checkpoints.start(parts, saver=saver_id, after_failure=after_failure, evaluation=evaluation)
     if not checkpoints.wait_until_written(seconds=None):
         raise CheckpointError(f"{context.checkpoint_dir} is unresponsive")
 
 
 def _by_preference(headers: list[Part]) -> list[Part]:
-    """Return the snapshots from the latest to the earliest, but those after a loop's end last.
-
-    For example, a snapshot of step 90 precedes the one after a loop of 100 steps. The code after
-    the loop may use the variables of step 100, which the next run has only if it repeats that step.
-    """
+    """Return the snapshots from the latest to the earliest, but those after a loop's end last."""
     return sorted(headers, key=lambda part: (not part.loop_ended, part.snapshot), reverse=True)
 
 
@@ -232,9 +238,9 @@ def _is_already_saved(
 
     # The ranks may have committed the final step, although a stale listing does not show it yet.
     # `_by_preference` would select an earlier step, which would then become the job's last commit.
-    is_result = latest.loop_ended and not after_failure
+    has_completed = latest.loop_ended and not after_failure
     is_announced = attached.latest_checkpoint == position
-    return group.is_true_on_any(is_result and is_announced)
+    return group.is_true_on_any(has_completed and is_announced)
 
 
 def _read_first_intact(

@@ -170,7 +170,11 @@ class StateSearch:
     def _find_snapshot(
         self, read: _Read, *, fixed_interval: bool, is_rollback: bool
     ) -> FoundState | None:
-        """Read the first intact snapshot that takes precedence over the checkpoints."""
+        """Read the first intact snapshot that takes precedence over the checkpoints.
+
+        Snapshots of earlier trainings are ignored. A snapshot of a later training shows that the
+        current one has finished, so the result is then the current training's final checkpoint.
+        """
         complete = complete_snapshots(self._memory.inherited.copies)
         if not complete:
             return None

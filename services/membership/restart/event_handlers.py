@@ -46,7 +46,7 @@ def apply(log_state: LogState, event: Event, seq: int) -> LogState:
 
     The event first updates the attempt itself, so that the handlers for health checks, requested
     restarts and world sizes see its result. An ended attempt is evaluated last, because that
-    depends on all of them. Return the same object if the event has no effect.
+    depends on all of them. Return the same object if no handler applies to the event.
     """
     if not log_state.open or log_state.mode == "ring":
         return log_state
@@ -168,8 +168,9 @@ def _record_start(log_state: LogState, attempts: Attempts, world: WorldChanged) 
         attempts = _inherited_attempt(attempts, world, log_state.clock)
     else:
         attempts = _new_attempt(attempts, world, log_state.clock)
-    unused = tuple(attempts.ready_seqs[node] for node in attempts.ready)
-    return replace(attempts, spare_announcements=unused)
+    # A service that skips old events must still read the `NodeReady` of each remaining spare.
+    spare_seqs = tuple(attempts.ready_seqs[node] for node in attempts.ready)
+    return replace(attempts, spare_announcements=spare_seqs)
 
 
 def _new_attempt(attempts: Attempts, world: WorldChanged, at: float) -> Attempts:

@@ -1,5 +1,8 @@
 """Explains why a job in restart mode keeps spare nodes, or differs from its requested size.
 
+Ranks can reject a size *temporarily*, for example while they read a data stream. A resize is
+*deferred* if only such a rejection prevents it. The agents forward that flag to the ranks.
+
 All functions are pure. `world_sizes` describes the limits on a job's size.
 """
 
@@ -30,12 +33,14 @@ def announce_limit(
 ) -> SizeLimited | None:
     """Return the event that explains why a running job keeps its size, unless it was published.
 
+    An event with `reason=None` withdraws the previous explanation.
+
     Args:
         log_state: The state of the job.
         attempt: The running attempt.
         rank_counts: The number of ranks of each node that is running or waiting.
         limits: The limits that are in effect.
-        may_grow: Whether the job may restart for further nodes now. See `growth_deferral`.
+        may_grow: Whether the job may restart for further nodes now, apart from `limits`.
     """
     size = len(attempt.members)
     if log_state.scale_request.workers is not None:

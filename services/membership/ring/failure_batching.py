@@ -4,13 +4,16 @@ Each membership change rebuilds the ring. If four workers are killed together, t
 reported one by one, and removing each immediately would rebuild the ring four times. The delay
 depends on the evidence in the failure detector's `Verdict`:
 
-* One worker has certainly died, for example because its process has exited. It is removed
-  immediately, unless the TCP probe of another disconnected member is in progress (`PROBE_WAIT`).
-* Several workers have certainly died. The removal waits for further deaths (`BURST_WAIT`).
 * A death is only inferred, for example from missed heartbeats and a broken link. The removal waits
-  until the set of failed workers has been stable for `SETTLE_SECONDS`. It also waits up to
+  until the set of failed workers is unchanged for `SETTLE_SECONDS`. It also waits up to
   `UNSTABLE_WAIT` for *unstable* members, against which there is some evidence, but not enough for
   an eviction. This is the cut detection of Rapid (Suresh et al., 2018).
+* No worker has died, but some have left gracefully, and further members are leaving. The removal
+  waits for `SETTLE_SECONDS` after the latest departure.
+* Otherwise, every death is certain, for example because the process has exited. The removal is
+  immediate, with two exceptions. It waits for *urgent* TCP probes, which check members that have
+  just disconnected (`PROBE_WAIT`). It also waits after a *burst*, which is several deaths that the
+  loss of one node does not explain (`BURST_WAIT`).
 * A link has broken, but no worker has died. The rebuild waits for `REBUILD_DELAY`, in case a death
   turns out to be the cause.
 
@@ -27,7 +30,7 @@ from reknit.services.membership.state import LogState
 
 from .failure_detector import Verdict
 
-# Seconds for which the set of failed workers must be stable.
+# Seconds for which the set of failed workers must remain unchanged.
 SETTLE_SECONDS = 0.1
 # Maximum seconds by which any membership change is delayed.
 MAX_DELAY = 3.0
@@ -75,19 +78,23 @@ def is_removal_due(
     if waited >= MAX_DELAY:
         return True
 
-    is_stable = now - removal.changed_at >= SETTLE_SECONDS
-    if not verdict.certain:
+    has_settled = now - removal.changed_at >= SETTLE_SECONDS
+    has_inferred_death = not verdict.certain
+    if has_inferred_death:
         awaits_unstable = waited < UNSTABLE_WAIT and bool(verdict.unstable)
-        return is_stable and not awaits_unstable
+        return has_settled and not awaits_unstable
+
     remaining = log_state.members_except(removal.workers)
     if not verdict.dead and any(map(log_state.is_leaving, remaining)):
         # Workers that leave at the same step boundary share one membership change.
-        return is_stable
+        return has_settled
+
     if waited < PROBE_WAIT and _has_pending_probes(log_state, local, verdict, now):
         return False
     has_burst_ended = now - removal.changed_at >= _burst_wait(verdict)
-    has_waited_enough = has_burst_ended or waited >= MAX_BURST_WAIT
-    return has_waited_enough or not _is_burst(log_state, local, verdict, now)
+    may_wait = not has_burst_ended and waited < MAX_BURST_WAIT
+    awaits_more_deaths = may_wait and _is_burst(log_state, local, verdict, now)
+    return not awaits_more_deaths
 
 
 def _burst_wait(verdict: Verdict) -> float:
@@ -97,7 +104,10 @@ def _burst_wait(verdict: Verdict) -> float:
 
 
 def removal_deadlines(local: LocalObservations, verdict: Verdict) -> list[float]:
-    """Return the times at which `is_removal_due` should be checked between the regular ticks."""
+    """Return the times at which `is_removal_due` should be checked between the regular ticks.
+
+    Each short wait in that function needs an entry here. `MAX_DELAY` is left to the ticks.
+    """
     removal = local.ring.removal
     if removal is None:
         return []
@@ -119,7 +129,7 @@ def removable_workers(log_state: LogState, verdict: Verdict) -> frozenset[str]:
     which still lists A. The neighbors of A would wait for it to connect, so A must be removed.
     """
     if not log_state.has_completed():
-        return verdict.gone
+        return verdict.gone  # The dead workers, and those that have exited gracefully.
     finished = {
         member.worker for member in log_state.members if _has_finished_earlier(log_state, member)
     }

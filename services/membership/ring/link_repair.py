@@ -19,7 +19,11 @@ from .world_events import MemberChange
 
 
 def rebuild_ring(log_state: LogState, admitted: Sequence[Worker]) -> MemberChange:
-    """Return the change that repairs a ring in which a link broke, although no worker died."""
+    """Return the change that repairs a ring in which a link broke, although no worker died.
+
+    `log_state.breaks` must not be empty. The ring may be reordered in addition to an eviction, but
+    the description then names only the eviction.
+    """
     link_history = log_state.links.history.after(log_state.members, log_state.breaks)
     partitioned = _partitioned_members(log_state, link_history)
     members = next_members(log_state, frozenset(partitioned), joiners=admitted)
@@ -62,17 +66,20 @@ def _reroute_ring(
 ) -> tuple[tuple[Member, ...], str | None]:
     """Reorder the ring to avoid failed connections, and describe the change, if any.
 
-    The first choice avoids all links that failed to connect, the second tries untested links, and
-    the third avoids links that broke repeatedly.
+    If links between the members have failed to connect, the new order avoids them, or else tries
+    untested links. If all links have connected, or neither order exists, the new order avoids the
+    links that have broken repeatedly after connecting.
     """
+    # One break makes the other workers close their links too, so only the first report is counted.
     break_counts = break_counts_with(log_state, log_state.breaks[0])
-    failed_links = link_history.among([member.worker for member in members]).failed_links
-    if failed_links:
+    # The history may also contain links of workers that are no longer members.
+    failed_between_members = link_history.among([member.worker for member in members]).failed_links
+    if failed_between_members:
         order = order_without(members, link_history.failed_links, break_counts)
         if order == members:
             return members, None
         if order is not None:
-            return order, descriptions.describe_failed_links(failed_links)
+            return order, descriptions.describe_failed_links(failed_between_members)
         if order := exploratory_order(members, link_history):
             return order, "no ring order avoids the failed links, so trying untested links"
     return route_around(members, break_counts)

@@ -41,6 +41,7 @@ def _replicas_differ(view: View, _now: float) -> Iterable[Finding]:
         return
     reason = describe_report(report)
     if report.outcome in {"detected", "transient"}:
+        # A rollback handles these outcomes, so they matter only if the job has stopped comparing.
         if world.numerical_checks.compare_replicas:
             return
         reason += "; several rollbacks made no progress, so the replicas are no longer compared"

@@ -14,6 +14,7 @@ from .numerics import NumericalFault
 from .world import WorldChanged
 
 JOIN_TIMEOUT = 600.0  # The default of torchrun, in seconds.
+_DEFAULT_STUCK_AFTER = 120.0
 
 
 class Continuation(Record, frozen=True):
@@ -77,12 +78,12 @@ class JobSubmitted(Event, frozen=True, tag="job.submitted"):
     mode: Mode = "ring"
     # Maximum number of worker restarts after failures, across the whole job.
     max_restarts: int = 100
-    # Fail the run if a failure persists. Restart mode then counts only failures without progress in
-    # between.
+    # Fail the run if a failure persists. In restart mode, the count of failures is then reset
+    # whenever training makes progress.
     stop_on_repeat: bool = True
     # Seconds that workers wait for one of them before it is evicted. 0 means no limit in restart
     # mode, and 120 seconds in ring mode.
-    stuck_after: float = 120.0
+    stuck_after: float = _DEFAULT_STUCK_AFTER
     # Restart mode: seconds for which a node may send no heartbeats, or a rank may be suspended,
     # without a restart.
     unresponsive_timeout: float = 60.0
@@ -104,7 +105,7 @@ class JobSubmitted(Event, frozen=True, tag="job.submitted"):
     require_hang_detection: bool = False
     # Seconds to wait for more workers once the minimum number has joined.
     last_call: float = 3.0
-    # Restart mode: the seconds of training before growth, per second that resizes have cost.
+    # Restart mode: grow only after training for this multiple of the duration of recent resizes.
     grow_after: float = 4.0
     # Whether to resume from the latest checkpoint in the lineage of `resume_run`.
     resume: bool = False
@@ -167,7 +168,7 @@ class JobSubmitted(Event, frozen=True, tag="job.submitted"):
     @property
     def ring_stuck_after(self) -> float:
         """The timeout for an unresponsive worker in ring mode, which is 120 seconds by default."""
-        return self.stuck_after or 120.0
+        return self.stuck_after or _DEFAULT_STUCK_AFTER
 
 
 class ImportsRecorded(Event, frozen=True, tag="job.imports"):

@@ -1,8 +1,11 @@
 """Keeps two runs of a job from writing to its checkpoint directory at the same time.
 
 A term is the period in which one run, controlled by one event log, may commit and delete the job's
-checkpoints. Each launcher of that run renews a lease file in the checkpoint directory, which shows
-a competing command that the term is still in use.
+checkpoints. The launchers keep three kinds of files in the checkpoint directory:
+
+* The run's *mark* shows a node that it shares the directory with the submitting node.
+* The term's *record* names the run that holds the term. A launcher *claims* a term by creating it.
+* Each launcher renews a *lease*, which shows a competing command that the term is still in use.
 
 For example, run A holds term 3 when the same job is submitted again as run B. B watches the leases
 in `wait_for_next_term`. If A keeps training and renews them, B is refused. If A is suspended, its
@@ -44,10 +47,10 @@ from reknit.job.run.terms import (
 
 from .run_spec import LaunchSpec
 
-_POLL_INTERVAL = 0.5
-_NOTICE_DELAY = 1.5
-_RELEASE_TIMEOUT = 2.0
-_RECORD_TIMEOUT = 15.0
+_POLL_INTERVAL = 0.5  # Seconds between readings of the previous run's leases.
+_NOTICE_DELAY = 1.5  # Shorter waits for the previous run print no message.
+_RELEASE_TIMEOUT = 2.0  # This can be short, because a lease that is not removed expires.
+_RECORD_TIMEOUT = 15.0  # Seconds for which `record_completion` retries.
 # An outage of the storage delays the recovery from a lost log by this much.
 _RECOVERY_READ_TIMEOUT = 2.0
 
@@ -308,6 +311,7 @@ class _LeaseWriter:
             records.release(spec.term, self._holder)
             return "superseded"
 
+        # `_read_leases` requires that the lease is written before the term is claimed.
         self._renewals += 1
         records.renew(
             spec.term, self._holder, self._new_lease(renewals=self._renewals, state=state)

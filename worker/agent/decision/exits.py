@@ -256,7 +256,7 @@ def _describe_exit(record: WorkerRecord, trigger: Exited) -> str:
         cause = describe_exit_code(
             trigger.code,
             out_of_memory=trigger.out_of_memory,
-            machine_short=trigger.machine_out_of_memory,
+            machine_out_of_memory=trigger.machine_out_of_memory,
         )
     return f"{record.worker} {cause} (alive for {trigger.now - record.forked_at:.1f} s)"
 

@@ -1,4 +1,9 @@
-"""Registers a running agent with a new event log, using the events of an ordinary start."""
+"""Registers a running agent with a new event log, using the events of an ordinary start.
+
+`on_sent` runs when the agent sends `node.joined`, and sets a provisional `joined_seq`, so that the
+reducer accepts the events that follow. `on_registered` runs when the new log delivers that event,
+and sets its actual sequence number.
+"""
 
 from __future__ import annotations
 

@@ -23,12 +23,26 @@ from .weights_check import WeightsCheck
 class Recovery:
     """Rebuilds the ring for each generation, and brings its members to the same step.
 
-    A recovery starts with `JOINING` (only after a catch-up) and `CONNECTING`. `Handshaking` then
-    passes the agreed plan to `adopt`. Members without the state pass through `STARTING_SYNC`, and
-    all pass through `RESENDING`, after which `Stepping` takes over.
+    The handler of each stage returns the ring thread's next operation. The stages are, in order:
 
-    The handler of a stage returns the ring thread's operation, and an `on_` method handles the
-    reply.
+        Stage           Handler           Ends in                Applies to
+        JOINING         finish_catch_up   on_catch_up_finished   A worker that was catching up.
+        CONNECTING      connect           on_connected           All members.
+        HANDSHAKE       (`Handshaking`)   adopt                  All members.
+        STARTING_SYNC   fetch_state       fetch_state            Members that are not up to date.
+        RESENDING       resend_result     _finish                All members.
+
+    Args:
+        output: Collects the protocol's effects.
+        membership: Provides the members of the ring.
+        log: Holds this worker's step, slots and all-reduce results.
+        stages: Holds the current stage.
+        joining: Tracks whether this worker has the run's state.
+        divergence: Reports mismatches, and discards a corrupted state.
+        stepping: Commits results, and takes over after the recovery.
+        weights: Holds the digest of this worker's weights, on which the handshake may vote.
+        audit: Schedules the redundant computation that detects faulty workers.
+        reporter: Reports the progress of the recovery.
     """
 
     def __init__(
@@ -58,7 +72,7 @@ class Recovery:
         self._weights = weights
         self._audit = audit
         self._reporter = reporter
-        # The latest final plan.
+        # The latest plan on which a handshake has agreed.
         self._plan = RecoveryPlan(step=0)
         # In the current ring, one member had to restore the state for all.
         self._cold_start = False
@@ -103,42 +117,46 @@ class Recovery:
         self._reporter.on_connected()
         self._stages.enter(RingStage.HANDSHAKE)
 
-    # ----------------------------------------------------------------------------------- Final plan
+    # ---------------------------------------------------------------------------- Adopting the plan
 
     def record_cold_start(self) -> None:
         """Record that one member of the current ring has to provide the state for all."""
         self._cold_start = True
 
     def adopt(self, plan: RecoveryPlan) -> None:
-        """Apply a final plan: keep this worker's state if it is up to date, or start a sync."""
+        """Apply the agreed plan: keep this worker's state if it is up to date, or start a sync."""
         self._plan = plan
-        weights = self._weights
-        this_worker = self._log.worker
-        weights.withdraw_request()
+        self._weights.withdraw_request()  # The handshake needs no further digest.
         self._output.emit(op.ResendLedger())
-        if this_worker in plan.up_to_date:
-            self._joining.confirm_state()
-            # The all-reduce must not reuse the digest that the handshake has compared.
-            weights.invalidate()
-            # A member that lacks the latest result keeps its gradients of that step until the
-            # result arrives. If the sender fails too, the ring needs them to repeat the all-reduce.
-            if this_worker not in plan.result_receivers:
-                self._log.assign(plan.step, plan.owners)
+        if self._log.worker in plan.up_to_date:
+            self._keep_state(plan)
+            next_stage = RingStage.RESENDING
         else:
-            for mismatch in plan.diverged:
-                if mismatch.worker == this_worker:
-                    weights.record_lost_vote(mismatch)
-            self._joining.start_syncing(plan.step, plan.owners, plan.chain)
+            self._start_sync(plan)
+            next_stage = RingStage.STARTING_SYNC
 
-        # All members have started together, so none of them counts as a joining worker.
+        # `_start_sync` marks this worker as unproven, so that audits treat it as a joining worker.
+        # That is undone after a cold start, in which all members start together.
         if self._cold_start:
             self._audit.mark_proven()
         self._report_diverged_members(plan)
+        self._stages.enter(next_stage)
 
-        if this_worker in dict(plan.syncing):
-            self._stages.enter(RingStage.STARTING_SYNC)
-        else:
-            self._stages.enter(RingStage.RESENDING)
+    def _keep_state(self, plan: RecoveryPlan) -> None:
+        self._joining.confirm_state()
+        # The all-reduce must not reuse the digest that the handshake has compared.
+        self._weights.invalidate()
+        # A member that lacks the latest result keeps its gradients of that step until the result
+        # arrives. If the sender fails too, the ring needs them to repeat the all-reduce.
+        if self._log.worker not in plan.result_receivers:
+            self._log.assign(plan.step, plan.owners)
+
+    def _start_sync(self, plan: RecoveryPlan) -> None:
+        """Discard a state that is missing steps, or that differs from the majority's."""
+        for mismatch in plan.diverged:
+            if mismatch.worker == self._log.worker:
+                self._weights.record_lost_vote(mismatch)
+        self._joining.start_syncing(plan.step, plan.owners, plan.chain)
 
     def _report_diverged_members(self, plan: RecoveryPlan) -> None:
         """Publish the plan's mismatches if this worker is the first up-to-date member."""
@@ -153,7 +171,7 @@ class Recovery:
             self._divergence.report_mismatch(mismatch, step, member.incarnation, member.node)
 
     def fetch_state(self) -> op.FetchState:
-        """Fetch the state from the members that are up to date."""
+        """Start to fetch the state in the background, and continue without waiting for it."""
         membership = self._membership
         self._stages.enter(RingStage.RESENDING)
         sources = tuple(
@@ -211,8 +229,9 @@ class Recovery:
     def _finish(self) -> None:
         self._reporter.on_recovered(self._plan)
         self._membership.ring_recovered()
-        # In a worker's first ring, the audit schedule starts at the plan's step, unless a graceful
-        # change has added the worker to a ring that is already training.
+        # Audits are most frequent after a worker starts to compute. After a graceful join, and in
+        # all later rings (even if the first one failed to connect), `AuditSchedule.advance` derives
+        # the start from the committed steps.
         if self.connections == 1 and not self._membership.ring_world.planned:
             self._audit.start_schedule_at(self._plan.step)
         self._stepping.start(self._plan)

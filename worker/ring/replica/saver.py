@@ -46,8 +46,9 @@ def save(request: RingSave, announce: _Announce) -> None:
     A waiting node takes over if the writer fails or is killed. The agent limits the duration.
     """
     context = request.context
-    pair = FilePair(request.memory)
-    snapshots = _unsaved_snapshots(request, pair, latest=None)
+    memory = FilePair(request.memory)
+    # This first check avoids the storage. `_save_if_newer` repeats it with the latest checkpoint.
+    snapshots = _unsaved_snapshots(request, memory, latest=None)
     if not snapshots:
         return
 
@@ -55,7 +56,7 @@ def save(request: RingSave, announce: _Announce) -> None:
     claim = _acquire_claim(request, root, snapshots[0].generation)
     if claim is not None:
         with saver_claim.hold(claim, context.node):
-            _save_if_newer(request, root, pair, announce)
+            _save_if_newer(request, root, memory, announce)
 
 
 def _acquire_claim(
@@ -77,13 +78,15 @@ def _acquire_claim(
             return claim
 
         previous = _latest_checkpoint(request, root)
-        # A scheduler may kill all nodes as soon as one of them exits, so an exit of this node could
-        # interrupt the writer.
-        if not saver_claim.wait_for_release(claim):
-            # If the waiting savers reused the name, they could delete each other's new claims.
+        # Wait instead of exiting, because a scheduler may kill the writer once any node exits.
+        has_expired = not saver_claim.wait_for_release(claim)
+        if has_expired:
+            # The writer is unresponsive. Compete for a new name, because deleting the expired
+            # file could delete a claim that another waiting node has just created.
             takeovers += 1
         elif _latest_checkpoint(request, root) != previous:
             return None
+        # Otherwise, the writer has released its claim without saving, so the name is free again.
 
 
 def _latest_checkpoint(request: RingSave, root: StoragePath) -> Manifest | None:
@@ -93,48 +96,66 @@ def _latest_checkpoint(request: RingSave, root: StoragePath) -> Manifest | None:
     )
 
 
-def _unsaved_snapshots(request: RingSave, pair: FilePair, latest: Manifest | None) -> list[Part]:
+def _unsaved_snapshots(request: RingSave, memory: FilePair, latest: Manifest | None) -> list[Part]:
     """Return the snapshots that a restore would try, except that of the step in ``latest``."""
     run = request.context.run
     saved = position_in(run, latest)
     order = restore_order(
-        pair.headers().values(), saved, restored=position_in(run, request.restored)
+        memory.headers().values(), saved, restored=position_in(run, request.restored)
     )
     return [part for part in order if saved is None or part.step != saved.step]
 
 
-def _read_first_intact(pair: FilePair, snapshots: list[Part]) -> tuple[Snapshot, bytes]:
+def _read_first_intact(memory: FilePair, snapshots: list[Part]) -> tuple[Snapshot, bytes]:
     for part in snapshots:
         try:
             # A worker may still be taking snapshots.
-            return snapshot_contents.read(pair, part, copy=True)
+            return snapshot_contents.read(memory, part, copy=True)
         except CheckpointError as error:
             print_notice(f"warning: {error}")
     raise CheckpointError("all snapshots are damaged")
 
 
 def _save_if_newer(
-    request: RingSave, root: StoragePath, pair: FilePair, announce: _Announce
+    request: RingSave, root: StoragePath, memory: FilePair, announce: _Announce
 ) -> None:
+    """Commit the first intact snapshot that is still unsaved. The caller holds the claim."""
     context = request.context
-    snapshots = _unsaved_snapshots(request, pair, _latest_checkpoint(request, root))
+    snapshots = _unsaved_snapshots(request, memory, _latest_checkpoint(request, root))
     if not snapshots:
         return
 
-    snapshot, records = _read_first_intact(pair, snapshots)
+    snapshot, ledger_records = _read_first_intact(memory, snapshots)
+    # The sample ledger only provides the manifest's verified steps, so its events are discarded.
     ledger = LedgerQueue(context.run, request.terms.slots, EventSink())
-    ledger.merge(records)
+    ledger.merge(ledger_records)
     committer = Committer(
         context.node, context, announce=announce, event_log=lambda: request.event_log
     )
 
     chunk_bytes = committer.writer.chunk_bytes(snapshot.layout.total)
+    pending = _pending_checkpoint(request, snapshot, ledger, chunk_bytes)
+    committer.start(pending)
+    committer.wait_for(lambda: pending.has_ended, timeout=None)
+    if pending.last_error is not None:
+        raise CheckpointError(pending.last_error)
+    if pending.is_committed:
+        print_notice(
+            f"saved the snapshot of step {pending.step}: {root / context.job / pending.directory}"
+        )
+
+
+def _pending_checkpoint(
+    request: RingSave, snapshot: Snapshot, ledger: LedgerQueue, chunk_bytes: int
+) -> PendingCheckpoint:
+    """Describe the files and the manifest of a checkpoint that this node writes alone."""
+    context = request.context
     chunks = chunk_count(snapshot.layout.total, chunk_bytes)
     files = flat_files(snapshot, file_numbers(chunks), chunk_bytes)
     # Without the model, all tensors count as buffers, which are checked for NaN but not for Inf.
     is_finite = partial(weights_are_finite, snapshot.layout, snapshot.memory, parameters=())
     saver_id = secrets.randbits(_SAVER_ID_BITS)
-    pending = PendingCheckpoint(
+    return PendingCheckpoint(
         CheckpointSpec(
             checkpoint=checkpoint_id(
                 context.run, snapshot.generation, snapshot.step, saver=saver_id
@@ -153,12 +174,3 @@ def _save_if_newer(
             ),
         ),
     )
-
-    committer.start(pending)
-    committer.wait_for(lambda: pending.has_ended, None)
-    if pending.last_error is not None:
-        raise CheckpointError(pending.last_error)
-    if pending.is_committed:
-        print_notice(
-            f"saved the snapshot of step {pending.step}: {root / context.job / pending.directory}"
-        )

@@ -15,7 +15,9 @@ from .replica_check import ReplicaCheck
 class TrainingChecks:
     """The numerical checks of one training, which ``NumericalGuard`` replaces for the next one.
 
-    The first check records a missing baseline, so any saved state must have been restored by then.
+    A *training* is an outermost ``state.loop()`` or one call of a Trainer. Restore any saved state
+    before the first check, because each check calls :meth:`ensure_baseline`.
+
     The methods of this class do not communicate, but ``replicas.compare()`` is collective. It still
     works after :meth:`release_items`, because it uses only the digests that were read before.
 

@@ -29,27 +29,27 @@ def _signal_of(code: int) -> str:
 
 
 def describe_exit_code(
-    code: int, *, out_of_memory: bool = False, machine_short: bool | None = None
+    code: int, *, out_of_memory: bool = False, machine_out_of_memory: bool | None = None
 ) -> str:
     """Describe how a process exited, for use in an error message.
 
     Args:
         code: The exit code, or the negated number of the signal that killed the process.
         out_of_memory: Whether the OOM killer ran in this process's cgroup.
-        machine_short: Whether the OOM killer ran anywhere on the machine, possibly for another
-            process. None if unknown.
+        machine_out_of_memory: Whether the OOM killer ran anywhere on the machine, possibly for
+            another process. None if unknown.
     """
     if code >= 0:
         return f"exited with code {code}"
     description = f"killed by signal {-code} ({signal_name(code)})"
     if out_of_memory:
         return f"{description}: out of memory, terminated by the kernel's OOM killer"
-    if code == -signal.SIGKILL and machine_short:
+    if code == -signal.SIGKILL and machine_out_of_memory:
         return (
             f"{description}, probably out of memory: the kernel's OOM killer ran on this machine "
             "at the time"
         )
-    if code == -signal.SIGKILL and machine_short is False:
+    if code == -signal.SIGKILL and machine_out_of_memory is False:
         return f"{description} from another process, not from the kernel's OOM killer"
     return description
 

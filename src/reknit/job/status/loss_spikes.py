@@ -24,7 +24,7 @@ def describe_spike(spike: LossSpike) -> str:
 
 def advise_rollback(spike: LossSpike, job: str, command: str) -> str:
     """Return how to undo a spike, given the command that rolls back to its `good_step`."""
-    if spike.has_checkpoint is None:
+    if spike.has_checkpoint is None:  # The storage did not respond.
         return (
             f"to roll back, find the latest checkpoint up to step {spike.good_step} with "
             f"`reknit checkpoints ls --job {job}`, and pass its step to --rollback-to"

@@ -30,6 +30,7 @@ from . import frames, shared_memory, tcp
 from .frames import Header, Kind
 from .mutual_tls import TlsSocket
 
+_BYE_TIMEOUT = 5.0  # Seconds for which `Link.bye` waits until the queued frames are sent.
 SOCKET_BUFFER = 4 << 20
 KEEPALIVE = {"TCP_KEEPIDLE": 1, "TCP_KEEPINTVL": 1, "TCP_KEEPCNT": 3}
 """The idle seconds before the first TCP keepalive probe, the seconds between probes, and the number
@@ -184,7 +185,7 @@ class Link:
         """Return a shared-memory buffer that the caller fills and sends with `send_reserved`.
 
         Returns None if shared memory is unavailable or full, or if frames are queued. The caller
-        then uses `send`.
+        then uses `send`. Do not send another shared-memory payload while a buffer is reserved.
         """
         if self._outgoing is None or not shared_memory.fits(size) or self.done != self.issued:
             return None
@@ -399,7 +400,7 @@ class Link:
         """
         with contextlib.suppress(LinkBroken):
             self.send(Kind.BYE, step, 0, 0)
-            self.drain(5.0)
+            self.drain(_BYE_TIMEOUT)
 
     def fileno(self) -> int:
         """Return the socket's descriptor, or -1 after `close`.

@@ -85,7 +85,9 @@ def test_foreign_variables_are_those_of_other_launchers() -> None:
     ],
 )
 def test_exit_status_is_described(code: int, oom: bool, short: bool, words: str) -> None:
-    assert describe_exit_code(code, out_of_memory=oom, machine_short=short).startswith(words)
+    assert describe_exit_code(code, out_of_memory=oom, machine_out_of_memory=short).startswith(
+        words
+    )
 
 
 def test_signal_names() -> None:
