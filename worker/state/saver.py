@@ -64,9 +64,11 @@ def save_with_group(request: GroupSave, agent: socket.socket) -> None:
     process group. It raises ``CheckpointError`` if a needed checkpoint cannot be written.
     """
     _init_process_group(request)
+    group = Group()
     _save_snapshot(
-        request.context, agent, request.attached, after_failure=request.group.after_failure
+        group, request.context, agent, request.attached, after_failure=request.group.after_failure
     )
+    group.exit_barrier()  # An earlier exit could break the last collective of another saver.
 
 
 def _init_process_group(request: GroupSave) -> None:
@@ -92,6 +94,7 @@ def _init_process_group(request: GroupSave) -> None:
 
 
 def _save_snapshot(
+    group: Group,
     context: AgentContext,
     agent: socket.socket,
     attached: agent_channel.Attached,
@@ -105,7 +108,6 @@ def _save_snapshot(
     Raises:
         CheckpointError: If no snapshot is complete and intact, or the checkpoint cannot be written.
     """
-    group = Group()
     attached = _with_latest_rollback(attached, group)
     memory = InheritedSnapshots(group, agent, attached, context)
     checkpoints = Checkpoints(
@@ -145,7 +147,6 @@ def _save_snapshot(
         # The digests only serve to verify a resume, so the checkpoint is valid without them.
         record_written = checkpoints.create_record().copy_from(traces)
         wait([record_written], timeout=LISTING_TIMEOUT)
-    group.exit_barrier()
 
 
 def _with_latest_rollback(attached: agent_channel.Attached, group: Group) -> agent_channel.Attached:
