@@ -77,7 +77,8 @@ def _parse_line(entry: str, number: int) -> tuple[str, int]:
 
 
 def _parse_slots(count: str, entry: str, number: int) -> int:
-    if not re.fullmatch("[0-9]+", count) or not 0 < int(count) <= MAX_SLOTS:
+    # The length is limited, because `int` raises `ValueError` for thousands of digits.
+    if not re.fullmatch("[0-9]{1,100}", count) or not 0 < int(count) <= MAX_SLOTS:
         raise _line_error(
             number, entry, f"invalid worker count {count!r} (expected 1 to {MAX_SLOTS})"
         )

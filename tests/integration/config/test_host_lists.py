@@ -60,6 +60,7 @@ def test_host_list_is_parsed() -> None:
         ("n1:x", 1, "invalid worker count 'x'"),
         ("n1:0", 1, "invalid worker count '0'"),
         ("n1:99999", 1, "invalid worker count"),
+        pytest.param("n1:" + "9" * 5000, 1, "invalid worker count", id="5000-digits"),
         ("n1:-2", 1, "invalid worker count"),
         ("n1 4", 1, "invalid host name 'n1 4'"),
         ("n1\n\n;n2", 3, "invalid host name"),
