@@ -41,7 +41,8 @@ from .state_updates import update_local
 
 # Seconds from an event to the decision, so that events caused by the same fault are batched.
 BATCH_DELAY = 0.001
-# Maximum seconds between two decisions while `is_quiet` holds.
+# Maximum seconds between two decisions while `is_quiet` holds. Fewer ticks save CPU time, and delay
+# only long timeouts, because a relevant event requests its own tick.
 QUIET_TICK = 1.2
 # The maximum number of heartbeats that are applied together.
 HEARTBEAT_BATCH = 256
@@ -130,9 +131,9 @@ def _on_event(
     """
     log_state = apply_event(state.log_state, event, input_.seq, input_.broker_time)
     log_state = restart_events.apply(log_state, event, input_.seq)
-    # The broker's clock may have been set back.
-    broker_time = max(input_.broker_time, log_state.clock)
-    log_state = growth.apply(state.log_state, log_state, event, broker_time)
+    # `growth` measures durations between events, but the broker's clock may have been set back.
+    nondecreasing_time = max(input_.broker_time, log_state.clock)
+    log_state = growth.apply(state.log_state, log_state, event, nondecreasing_time)
     requests = runs.apply(state.runs, log_state, event, input_.seq, input_.broker_time)
     if requests is not state.runs:
         state = dataclasses.replace(state, runs=requests)

@@ -27,6 +27,7 @@ from reknit.services.membership.topology import Topology, natural_sort_key
 
 Pair = tuple[str, str]  # Two worker IDs, sorted.
 
+# The number of orders grows factorially, so these limits keep a search from blocking the service.
 _MAX_SEARCH_STEPS = 4096  # Maximum number of steps in the search for a ring order.
 _MAX_STARTS = 8  # Number of starting members for the greedy search.
 REROUTE_AFTER = 2  # Number of breaks of a link between live workers after which the ring avoids it.
@@ -59,7 +60,7 @@ def next_order(
     gone: Collection[str],
     joiners: Sequence[Worker],
     max_active: int,
-    current: Collection[str],
+    state_holders: Collection[str],
     *,
     topology: Topology = FLAT,
 ) -> tuple[Member, ...]:
@@ -67,7 +68,7 @@ def next_order(
 
     For example, if B dies in the ring [A, B, C] with the spare S, the result is [A, S, C]. Spares
     fill the vacancies up to `max_active` first, then `joiners` do, and the remaining joiners become
-    spares. `current` holds the workers that have the training state.
+    spares. `state_holders` are the workers that have the training state.
     """
     staying = [member for member in members if member.worker not in gone]
     spares = _with_role(staying, "spare")
@@ -79,7 +80,7 @@ def next_order(
         if member.worker not in gone:
             actives.append(member)
         elif spares and vacancies:
-            spare = _choose_replacement(member, spares, current, topology)
+            spare = _choose_replacement(member, spares, state_holders, topology)
             spares.remove(spare)
             actives.append(_promote(spare))
             vacancies -= 1
@@ -95,10 +96,10 @@ def next_order(
 
 
 def _choose_replacement(
-    lost: Member, spares: Sequence[Member], current: Collection[str], topology: Topology
+    lost: Member, spares: Sequence[Member], state_holders: Collection[str], topology: Topology
 ) -> Member:
     """Return the nearest spare, preferring those that have the training state."""
-    synced = [spare for spare in spares if spare.worker in current]
+    synced = [spare for spare in spares if spare.worker in state_holders]
     if synced:
         spares = synced
     return max(spares, key=lambda spare: topology.shared_levels(spare.node, lost.node))
@@ -169,8 +170,8 @@ def order_without(
     """Return a ring order that avoids the links that failed to connect, or ``None``.
 
     The preferred order also avoids the repeatedly broken links in `break_counts`. The next best
-    avoids the failed links in both directions. The search is exhaustive for about ten members
-    and bounded for more.
+    avoids the failed links in both directions. Each search stops after `_MAX_SEARCH_STEPS`, so
+    ``None`` does not prove that a large ring has no such order.
     """
     unreliable = set(failed_links)
     if break_counts is not None:

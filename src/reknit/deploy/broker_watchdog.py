@@ -48,6 +48,7 @@ class BrokerWatchdog:
         self._retry_pause = _MIN_RETRY_PAUSE
         # The failure to copy events that was already reported, which is not printed again.
         self._copy_error: str | None = None
+        # The check can block, so it runs neither on the event loop nor on `state_files.writer`.
         self._storage_checker = BackgroundWriter("broker-storage")
         self._storage_checked_at = time.monotonic()
 
@@ -99,6 +100,7 @@ class BrokerWatchdog:
     async def _restart_after_failed_write(self) -> None:
         """After a failed write, restart the broker if there is space, or else warn once."""
         broker = self._broker
+        # `failure.cause` has the form "DIRECTORY: ERROR".
         failure = await asyncio.wrap_future(self._storage_checker.call(broker.check_storage))
         if failure is None:
             self.storage_problem = None

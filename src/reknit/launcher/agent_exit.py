@@ -50,9 +50,10 @@ class AgentExitPolicy:
         self._broker_failures = process_supervisor.BrokerFailureCounter()
 
     async def handle_exit(self, code: int) -> bool:
-        """Record why the agent has exited, and return False if the supervisor must restart it.
+        """Record why the agent has exited, and return True if the exit is final, or else False.
 
-        This may call `on_broker_timeout`, or wait briefly for an event that explains the exit.
+        After False, the supervisor restarts the agent. This method may call `on_broker_timeout`,
+        or wait briefly for an event that explains the exit.
         """
         if code == 0 or self._stop_causes.signals or self._stop_causes.fatal_error:
             return True
@@ -60,8 +61,10 @@ class AgentExitPolicy:
             self._rejection_code = code  # The node name is taken, or the credentials are wrong.
             return True
         is_joining_remote_job = not self._plane.hosts_broker and not self._observer.has_joined
-        if is_joining_remote_job and self._broker_failures.record_exit(code):
-            return True
+        if is_joining_remote_job:
+            is_broker_down = self._broker_failures.record_exit(code)
+            if is_broker_down:
+                return True
         # The agent uses this code after a stop request for missing nodes, and if its ring has
         # stalled without a broker. If there is no stop request, the broker is thus the cause.
         if code == MISSING_NODES_EXIT_CODE:

@@ -36,17 +36,21 @@ def choose_starting_point(
 ) -> tuple[JobSubmitted, str]:
     """Decide whether a new run starts from scratch or resumes from a checkpoint.
 
-    The first rule that matches applies:
+    `--rollback-to` first sets `spec.resume` and selects the run (`history_options.select_run`).
+    Then the first rule that matches applies:
 
     1. With `spec.resume`, the run resumes. `spec.resume_run` optionally selects the earlier run.
     2. With `automatic`, it resumes the previous run if that is unfinished and has a checkpoint.
     3. It starts at step 0. Unless `spec.fresh` is set, the message lists the unused checkpoints.
 
+    Finally, `history_options.with_history` adds any rollback and the steps to skip.
+
     Args:
         spec: The `JobSubmitted` event of the new run.
         job: The name of the job.
         last: The job's previous run.
-        automatic: Whether to resume ``last`` if it is unfinished and has a checkpoint.
+        automatic: Whether to resume ``last`` if it is unfinished and has a checkpoint. It overrides
+            `spec.fresh`, for a repeated command whose `--resume never` has already been applied.
 
     Returns:
         The updated event, and a message for the user, which may be empty.
@@ -54,14 +58,18 @@ def choose_starting_point(
     all_checkpoints = call_with_retries(
         lambda: list_checkpoints(spec.checkpoint_dir, job), spec.checkpoint_dir
     )
+    # Checkpoints that a rollback has abandoned are visible, so their run can still be selected.
     runs_with_checkpoints = {
         run_of_listed(checkpoint) for checkpoint in all_checkpoints if checkpoint.is_visible
     }
     spec = history_options.select_run(spec, job, last, runs_with_checkpoints)
 
+    # These are not abandoned, but may be damaged, which a resume must report.
     eligible = [checkpoint for checkpoint in all_checkpoints if not checkpoint.is_excluded]
-    runs = _runs_to_read(spec, last, automatic=automatic)
-    check_formats(item for item in eligible if runs is None or run_of_listed(item) in runs)
+    runs_to_read = _runs_to_read(spec, last, automatic=automatic)
+    check_formats(
+        item for item in eligible if runs_to_read is None or run_of_listed(item) in runs_to_read
+    )
     unfinished_run = None
     if automatic and not spec.resume:
         unfinished_run = _run_after_rollback(
@@ -85,6 +93,8 @@ def _run_after_rollback(all_checkpoints: Sequence[Listed], run: str) -> str:
 
     For example, run B resumes run A at step 500, saves step 600, and is rolled back to step 400.
     If B stops before it saves again, the checkpoint to resume from belongs to A.
+
+    An empty `run` means that no run has been selected.
     """
     abandoned_runs = {
         run_of_listed(checkpoint) for checkpoint in all_checkpoints if checkpoint.is_abandoned
@@ -168,7 +178,8 @@ def _runs_to_read(
 ) -> tuple[str, ...] | None:
     """Return the runs whose checkpoint formats must be supported, or None for all runs.
 
-    A command that starts at step 0 reads no checkpoint, so its result is an empty tuple.
+    The formats are checked before a run is chosen, so that an unsupported format is not mistaken
+    for damage. A command that cannot resume reads no checkpoint, so its result is an empty tuple.
     """
     if spec.resume_run:
         return (spec.resume_run,)

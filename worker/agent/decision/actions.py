@@ -13,6 +13,7 @@ class Fork:
 
     Attributes:
         fork_count: The number of earlier processes of this worker.
+        last_incarnation: The incarnation of the worker's previous process, or 0.
         device: The device index that the process leases.
         low_priority: Whether to run at lower CPU priority until admitted, because other workers are
             already training.
@@ -27,7 +28,10 @@ class Fork:
 
 @dataclass(frozen=True, slots=True)
 class StartRanks:
-    """Action: start the training script in this node's idle rank processes."""
+    """Action: start the training script in this node's idle rank processes.
+
+    Without `serve_store`, the agent starts no TCPStore for the ranks.
+    """
 
     world: WorldChanged
     serve_store: bool = True

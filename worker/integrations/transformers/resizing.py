@@ -57,6 +57,7 @@ def fixed_size_reason(
         )
     if trainer.accelerator.split_batches:
         return "with split_batches=True, the Trainer's batch size does not apply to a single rank"
+    # The script's `resizable` argument covers only the data, and not the obstacles above.
     if is_resizable:
         return None
     if skipping.is_indexed(_base(loader)) and not _can_redistribute(loader, script_plan):
@@ -68,6 +69,7 @@ def fixed_size_reason(
 
 
 def _can_redistribute(loader: Any, script_plan: BatchPlan) -> bool:
+    """Return whether the loader has the plan's batch size, and one order at every world size."""
     return accelerate_loaders.samples_per_step(loader) == script_plan.samples_per_batch
 
 

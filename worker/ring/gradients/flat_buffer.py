@@ -11,12 +11,12 @@ has three sections:
   weight of that sum.
 * ``raw``: module buffers that cannot be summed. The result has the bytes of slot 0.
 
-See "The ordered all-reduce" in docs/design/ring-worker.md.
+In names, ``buffers`` means module buffers, such as BatchNorm statistics. The type ``Buffer`` is an
+array of bytes. See "The ordered all-reduce" in docs/design/ring-worker.md.
 """
 
 from __future__ import annotations
 
-import itertools
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
@@ -38,6 +38,7 @@ from .accumulation import GradientSum
 from .buffer_strategies import Cell
 from .gradient_layout import GradientLayout, aligned
 from .module_buffers import BufferValues, ModuleBuffers
+from .trained_parameters import TrainedParameters
 
 _CREATED_LATE_HINT = (
     "the parameter was created in a step before this worker joined; create it before ring.steps, "
@@ -56,16 +57,25 @@ class _LossStats(NamedTuple):
 
 
 class _Trailer:
-    """The memory of a flat buffer's trailer, with views of its module buffers and statistics."""
+    """The memory of a flat buffer's trailer, with views of its module buffers and statistics.
+
+    Attributes:
+        sections: The byte ranges in the flat buffer, in which the trailer starts at ``offset``.
+        memory: The bytes of the trailer. The remaining attributes are views of them.
+        counts: One count for each parameter, and then one for each module buffer.
+        loss_stats: The fields of `_LossStats`.
+        summed: The values of all module buffers in ``f4`` and ``f8``, for scaling them together.
+        buffers: For each module buffer, the views of its *cells*, which are slices of a section.
+    """
 
     def __init__(self, buffers: ModuleBuffers, num_parameters: int, offset: int) -> None:
         cells = [cell for entry in buffers.entries for cell in entry.strategy.cells()]
-        f4_length = sum(_lengths(cells, "f4"))
-        f8_length = sum(_lengths(cells, "f8"))
+        f4_elements = sum(_lengths(cells, "f4"))
+        f8_elements = sum(_lengths(cells, "f8"))
 
         # Byte offsets within the trailer.
-        f8_start = aligned(4 * f4_length)
-        counts_start = f8_start + 8 * f8_length
+        f8_start = aligned(4 * f4_elements)
+        counts_start = f8_start + 8 * f8_elements
         stats_start = counts_start + 8 * (num_parameters + len(buffers.entries))
         raw_start = stats_start + _LOSS_STATS_BYTES
         end = raw_start + sum(aligned(length) for length in _lengths(cells, "raw"))
@@ -85,13 +95,15 @@ class _Trailer:
             "f8": flat[f8_start:raw_start].view(torch.float64),
             "raw": flat[raw_start:],
         }
-        summed = (parts["f4"][:f4_length], parts["f8"][:f8_length])
+        summed = (parts["f4"][:f4_elements], parts["f8"][:f8_elements])
         self.summed = [values for values in summed if len(values)]
-        used = dict.fromkeys(parts, 0)
+        used_elements = dict.fromkeys(parts, 0)
 
         def allocate(cell: Cell) -> torch.Tensor:
-            start = used[cell.section]
-            used[cell.section] += aligned(cell.length) if cell.section == "raw" else cell.length
+            start = used_elements[cell.section]
+            used_elements[cell.section] += (
+                aligned(cell.length) if cell.section == "raw" else cell.length
+            )
             return parts[cell.section][start : start + cell.length]
 
         self.buffers = [
@@ -107,66 +119,6 @@ class StepSummary(msgspec.Struct, frozen=True):
     loss: float | None
     # The total weight, usually in samples, of the slots that produced a loss or a gradient.
     weight: float
-
-
-class _TrainedParameters:
-    """Detects changes in which of the trainable parameters the script trains.
-
-    A parameter counts as trained if it requires a gradient after the slot, or if it received a
-    gradient during the slot. The second case occurs in a GAN script that runs the discriminator's
-    backward pass, and then freezes the discriminator for the generator's backward pass.
-
-    Attributes:
-        trainable: The names and the parameters that could be trained.
-    """
-
-    def __init__(self, tracked: Tracked) -> None:
-        self._tracked = tracked
-        self._structure_version = tracked.rescan_modules()
-        self.trainable = tracked.trainable()
-        # For each trainable parameter, whether it had a gradient in the latest slot that had any.
-        self._had_gradient: list[bool] = []
-        # For each trainable parameter, whether the layout contains it.
-        self._in_layout: list[bool] = []
-
-    def rescan(self) -> None:
-        """Read the trainable parameters from the modules again. Call `set_layout` afterward."""
-        self._structure_version = self._tracked.rescan_modules()
-        self.trainable = self._tracked.trainable()
-
-    def set_layout(self, parameter_ids: set[int]) -> None:
-        """Record the parameters that a new layout contains."""
-        self._in_layout = [id(parameter) in parameter_ids for _, parameter in self.trainable]
-
-    @property
-    def is_layout_current(self) -> bool:
-        """Whether the layout contains exactly the parameters that currently require a gradient."""
-        return [p.requires_grad for _, p in self.trainable] == self._in_layout
-
-    def observe_slot(self) -> list[tuple[str, torch.nn.Parameter]] | None:
-        """Return the trained parameters after a backward pass, or None if they are unchanged."""
-        version = self._tracked.rescan_modules()
-        has_new_structure = version != self._structure_version
-        if has_new_structure:
-            self._structure_version = version
-            self.trainable = self._tracked.trainable()
-
-        has_gradient = [p.grad is not None for _, p in self.trainable]
-        # A slot without any gradient was skipped by the script, for example with `continue`. It
-        # does not show which parameters are trained, so the previous slot's flags are kept.
-        if any(has_gradient) or len(has_gradient) != len(self._had_gradient):
-            self._had_gradient = has_gradient
-        flags = [
-            p.requires_grad or had_gradient
-            for (_, p), had_gradient in zip(self.trainable, self._had_gradient, strict=True)
-        ]
-        if flags == self._in_layout and not has_new_structure:
-            return None
-        return list(itertools.compress(self.trainable, flags))
-
-    def in_layout(self) -> list[tuple[str, torch.nn.Parameter]]:
-        """Return the trainable parameters that the layout contains."""
-        return list(itertools.compress(self.trainable, self._in_layout))
 
 
 class FlatPacker:
@@ -203,7 +155,7 @@ class FlatPacker:
         self._gradient_dtype = gradient_dtype
         # For each trainable parameter, its version counter at the start of the slot.
         self._versions_at_slot_start: list[int] = []
-        self._selection = _TrainedParameters(tracked)
+        self._selection = TrainedParameters(tracked)
         self.buffers = ModuleBuffers(tracked, slots)
         self.parameters_in_model_order: list[torch.nn.Parameter] = []
         self._build_layout(tracked.trained())
@@ -243,7 +195,11 @@ class FlatPacker:
             self._build_layout(self._trained)
 
     def update_layout(self) -> bool:
-        """Update the layout after a micro-batch's backward pass, and return whether it changed."""
+        """Update the layout after a micro-batch's backward pass.
+
+        Return whether the new ``shape`` differs in content. Replacing a layer with an equal one
+        rebuilds the layout, but returns False.
+        """
         trained = self._selection.observe_slot()
         if self.buffers.outdated:
             self.buffers.rebuild("after_slot")
@@ -363,6 +319,7 @@ class FlatPacker:
         if buffer_scale != 1.0:
             for summed in trailer.summed:
                 summed.mul_(buffer_scale)
+        # `ring.merge` functions need unweighted values, so these are written after the scaling.
         self.buffers.write_merged(values, trailer.buffers, slot)
 
         if loss is not None:

@@ -47,10 +47,15 @@ class Leaving:
     - A generation without the worker arrives, and `exit` sets `exit_reason`, which ends the
       training loop.
 
-    These are independent facts and not phases: for example, the run can end at any point. A `break`
-    in the script sets only `has_left_loop`. It sets `reason` later, once the worker is drained.
-    If the whole run is `stopping`, a commit drains no worker. Other classes only read these
-    attributes.
+    The other cases set the attributes in these orders:
+
+    - A `break` that removes only this worker: `has_left_loop`, then `drained` together with
+      `reason`, then `exit_reason`.
+    - A request before the worker's first ring: `reason` together with `exit_reason`.
+    - A stop of the whole run: `stopping`, after which no commit sets `drained`.
+    - The run ends without completing: `exit_reason`, regardless of the other attributes.
+
+    Other classes only read these attributes.
     """
 
     def __init__(
@@ -101,12 +106,12 @@ class Leaving:
         return self._leavers
 
     def may_exit(self, world: WorldChanged) -> bool:
-        """Return whether this worker is leaving, and is needed neither to train nor to save."""
+        """Return whether this leaving worker is needed neither to train nor to save in `world`."""
         if not self.is_leaving:
             return False
         if self._membership.member_of(world) is None:
             return True
-        return world.status != "running" and not self._waits_for_ring()
+        return world.status != "running" and not self._waits_to_save_state()
 
     def exit(self, reason: str) -> None:
         """Make the training thread leave its loop."""
@@ -135,7 +140,7 @@ class Leaving:
                 incarnation=self._membership.incarnation,
                 reason=event.reason,
                 grace=self._checkpoint.grace,
-                unsaved=self._waits_for_ring(),
+                unsaved=self._waits_to_save_state(),
             )
         )
 
@@ -188,9 +193,8 @@ class Leaving:
         if decision.stop or self.stopping:
             return
 
-        if self.has_left_loop and self._is_idle_after(committed):
-            self._report_drained()
-        if self.is_leaving and self._is_released_by(committed):
+        is_idle_after_break = self.has_left_loop and self._is_idle_after(committed)
+        if is_idle_after_break or (self.is_leaving and self._is_released_by(committed)):
             self._report_drained()
 
     def _is_idle_after(self, committed: Committed) -> bool:
@@ -200,10 +204,11 @@ class Leaving:
         """Return whether the ring no longer needs this leaving worker after a step."""
         worker = self._log.worker
         if worker in self._leavers:
+            # The ring knows of the request. It must have granted it, and keep an active worker.
             return can_exit(worker, committed.decision, committed.owners)
 
-        # A spare does not write the control message. If too few members remain, it waits for a
-        # checkpoint.
+        # The ring does not know of the request, because this worker is a spare, or because the
+        # request followed the control message. If too few members remain, a checkpoint is needed.
         staying = self._membership.nodes.keys() - self._leavers - {worker}
         if self._membership.too_few(staying) and self._checkpoint.waits_for_commit(
             self._output.now
@@ -211,7 +216,8 @@ class Leaving:
             return False
         return self._is_idle_after(committed)
 
-    def _waits_for_ring(self) -> bool:
+    def _waits_to_save_state(self) -> bool:
+        """Return whether this worker has unsaved steps, and can wait for a ring to save them."""
         if not self._joining.has_state:
             return False
         return self._checkpoint.waits_for_ring(self._output.now, self._log.step)

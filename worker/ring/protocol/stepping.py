@@ -32,6 +32,26 @@ class Stepping:
     In each step, the training thread computes its slots and digests (see `TrainingTasks`).
     Meanwhile `start_all_reduce` issues the all-reduce, which reads them from `Contribution` and, on
     one worker, calls `decide`. `on_all_reduce_finished` commits the result.
+
+    The state machine calls one method for each stage::
+
+        REDUCING   start_all_reduce   -> FINISHING after the last step
+                                      -> DRAINING once a commit agrees on a membership change
+        DRAINING   drain_links        -> SWITCHING
+        SWITCHING  end_ring_if_ready  ends the ring
+
+    Args:
+        output: Collects the instructions to perform, and provides the time.
+        membership: The current ring and the generations that have arrived.
+        log: The step in progress, the owners of its slots, and the committed results.
+        stages: The stage of the ring thread.
+        leaving: Decides after each step whether this worker is still needed.
+        checkpoints: Follows the ring's decisions to save.
+        divergence: Handles the outcome of an *audit*, in which two workers compute the same slot.
+        weights: Tracks whether this worker's weights match those of its peers.
+        audit: Schedules the audits.
+        reporter: Measures and reports recoveries.
+        num_slots: The number of micro-batches in a step.
     """
 
     def __init__(
@@ -147,7 +167,8 @@ class Stepping:
 
         self._divergence.handle_passed_audit(step, decision.audit)
         self._commit_all_reduce(operation, event)
-        if decision.switch_generation:
+        if decision.switch_generation != NO_SWITCH:
+            # Training pauses until the next ring runs, which is measured like a recovery.
             self._reporter.on_stalled()
             self._switch_generation = decision.switch_generation
             self._stages.enter(RingStage.DRAINING)
@@ -167,18 +188,23 @@ class Stepping:
         result = Result(
             event.buffer, committed, event.shape, event.link, event.ticket, event.on_device
         )
-        is_first = operation.owners[0].worker == self._log.worker
-        self.commit(result, publish=is_first)
+        owns_first_slot = operation.owners[0].worker == self._log.worker
+        self.commit(result, publish=owns_first_slot)
         if self._awaits_first_commit:
             self._awaits_first_commit = False
             self._reporter.on_first_commit(committed, self._all_reduce_start)
-        self._reporter.on_committed(committed, publish=is_first)
+        self._reporter.on_committed(committed, publish=owns_first_slot)
 
     def commit(self, result: Result, *, publish: bool) -> None:
-        """Store the all-reduce result of a committed step, and advance to the next step."""
+        """Store the all-reduce result of a committed step, and advance to the next step.
+
+        A recovery or a catch-up also calls this for a result that this worker has missed. Only one
+        worker passes `publish`, and records the step in the event log's *ledger*.
+        """
         commit = result.commit
         decision = result.commit.decision
         self._checkpoints.follow(self._output.now, commit)
+        # This precedes `append`, so that a stop in the last step is not an interruption.
         if self._is_data_exhausted(decision):
             self._log.on_data_exhausted(ev.DataExhausted(commit.step + 1))
 
@@ -189,6 +215,7 @@ class Stepping:
         if publish and decision.checkpoint:
             # The event log should have the records of all saved steps.
             self._output.emit(op.FlushLedger())
+        # This may flush the ledger too, so it must follow `op.Commit`.
         self._leaving.on_step_committed(commit)
 
     def _is_data_exhausted(self, decision: StepDecision) -> bool:

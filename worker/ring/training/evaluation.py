@@ -45,7 +45,11 @@ Measure = Callable[[Any], Any]
 
 
 class Evaluator:
-    """Distributes the evaluation of a dataset over all workers."""
+    """Distributes the evaluation of a dataset over all workers.
+
+    The script can evaluate in three *stages*: "before" or "after" a step's micro-batch loop, or at
+    the "end" of the run. All workers must make the same calls in the same step and stage.
+    """
 
     def __init__(self, loop: StepLoop) -> None:
         self._loop = loop

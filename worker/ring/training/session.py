@@ -189,6 +189,7 @@ class Session:
         self.evaluator = Evaluator(self.loop)
         current_session.mark_training_started()
         self.loop.job.start()
+        # `drain` could not forward a request that arrived before the loop existed.
         if self.leave_reason is not None:
             self.loop.job.request_leave(self.leave_reason)
         return self.loop.steps()

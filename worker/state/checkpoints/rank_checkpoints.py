@@ -36,8 +36,8 @@ from .writer import MAX_THREADS
 
 # Seconds between the collectives in which waiting ranks compare their progress.
 _POLL_INTERVAL = 0.25
-# Seconds by which a commit may delay the exit of a script that has failed.
-_FAILED_EXIT_TIMEOUT = 1.0
+# Seconds between the checks for an outage at exit. A failed script waits for only one interval.
+_EXIT_WAIT_INTERVAL = 1.0
 
 
 class Checkpoints:
@@ -46,14 +46,21 @@ class Checkpoints:
     All ranks must call the methods that are marked as collective in the same order. ``finder``
     looks up the checkpoints that are already committed.
 
-    A checkpoint passes through these states, which :class:`RankQueue` records:
+    A checkpoint advances in two independent ways:
 
-    1. :meth:`start` makes it *pending*, and each rank writes its files in the background.
-    2. At the end of a training, :meth:`finish_result` makes it *final*, so that it is not
-       cancelled. It is also the job's *result* until :meth:`continue_training`, and the job cannot
-       complete while its result is unsaved.
-    3. Once no rank writes it, :meth:`conclude_oldest` exchanges the errors and makes it
-       *concluded*. Rank 0 commits it in the background, independently of that call.
+    - In the queue, which is equal on all ranks, it is *pending* from :meth:`start` until
+      :meth:`conclude_oldest` exchanges the ranks' errors. It is then *concluded*.
+    - In the background, each rank stores its files (``Stage.STORED``), lists them in a report
+      (``REPORTED``), and is done (``ENDED``). Rank 0 also commits before ``ENDED``, so it may still
+      be committing a concluded checkpoint.
+
+    :meth:`finish_result` makes the checkpoint at the end of a training *final*, which protects it
+    from cancellation. Until :meth:`continue_training`, that checkpoint is also the job's *result*,
+    without which the job cannot complete.
+
+    :meth:`wait_until_written` waits only for the files. :meth:`wait` also concludes the checkpoints
+    and waits for the commits, as do its callers :meth:`commit_and_wait` and :meth:`finish_result`.
+    Only :meth:`wait_before_exit` waits for retries.
 
     Only the training thread changes the queue. The committer's threads call :meth:`_announce`.
 
@@ -64,7 +71,8 @@ class Checkpoints:
         event_log: The ID of the event log. A commit fails if another event log has taken over the
             job's checkpoints. It is empty if the ID is unknown.
         announced: The generation and step of the run's latest checkpoint in the event log.
-        local_ranks: The number of ranks whose parts this process writes.
+        local_ranks: The number of ranks whose parts this process writes: 1 in a rank, and the
+            number of ranks per node in a saver (see :meth:`start`).
     """
 
     def __init__(
@@ -94,8 +102,7 @@ class Checkpoints:
         self._queue = RankQueue(self._committer)
         self._result = ResultTracker(agent, rank=group.rank, directory=context.checkpoint_dir)
         self._stalls = StallWatch(group, self._committer)
-        # Whether `warn_if_slow` has printed its warning.
-        self._has_exceeded_grace = False
+        self._has_warned_about_grace = False
         # The warnings since the latest commit.
         self._printed_warnings: set[str] = set()
         self.finder = CheckpointFinder(
@@ -165,6 +172,7 @@ class Checkpoints:
             ),
             shares=shares,
             awaits_verification=saver is not None,
+            # The next checkpoint replaces a failed one, but nothing replaces the result.
             retries_errors=saver is None and header.is_result,
             manifest_fields=part_files.manifest_fields(
                 parts, after_failure=after_failure, evaluation=evaluation
@@ -237,7 +245,10 @@ class Checkpoints:
         return self._group.is_true_on_all(is_written())
 
     def is_writing(self) -> bool:
-        """Return whether this rank writes the oldest pending checkpoint or commits an older one."""
+        """Return whether this rank writes the oldest pending checkpoint or commits an older one.
+
+        Retries do not count, because they may continue for as long as the storage fails.
+        """
         concluded = self._queue.last_concluded
         if concluded is not None and concluded.is_working_toward(Stage.ENDED):
             return True
@@ -250,11 +261,11 @@ class Checkpoints:
         Call this only while a rank :meth:`is_writing`.
         """
         oldest = self._queue.oldest
-        if oldest is None or self._has_exceeded_grace:
+        if oldest is None or self._has_warned_about_grace:
             return
         grace = self._context.grace
         if time.monotonic() - oldest.start_time > grace:
-            self._has_exceeded_grace = True
+            self._has_warned_about_grace = True
             self._group.report(
                 f"warning: the checkpoint of step {oldest.step} is taking longer than --grace "
                 f"({grace:g} s), so a stop or preemption could not save; check the storage, or "
@@ -304,7 +315,7 @@ class Checkpoints:
             self._committer.cancel(pending)
 
     def wait(self, policy: Wait) -> bool:
-        """Wait until all checkpoints have ended, and return False if that takes too long.
+        """Wait until each checkpoint has ended or failed. Return False if ``policy`` times out.
 
         This is collective.
         """
@@ -410,7 +421,7 @@ class Checkpoints:
             self._group.report(
                 f"waiting for the final checkpoint, for up to {timeout:.0f} s without progress"
             )
-        while not committer.wait_for(has_ended, _FAILED_EXIT_TIMEOUT):
+        while not committer.wait_for(has_ended, _EXIT_WAIT_INTERVAL):
             if exit_code != 0 or committer.outage.seconds_until_outage() <= 0:
                 return
 

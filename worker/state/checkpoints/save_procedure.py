@@ -50,12 +50,16 @@ class SaveProcedure:
     3. On the first writer, it waits for all reports and earlier checkpoints, and commits.
 
     Any thread can cancel a checkpoint by ending it. Its own thread then raises ``SaveCancelled`` at
-    the next wait, stage or piece of a file.
+    the next wait, stage or piece of a file. A *watchdog* thread detects blocked storage operations
+    from ``pending.busy_since``.
 
     Each step must be safe to repeat, because a retry starts again at step 1 and skips only the work
     that ``pending.progress`` records. Storage is never accessed with the lock held.
 
     Attributes:
+        pending: The checkpoint. Its ``awaits_verification`` delays step 2, ``expects_reports``
+            prolongs the wait in step 3, and ``awaits_commit`` makes the other processes wait for
+            the manifest. With ``retries_errors``, the snapshot's memory is kept for a retry.
         earlier: The checkpoints that were unfinished when this one started.
         path: The checkpoint's directory. With an object store, the files are first written to a
             local directory under ``writer.root``.

@@ -44,6 +44,9 @@ class RestoreSource(Protocol):
 class TensorReader:
     """Reads the tensors of a saved state, which are identified by their indices in its description.
 
+    :meth:`read` is the general entry point, and :meth:`weight_reader` adapts it to modules. A
+    caller that chooses the memory itself uses :meth:`allocate` and :meth:`fill`.
+
     A resume can restore an item more than once. The caller can then *offer* the tensors of the
     earlier restore in :attr:`offers`. Reading an index consumes its offer, which replaces the read
     if it is *intact*, that is, still has its checksum. For example, in a second restore::

@@ -43,7 +43,8 @@ class FiniteCheck:
     fail before the first step or inside an accumulation.
 
     Call :meth:`resume` if a state was restored, :meth:`record_baseline` before the first step, and
-    :meth:`find_suspect` for each check.
+    :meth:`find_suspect` for each check. Each can add to ``tolerated``: the saved levels, the
+    initial levels, and the levels of tensors that are checked for the first time, respectively.
 
     Attributes:
         tolerated: The level of each tensor that is intentionally not finite, by name.

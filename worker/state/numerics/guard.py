@@ -24,7 +24,10 @@ from .training_checks import TrainingChecks
 
 
 class NumericalGuard:
-    """Keeps a state with non-finite values or diverged DDP replicas from being saved.
+    """Checks a state for non-finite values and diverged DDP replicas before it is saved.
+
+    By default, a fault causes a rollback. With ``--on-numerical-fault alert``, the ``roll_back_*``
+    methods only report the fault and return, so that the faulty state is saved.
 
     An *attempt* lasts from one start of the ranks to the next restart. To roll back, a rank reports
     the fault and blocks until its agent kills it. The training thread calls the methods in this
@@ -36,8 +39,11 @@ class NumericalGuard:
             record_batch(), step_starts()
             step_completed() *
             if needs_early_check() on any rank: roll_back_if_non_finite() *
+            before saving accumulated gradients: has_finite_gradients() *
             for a snapshot: scan_tensors(), roll_back_if_faulty() *, annotate(), on_snapshot()
+        end_replay_if_passed() after the snapshot of the final state
         end_training()
+        end_replay() when the script has completed
 
     :meth:`scan_tensors` stores this rank's findings, and :meth:`roll_back_if_faulty` combines
     those of all ranks. They are separate, because after a ``break``, the ranks cannot communicate
@@ -61,7 +67,7 @@ class NumericalGuard:
 
     Attributes:
         replay: The replay that is in progress, if any.
-        good_step: The step of the latest saved state.
+        good_step: The step of the latest saved state, which is good unless the job only alerts.
     """
 
     def __init__(
@@ -149,9 +155,9 @@ class NumericalGuard:
             return
         if self.replay.fault.kind == "replicas-differ":
             self._training.read_replicas(cached_checksums={})
-            self._roll_back_if_replicas_differ(step)
+            self._compare_replicas(step)
         else:
-            self._roll_back_if_any_suspect(step, self._training.find_suspect())
+            self._handle_suspects(step, self._training.find_suspect())
 
     def end_replay_if_passed(self, step: int) -> None:
         """End a replay if ``step``, which has passed the checks, is at least that of the fault."""
@@ -181,7 +187,7 @@ class NumericalGuard:
     def roll_back_if_non_finite(self, step: int) -> None:
         """Check for non-finite values between two snapshots."""
         self._has_checked_since_snapshot = True
-        self._roll_back_if_any_suspect(step, self._training.find_suspect())
+        self._handle_suspects(step, self._training.find_suspect())
 
     def scan_tensors(self, cached_checksums: Mapping[Any, int]) -> None:
         """Examine this rank's tensors, and store the findings. This does not communicate.
@@ -195,9 +201,10 @@ class NumericalGuard:
 
     def roll_back_if_faulty(self, step: int) -> None:
         """End the attempt if the latest :meth:`scan_tensors` has found a fault on any rank."""
-        self._is_finite = self._roll_back_if_any_suspect(step, self._suspect_tensor)
+        suspect = self._handle_suspects(step, self._suspect_tensor)
+        self._is_finite = suspect is None
         if self._training.compares_replicas:
-            self._roll_back_if_replicas_differ(step)
+            self._compare_replicas(step)
 
     def roll_back_if_locally_faulty(self, step: int) -> None:
         """End the attempt if the latest :meth:`scan_tensors` found non-finite values on this rank.
@@ -212,7 +219,7 @@ class NumericalGuard:
         fault = NumericalFault(
             "non-finite", step, self.good_step, self._suspect_tensor, skip_steps=skip_steps
         )
-        self._roll_back_unless_tolerated(fault, on_all_ranks=False)
+        self._handle_fault(fault, on_all_ranks=False)
 
     @property
     def _tracer(self) -> OriginTracer | None:
@@ -224,11 +231,11 @@ class NumericalGuard:
             return None
         return step, step
 
-    def _roll_back_if_any_suspect(self, step: int, local_suspect: str | None) -> bool:
+    def _handle_suspects(self, step: int, local_suspect: str | None) -> str | None:
         """End the attempt if any rank has a suspect tensor. This is collective.
 
         Returns:
-            True if no rank has one, or False if the job continues because it only alerts.
+            None, or the name of the first suspect tensor if the job only alerts.
         """
         # A failed collective leaves arbitrary values, which must not be reported as a fault.
         self._confirm_reads()
@@ -239,8 +246,8 @@ class NumericalGuard:
             self._tracer.step_completed(step, is_state_good=is_finite)
         if not is_finite:
             fault = NumericalFault("non-finite", step, self.good_step, tensor)
-            self._roll_back_unless_tolerated(self._with_origin(fault))
-        return is_finite
+            self._handle_fault(self._with_origin(fault))
+        return tensor
 
     def _with_origin(self, fault: NumericalFault) -> NumericalFault:
         """In a replay, add the step, rank and samples that caused a fault. This is collective."""
@@ -253,8 +260,8 @@ class NumericalGuard:
             fault, step=step, rank=rank, samples=samples, skip_steps=self._steps_to_skip(step)
         )
 
-    def _roll_back_if_replicas_differ(self, step: int) -> None:
-        """Compare the DDP parameters that the ranks have last read. This is collective."""
+    def _compare_replicas(self, step: int) -> None:
+        """Handle any difference in the DDP parameters that were last read. This is collective."""
         self._confirm_reads()
         difference = self._training.replicas.compare()
         if difference is None:
@@ -262,11 +269,9 @@ class NumericalGuard:
         fault = NumericalFault(
             "replicas-differ", step, self.good_step, difference.tensor, rank=difference.rank
         )
-        self._roll_back_unless_tolerated(fault)
+        self._handle_fault(fault)
 
-    def _roll_back_unless_tolerated(
-        self, fault: NumericalFault, *, on_all_ranks: bool = True
-    ) -> None:
+    def _handle_fault(self, fault: NumericalFault, *, on_all_ranks: bool = True) -> None:
         """Report a fault, and block until the agent kills this rank.
 
         This returns only if the job merely alerts, or if the replicas differ again in a replay.

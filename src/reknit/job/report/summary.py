@@ -53,10 +53,10 @@ def summarize(timeline: Timeline, status: Status, now: float | None = None) -> d
 
     heartbeat = _rank_zero_heartbeat(timeline, status)
     step_seconds = heartbeat.step_seconds if heartbeat is not None else None
-    divided = list(
+    incidents_with_spans = list(
         zip(timeline.incidents, divide(timeline.incidents, until, step_seconds), strict=True)
     )
-    all_spans = [span for _, spans in divided for span in spans]
+    all_spans = [span for _, spans in incidents_with_spans for span in spans]
     seconds_without_nodes = sum(span.seconds for span in all_spans if not span.has_nodes)
     seconds = _seconds_by_phase(
         all_spans,
@@ -65,12 +65,14 @@ def summarize(timeline: Timeline, status: Status, now: float | None = None) -> d
         saving=_saving_between_incidents(timeline, heartbeat),
     )
     goodput = None
+    # A "ringless" job only processes leased work items, so it has no training time.
     if wall > 0 and not status.ringless:
         goodput = seconds["training"] / wall
 
     incidents = []
     queued_seconds: dict[str, float] = defaultdict(float)
-    for number, (incident, spans) in enumerate(divided):
+    for number, (incident, spans) in enumerate(incidents_with_spans):
+        # The startup and periods without a cause, as after the last step, count only in `phases`.
         if incident.kind not in ("start", "unexplained"):
             ongoing = is_running and incident is timeline.incident
             entry = _describe_incident(timeline, status, number, spans, ongoing=ongoing)
