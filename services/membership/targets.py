@@ -55,10 +55,19 @@ def _describe_targets(log_state: LogState, targets: dict[str, int]) -> str:
 def target_worker_counts(log_state: LogState, *, lift_temporary: bool = False) -> dict[str, int]:
     """Return each node's number of workers; empty without a scale request or a host list.
 
-    After a scale request, workers are distributed evenly over the nodes, within the limits of the
-    host list. Otherwise each node runs the number of workers that the host list specifies. The
-    result depends only on the event log, so that two service instances never publish conflicting
-    targets. ``lift_temporary`` ignores the temporary restrictions of the world size.
+    The first matching row applies::
+
+        scale request               result
+        none                        the slots of the host list
+        autoscaler, restart mode    each node runs all of its ranks or none (`_whole_nodes`)
+        any other                   the requested workers and the spares, distributed evenly
+
+    The last two rows adjust the request to a size at which the job can run. The result depends only
+    on the event log, so that two service instances never publish conflicting targets.
+
+    Args:
+        lift_temporary: Whether to ignore the restrictions of the world size that the ranks will
+            lift later, for example at the end of an epoch.
     """
     if log_state.scale_request.workers is None:
         return host_slots(log_state)
@@ -86,7 +95,7 @@ def _scaling_limit(log_state: LogState, node: Node, slots: int | None) -> int | 
     """Return the most workers that a scale request may place on a node with these host slots."""
     if log_state.mode == "restart" and slots is None:
         # The remaining nodes do not take over the ranks of a lost node, because they may have no
-        # GPUs for them.
+        # GPUs for them. `per_node` is the `largest_share` at the time of the request.
         return max(node.nproc, log_state.scale_request.per_node)
     # Only autoscaling respects a node's capacity. A user may oversubscribe it.
     if not log_state.is_autoscaled or not node.capacity:
@@ -141,8 +150,9 @@ def _distribute_usable(
 ) -> dict[str, int]:
     """Distribute the largest usable number up to ``workers``, or else the smallest one above it.
 
-    A number is usable unless the ranks have rejected it or failed at it. For example, if the global
-    batch allows only 4 or 8 ranks, requests for 6 and for 3 workers both give 4.
+    A number is usable if the ranks have neither rejected it nor failed at it, and ``--nnodes``
+    permits the number of nodes that it occupies. For example, if the global batch allows only 4 or
+    8 ranks, requests for 6 and for 3 workers both give 4.
 
     If no usable number fits on the nodes, the request is distributed unchanged. Targets do not
     start ranks: `restart.node_selection` checks the size again before each attempt.
@@ -155,6 +165,8 @@ def _distribute_usable(
     max_nodes = max((count for count in node_counts if count <= len(max_workers)), default=0)
     eligible = dict(itertools.islice(max_workers.items(), max_nodes))
 
+    # The upward search ends at the submitted maximum, or at the last size that worked (`fallback`),
+    # which an earlier scale request may have raised above that maximum.
     max_size = spec.max_nodes * spec.nproc_per_node
     if limits.fallback is not None:
         max_size = max(max_size, limits.fallback)

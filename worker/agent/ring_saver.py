@@ -12,7 +12,7 @@ from .decision.actions import Post
 from .decision.inputs import SnapshotsChanged
 from .decision.ring_snapshot import (
     RingSaveStatus,
-    are_workers_saving,
+    are_workers_expected_to_save,
     note_heartbeat,
     observe,
     would_lose_steps,
@@ -68,7 +68,7 @@ class RingSaver(Saver):
     def poll(self, workers: Collection[str], now: float) -> SnapshotsChanged | None:
         """Return a reducer input if an unsaved snapshot or the workers' activity has changed."""
         step = self._snapshot_step()
-        are_saving = are_workers_saving(self._saved, workers, now)
+        are_saving = are_workers_expected_to_save(self._saved, workers, now)
         if step <= self._saved.checkpoint_step or (step, are_saving) == self._reported:
             return None
         self._reported = step, are_saving

@@ -1,6 +1,7 @@
-"""A further forkserver of restart mode, which has imported torch.
+"""Forkservers that import torch once, so that the processes of restart mode share its memory.
 
-Ranks, standbys and the store share its memory.
+The agent's *base* forkserver forks a *shared* forkserver, which imports torch and then forks the
+ranks, the standbys and the store.
 """
 
 from __future__ import annotations
@@ -59,8 +60,8 @@ class SharedForkservers:
     def ensure_running(self, modules: tuple[str, ...]) -> None:
         """Start the forkserver that imports ``modules`` if necessary.
 
-        All other shared forkservers are children of the forkserver for `TORCH`, which is therefore
-        started first.
+        All other shared forkservers are children of the forkserver for `TORCH`. For them,
+        `start_process` calls this method once more, to start that parent first.
         """
         if self.is_running(modules):
             return

@@ -180,7 +180,7 @@ class Recorder:
         if now < self._next_copy_at[name] or name in self._copies:
             return
         self._next_copy_at[name] = now + _COPY_INTERVAL
-        if WORKER in os.environ:
+        if WORKER in os.environ:  # Under `python` or `torchrun`, no agent would report the value.
             copy = value.detach().to("cpu", non_blocking=True)
             event = current_stream(value.device).record_event()
             self._copies[name] = _PendingCopy(copy, event, self.step)

@@ -24,7 +24,9 @@ from .loss_history import Loss, LossHistory, observe, start_training
 class LossWatcher:
     """The loss history of one rank.
 
-    Only the lowest rank that logs a loss saves and reports its history.
+    Only the lowest rank that logs a loss saves and reports its history. Each spike has a
+    ``good_step`` to roll back to. The detector sets it to the step of the last normal loss, and a
+    report lowers it to the nearest step that has a checkpoint.
 
     The ranks determine that rank at each coordination point, through :attr:`priority` and
     :meth:`select`. Each report runs on a background thread, because it lists the checkpoints, and
@@ -146,11 +148,7 @@ class LossWatcher:
             agent_channel.send(self._agent, agent_channel.SpikesChanged(event))
 
     def _locate(self, spike: LossSpike) -> LossSpike:
-        """Add the latest checkpoint before a spike, unless the storage is unavailable.
-
-        ``good_step`` is the step to roll back to. The detector sets it to that of the last normal
-        loss, and this method lowers it to the nearest step that has a checkpoint.
-        """
+        """Lower a spike's ``good_step`` to a checkpoint, unless the storage is unavailable."""
         try:
             step = self._find_checkpoint(spike.good_step)
         except (ReknitError, OSError):

@@ -127,11 +127,14 @@ def _by_preference(log_state: LogState, nodes: Iterable[str]) -> list[str]:
         # The nodes that were added for a failed size may be faulty, and do not hold the snapshot.
         preferred += log_state.attempts.fallback_nodes
     preferred += attempt.index.workers
+    # The nodes of an announced resize may already have started standbys.
     preferred += [node for node, _ in attempt.plan.layout]
 
     positions = {node: position for position, node in enumerate(dict.fromkeys(preferred))}
-    suspects = {failed.node for failed in log_state.attempts.size_limits.failed}
-    return sorted(nodes, key=lambda node: (positions.get(node, len(positions)), node in suspects))
+    failed_nodes = {failed.node for failed in log_state.attempts.size_limits.failed}
+    return sorted(
+        nodes, key=lambda node: (positions.get(node, len(positions)), node in failed_nodes)
+    )
 
 
 def last_resort(limits: SizeLimits) -> SizeLimits:

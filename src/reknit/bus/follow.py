@@ -1,4 +1,7 @@
-"""Delivers stored and new events in order and exactly once, even across reconnects.
+"""Delivers stored and new events exactly once, even across reconnects.
+
+The events of one subject are always delivered in order. Events of different subjects are too,
+unless a live message is lost or delayed: that event can then follow later events of other subjects.
 
 While a subscriber replays (rereads) the event log, it buffers the new events that arrive on the
 `live.*` NATS subjects. It then discards the buffered events that the replay has already delivered.

@@ -48,7 +48,7 @@ class StoredData:
         stored = self.manifest.index
         path = self.path / stored.file
         if self._is_local(stored.file):
-            path = fetch_file(self.path, stored)
+            path = fetch_file(self.path, stored)  # Prefer the cached copy to the object store.
         with reading(f"{self.path.name}/{stored.file}"):
             length = path.stat().st_size
             data = path.read_bytes() if length == stored.bytes else b""

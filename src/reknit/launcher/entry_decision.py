@@ -1,4 +1,13 @@
-"""Gathers the facts with which `join_policy` decides how a launcher enters a run."""
+"""Gathers the facts with which `join_policy` decides how a launcher enters a run.
+
+A *launcher* is the `reknit run` process of one node. Two conditions describe an unfinished run:
+
+- It is *interrupted* if it has had nodes, but none is alive. A node is alive if it replies to a
+  ping, or if a launcher on this machine has locked its name. An interrupted ring can be rejoined.
+- It is *abandoned* if it cannot be rejoined, and `has_live_launcher` finds no launcher. Unlike the
+  pings, that request also reaches launchers whose nodes have not joined yet. An abandoned run is
+  replaced.
+"""
 
 from __future__ import annotations
 
@@ -53,21 +62,17 @@ class EntryDecider:
             # The membership service has opened the run that this launcher requested.
             return JoinDecision(run_state.spec, launch.node, interrupted=False)
 
-        # In ring mode, an interrupted run can be rejoined even if all of its launchers have exited.
-        # Only a run that cannot be rejoined is checked for abandonment.
-        is_known_abandoned = False
+        is_abandoned = False
         alive: set[str] = set()
         if run_state.open:
             if not run_state.can_be_rejoined:
-                is_known_abandoned = not await has_live_launcher(
-                    bus, launch.job, launch.node, run_state
-                )
+                is_abandoned = not await has_live_launcher(bus, launch.job, launch.node, run_state)
             alive = await responding_nodes(bus, launch.job, run_state.nodes)
 
         decision = await self._apply_policy(
-            run_state, alive | self._directory.claimed(), has_launcher=not is_known_abandoned
+            run_state, alive | self._directory.claimed(), is_abandoned=is_abandoned
         )
-        if isinstance(decision, StartDecision) and decision.canceled_run and not is_known_abandoned:
+        if isinstance(decision, StartDecision) and decision.canceled_run and not is_abandoned:
             # A busy launcher may have missed the first ping, so ping with a longer timeout before
             # replacing its run. The run's lease files are not a sufficient protection, because
             # this node may use a different checkpoint directory.
@@ -75,11 +80,12 @@ class EntryDecider:
                 bus, launch.job, run_state.nodes, timeout=_LIVENESS_TIMEOUT
             )
             if alive:
-                return await self._apply_policy(run_state, alive, has_launcher=True)
+                # No local name was locked, or the first decision would have kept the run.
+                return await self._apply_policy(run_state, alive, is_abandoned=False)
         return decision
 
     async def _apply_policy(
-        self, run_state: lifecycle.RunState, alive: set[str], *, has_launcher: bool
+        self, run_state: lifecycle.RunState, alive: set[str], *, is_abandoned: bool
     ) -> StartDecision | JoinDecision | ExitDecision:
         """Apply `join_policy`, but replace an interrupted run that is obsolete."""
         launch = self._launch
@@ -91,7 +97,7 @@ class EntryDecider:
         if interrupted and same_directory and await _is_obsolete(launch, run_state):
             return StartDecision(launch.spec, run_state.seq, canceled_run=run_state.run)
         return join_policy.decide_join(
-            launch.job, run_state, self._joining, alive, has_launcher=has_launcher
+            launch.job, run_state, self._joining, alive, has_launcher=not is_abandoned
         )
 
 
@@ -114,15 +120,15 @@ async def has_live_launcher(bus: Bus, job: str, node: str, run_state: lifecycle.
     have_peers_left = bool(run_state.participants) and set(run_state.nodes) <= {node}
     timeout = 0.0 if have_peers_left else _LIVENESS_TIMEOUT
     deadline = time.monotonic() + timeout
-    while not await _has_active_run(bus, job, run_state.run):
+    while not await _may_be_active(bus, job, run_state.run):
         if time.monotonic() >= deadline:
             return False
         await asyncio.sleep(_RETRY_INTERVAL)
     return True
 
 
-async def _has_active_run(bus: Bus, job: str, run: str) -> bool:
-    """Return True if a launcher reports that `run` is active, regardless of the event log."""
+async def _may_be_active(bus: Bus, job: str, run: str) -> bool:
+    """Return whether a launcher reports that `run` is active, or the request times out."""
     try:
         reply = await bus.request_once(run_service(job), ACTIVE_RUN)
     except ControlPlaneUnreachable:

@@ -18,7 +18,8 @@ from reknit.events import (
     WorldChanged,
 )
 
-# Seconds after a step for which the agent expects the workers to reach another step boundary.
+# Seconds after a step for which the agent expects the workers to reach another step boundary. A
+# lower value starts unnecessary savers, and a higher one uses up the grace period if workers hang.
 _RECENT_STEP = 2.0
 
 
@@ -91,7 +92,9 @@ def note_heartbeat(
     return replace(status, finishing=status.finishing - {heartbeat.worker})
 
 
-def are_workers_saving(status: RingSaveStatus, workers: Collection[str], now: float) -> bool:
+def are_workers_expected_to_save(
+    status: RingSaveStatus, workers: Collection[str], now: float
+) -> bool:
     """Return whether the workers are expected to save, so that the agent need not start a saver.
 
     That is the case if they have recently completed a step, or have all left the training loop.

@@ -1,4 +1,7 @@
-"""The messages about imports between an agent and a worker or standby process of either mode."""
+"""The messages about imports between an agent and a worker or standby process of either mode.
+
+The socket preserves message boundaries (``SOCK_SEQPACKET``), so the messages need no framing.
+"""
 
 from __future__ import annotations
 

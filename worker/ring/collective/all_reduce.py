@@ -12,6 +12,9 @@ one slot each (L = 2), every chunk takes this path::
 
 Connections preserve order, so an out-of-order frame is a protocol error.
 
+The buffer has one *section* of gradients per dtype. It ends with the *trailer*, whose sections hold
+the module buffers, the counts and the loss.
+
 The canonical order groups the slots into blocks, such as (g0 + g1) + (g2 + g3). A worker whose last
 slot is 2 cannot add g2 to the total yet. It sends this *open block* in a separate frame.
 
@@ -459,7 +462,7 @@ class _Action(enum.Enum):
 
     RECEIVE_FRAME = enum.auto()
     ADD_CHUNK = enum.auto()
-    SEND_CONTROL_MESSAGE = enum.auto()
+    EXCHANGE_CONTROL_MESSAGE = enum.auto()
 
 
 class _ChunkExchange:
@@ -492,7 +495,7 @@ class _ChunkExchange:
             elif action is _Action.ADD_CHUNK:
                 self._add_and_send(sums)
             else:
-                self._send_control_message()
+                self._exchange_control_message()
         return self._control.decision, self._digest.intdigest()
 
     @property
@@ -521,6 +524,8 @@ class _ChunkExchange:
 
         route = self._route
         next_chunk = self._frames.next_chunk
+        # `REDUCE` frames keep arriving up to and including the control message, whereas a `FINAL`
+        # frame can arrive only for a chunk that this worker has already sent.
         expects_sums = not route.is_first and next_chunk(Kind.REDUCE) <= self._control_index
         expects_results = not route.is_last and next_chunk(Kind.FINAL) < self._chunks_reduced
         expects_frames = expects_sums or expects_results
@@ -538,7 +543,7 @@ class _ChunkExchange:
 
         if self._has_chunks_to_add:
             return _Action.ADD_CHUNK, sums
-        return _Action.SEND_CONTROL_MESSAGE, ()
+        return _Action.EXCHANGE_CONTROL_MESSAGE, ()
 
     @property
     def _next_end(self) -> int:
@@ -610,14 +615,18 @@ class _ChunkExchange:
         if sums is None:
             self._receive(self._work.buffers.chunks[number])
         else:
-            self._add_and_send(sums, link=self._previous)
+            self._add_and_send(sums, incoming_link=self._previous)
 
-    def _add_and_send(self, sums: Sequence[SlotSum], *, link: Link | None = None) -> None:
+    def _add_and_send(self, sums: Sequence[SlotSum], *, incoming_link: Link | None = None) -> None:
         """Add this worker's gradients to the next chunk's partial sum, and send it.
 
-        The partial sum is read from `link` if that is given, and otherwise from the result buffer.
-        It may be in the link's memory, which is valid only until `link.release()`. The buffers of
-        `sums` are never written.
+        The partial sum is read from `incoming_link` if that is given, and otherwise from the result
+        buffer. The buffers of `sums` are never written. To avoid copies, these views can alias::
+
+            stored      the chunk's part of the result buffer
+            incoming    `stored`, or memory of the incoming link that is valid until `release()`
+            out         `stored`, or memory of the outgoing link if `is_reserved`
+            total       `out`, or the only operand if there was nothing to add
         """
         route = self._route
         # A worker whose slots are all empty has nothing to compare.
@@ -626,12 +635,12 @@ class _ChunkExchange:
 
         chunk = self._work.buffers.chunks[self._chunks_reduced]
         stored = self._work.result[chunk.start : chunk.end]
-        adds_in_link = self._should_add_in_link(sums)
-        out, is_reserved = self._destination(stored, prefer_link=adds_in_link)
+        prefers_outgoing_link = self._prefers_outgoing_link(sums)
+        out, is_reserved = self._destination(stored, prefer_link=prefers_outgoing_link)
 
         incoming = None
         if not route.is_first:
-            incoming = stored if link is None else link.borrow_payload(stored)
+            incoming = stored if incoming_link is None else incoming_link.borrow_payload(stored)
         open_block = self._work.open_block_memory(chunk) if self._work.receives_open_block else None
         _hash_transfers(self._control.received_digest, self._previous, open_block, incoming)
 
@@ -644,16 +653,16 @@ class _ChunkExchange:
         assert total is not None
         # Without an addition, `total` is one of the operands. It must be copied, unless it is this
         # worker's own sum and only has to be sent.
-        can_send_in_place = route.is_first and not route.is_last and not adds_in_link
+        can_send_in_place = route.is_first and not route.is_last and not prefers_outgoing_link
         if total is not out and not can_send_in_place:
             out[:] = total
             total = out
-        if link is not None:
-            link.release()
+        if incoming_link is not None:
+            incoming_link.release()
         self._send_sums(total, open_block, is_reserved=is_reserved)
 
-    def _should_add_in_link(self, sums: Sequence[SlotSum]) -> bool:
-        """Return whether to add directly into the link's shared memory, which saves a copy."""
+    def _prefers_outgoing_link(self, sums: Sequence[SlotSum]) -> bool:
+        """Return whether adding into the outgoing link's shared memory, if any, saves a copy."""
         if self._route.is_last:  # It must keep the sum as its result.
             return False
         # Reserved memory must be sent as the link's next frame, but `OPEN_BLOCK` is sent first.
@@ -690,7 +699,7 @@ class _ChunkExchange:
         self._forward(kind, self._chunks_reduced, coverage, total, is_reserved=is_reserved)
         self._chunks_reduced += 1
 
-    def _send_control_message(self) -> None:
+    def _exchange_control_message(self) -> None:
         self._control.contribute(self._digest.intdigest())
         # The only active worker waits for the message to return.
         if self._route.has_single_owner and self._previous is not None:
@@ -787,7 +796,7 @@ def compare_digests(
 ) -> None:
     """Raise `LinkBroken` if a peer's state digests differ from this worker's.
 
-    A digest of 0 is not compared.
+    The rolling hash is always compared. A weight or optimizer digest of 0 is skipped.
     """
     if other.chain != chain:
         reason = (

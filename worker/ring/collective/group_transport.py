@@ -94,7 +94,7 @@ class GroupTransport:
         interrupted: Returns whether the membership has changed.
     """
 
-    needs_complete_slots = False
+    needs_complete_slots = False  # The all-reduce can start during the last backward pass.
 
     def __init__(
         self, device: torch.device, group_factory: GroupFactory, interrupted: Callable[[], bool]

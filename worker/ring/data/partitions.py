@@ -259,7 +259,7 @@ class Partitioner:
             info = WorkerInfoProbe(part, self.parts, seed, self.dataset)
         else:  # The dataset is split by node, and must not split itself again.
             info = WorkerInfoProbe(0, 1, seed, self.dataset)
-        return self._open(part, epoch, state, info)
+        return self._open_copy(part, epoch, state, info)
 
     def _splits_itself(self) -> bool:
         """Return whether the dataset uses ``get_worker_info()`` and leaves no partition empty.
@@ -269,7 +269,8 @@ class Partitioner:
         if the dataset has fewer files than partitions.
 
         Raises:
-            UsageError: If ``worker_init_fn`` splits the dataset without reading ``num_workers``.
+            UnsupportedInRingMode: If ``worker_init_fn`` splits the dataset without reading
+                ``num_workers``.
         """
         parts = max(2, self.parts)  # `_check_worker_init_fn` always needs two probes.
         first = self._probe(0, parts)
@@ -297,7 +298,7 @@ class Partitioner:
         info = WorkerInfoProbe(part, parts, 0, self.dataset)
         self._seed_fn(0)
         try:
-            iterator, _ = self._open(part, epoch=0, state=None, info=info)
+            iterator, _ = self._open_copy(part, epoch=0, state=None, info=info)
             samples = list(itertools.islice(iterator, _PROBED_SAMPLES))
         except Exception:  # noqa: BLE001
             # Some datasets raise if a partition is empty. Any other error recurs during training.
@@ -307,7 +308,7 @@ class Partitioner:
             digest = content_digest.digest(samples) or None  # It is 0 for unhashable samples.
         return _ProbeResult(digest, info.read_num_workers)
 
-    def _open(self, part: int, epoch: int, state: Any, info: WorkerInfoProbe) -> Opened:
+    def _open_copy(self, part: int, epoch: int, state: Any, info: WorkerInfoProbe) -> Opened:
         """Set up a copy of the dataset as a loader process would, and iterate over it."""
         data = self.dataset
         with suppress(TypeError):  # An object that cannot be copied is iterated directly.
@@ -340,7 +341,7 @@ def _iterate_from(data: Any, state: Any, info: WorkerInfoProbe | None) -> Opened
         stateful = iterator
         if state is not None:
             iterator.load_state_dict(state)
-    return _read(iterator, info), getattr(stateful, "state_dict", None)
+    return _with_worker_info(iterator, info), getattr(stateful, "state_dict", None)
 
 
 def _can_load_state(value: Any) -> bool:
@@ -356,7 +357,7 @@ def _split_by_node(dataset: Any) -> Any:
     return importlib.import_module("datasets.distributed").split_dataset_by_node
 
 
-def _read(iterator: Iterator[Any], info: WorkerInfoProbe | None) -> Iterator[Any]:
+def _with_worker_info(iterator: Iterator[Any], info: WorkerInfoProbe | None) -> Iterator[Any]:
     """Yield the samples, with ``get_worker_info()`` patched only while the dataset's code runs."""
     while True:
         with torch_internals.worker_info(info):

@@ -121,8 +121,8 @@ class SlotSums:
             copied: For each parameter, whether its gradient is in that buffer.
 
         Returns:
-            A function that returns, after the downloads, whether the gradients were free of NaN and
-            Inf.
+            A function that returns, after the downloads, whether the sum that received the
+            gradients was free of NaN and Inf.
         """
         layout = self._flat.gradient_layout
         sums = self._sums
@@ -154,7 +154,8 @@ class SlotSums:
     def _start_sum(
         self, slots: range, blocks: Blocks, shape: Shape, into: GradientBuffer | None
     ) -> _Sum:
-        # Download the complete sums first, so that their device memory can be freed.
+        # Download the sums that cannot grow, so that their device memory can be freed.
+        # `Blocks.can_merge` never adds to such a sum, so neither merge in `add` writes to it.
         for item in self._sums:
             if not blocks.can_grow(item.slots):
                 self._move_to_host(item, shape)

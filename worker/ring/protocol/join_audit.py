@@ -1,8 +1,11 @@
 """Checks a joining worker while it catches up, and schedules the checks that follow its join.
 
-A *reference* holds the digests of one micro-batch of the member that has copied its state for the
-joining worker. In a *replay*, the joining worker recomputes that micro-batch and compares the
-digests. It is *proven* once it has taken part in a comparison within the ring.
+In a *check* (an audit), two workers compute the same micro-batch (*slot*) and compare their
+digests. An `AuditAttempt` holds the digests of one such computation.
+
+A *reference* is an attempt of the member that has copied its state for the joining worker. In a
+*replay*, the joining worker recomputes that slot while it catches up, and compares the digests.
+The worker is *unproven* until it has also taken part in a check within the ring.
 
 The timeline of a join is:
 
@@ -10,12 +13,12 @@ The timeline of a join is:
     100      A member copies its state.                    References.copied_step = 100
     100-108  The member provides a reference per check.    Each has state_copy_step = 100.
              The joining worker reproduces them.           Replays.checked_since returns 100.
-    109      The ring assigns slots to that worker.        AuditSchedule.start_step = 110
+    109      That worker is assigned slots of step 110.    AuditSchedule.start_step = 110
     110      The worker passes a check, and reports 100.   AuditSchedule.start_step = 100
 
 Checks are due 0, 1, 2, 4, 8, ... steps after `start_step`, so the next ones are in steps 116 and
-132. If the worker has missed a replay or computed different digests, `checked_since` returns None.
-`start_step` then remains 110, and the checks are in 111, 112, 114 and so on.
+132. If the worker's replays have ended early or produced different digests, `checked_since` returns
+None. `start_step` then remains 110, and the checks are in 111, 112, 114 and so on.
 """
 
 from __future__ import annotations
@@ -58,16 +61,17 @@ class AuditSchedule:
 
     def advance(self, committed: Committed) -> None:
         """Update the schedule after a committed step."""
-        has_same_owners = self._owners == committed.owners == committed.decision.owners
-        if not has_same_owners:
-            self._restart_for_new_workers(committed)
+        owners_have_changed = committed.owners != self._owners
+        owners_will_change = committed.decision.owners != committed.owners
+        if owners_have_changed or owners_will_change:
+            self._update_start_step(committed)
 
         if committed.decision.audit.num_verified_slots:
             self.last_compared = committed.step
             self._checked_start = self.start_step
 
-    def _restart_for_new_workers(self, committed: Committed) -> None:
-        """Restart the schedule of checks when a worker receives its first slots."""
+    def _update_start_step(self, committed: Committed) -> None:
+        """Move `start_step` to a new worker's first step, or back to the step of its state copy."""
         step = committed.step
         decision = committed.decision
         active = set(busy_workers(committed.owners))
@@ -126,13 +130,13 @@ class Replays:
             return False
         return self._current.step == step and self._current.attempt.slot == slot
 
-    def record(self, step: int, batch: int, gradient: int) -> None:
+    def record(self, step: int, batch_digest: int, gradient_digest: int) -> None:
         """Compare a replayed slot with its reference. A mismatch voids the earlier matches."""
         if self._current is None or self._current.step != step:
             return
         reference = self._current.attempt
         self._next_step = step + 1
-        if (batch, gradient) != (reference.batch_digest, reference.gradient):
+        if (batch_digest, gradient_digest) != (reference.batch_digest, reference.gradient):
             # Two workers cannot decide which of them is wrong, so the ring's own checks have to
             # find the cause.
             self._has_differed = True
@@ -141,13 +145,22 @@ class Replays:
             self._reproduced_since = reference.state_copy_step
 
     def checked_since(self, step: int, *, unproven: bool) -> int | None:
-        """Return the step from which this worker's checks count, or None if it missed one."""
+        """Return the step of the state copy if the replays count as checks, or else None.
+
+        They count if at least one replay has matched, none has differed, and no check was missed
+        between the latest replay and `step`.
+
+        Args:
+            step: The step in which this worker is computing a slot.
+            unproven: Whether this worker still awaits its first check within the ring. After that
+                check it performs no more replays, so it cannot miss any.
+        """
         since = self._reproduced_since
         if since is None or not unproven:
             return since
 
-        # `step - 1` is exempt. If the first slots are in step 109, they arrive with the result of
-        # step 108, which is too late to replay it. The check in step 109 replaces that replay.
+        # `step - 1` is exempt. If the first slots are in step 110, they arrive with the result of
+        # step 109, which is too late to replay it. The check in step 110 replaces that replay.
         for unchecked in range(self._next_step, step - 1):
             if redundant_computation.is_audit_due(unchecked, since):
                 return None

@@ -134,6 +134,8 @@ class RecoveryPlan:
         reassigned_slots: The number of slots that have changed owners, and must be recomputed.
         kept_slots: The number of computed slots that are kept.
         syncing: Each member that needs the state, and a source for it.
+        up_to_date: The members that need no sync. A member that has reported itself as up to date
+            is excluded if it has diverged, or lacks a result that cannot be resent.
         diverged: The members with a wrong result or wrong weights. They have to resync.
     """
 
@@ -168,43 +170,45 @@ def plan_recovery(
         return _cold_start(reports)
 
     furthest = max(report.last_result_step for report in with_state)
-    holders = [report for report in with_state if report.last_result_step == furthest]
-    diverged, need_digest = _find_diverged(holders)
+    voters = [report for report in with_state if report.last_result_step == furthest]
+    diverged, need_digest = _find_diverged(voters)
     if need_digest:
         return UndecidedVote(furthest + 1, need_digest)
 
-    wrong = {mismatch.worker for mismatch in diverged}
-    intact = [report for report in with_state if report.worker not in wrong]
-    holders = [report for report in holders if report.worker not in wrong]
+    # The *holders* have reached step `furthest` with a correct state.
+    holders = _without_outvoted(voters, diverged)
 
     # Only the result of step `furthest` can be resent, so a member that is further behind must
     # fetch the whole state. A holder that has reached that step by loading a peer's state has no
     # result to resend. If all holders are of this kind, every member behind them fetches the state.
     senders = [report.worker for report in holders if report.can_resend]
     oldest = furthest - 1 if senders else furthest
-    current = [report for report in intact if report.last_result_step >= oldest]
-    lacking = tuple(report.worker for report in current if report.last_result_step < furthest)
-    donor = senders[0] if lacking else None
+    current = [
+        report
+        for report in _without_outvoted(with_state, diverged)
+        if report.last_result_step >= oldest
+    ]
+    receivers = tuple(report.worker for report in current if report.last_result_step < furthest)
 
     ring = [report.worker for report in reports]
     up_to_date = frozenset(report.worker for report in current)
     assignments = [report.owners for report in holders if report.owners]
     if assignments:
-        spares = _idle_active_members(current, assignments[0])
-        owners, orphans = reassign_slots(assignments[0], ring, up_to_date, slots, spares=spares)
+        idle = _idle_active_members(current, assignments[0])
+        owners, reassigned = reassign_slots(assignments[0], ring, up_to_date, slots, idle)
     else:
         owners = _initial_assignment(reports, slots, generation)
-        orphans = 0
+        reassigned = 0
 
     outdated = [worker for worker in ring if worker not in up_to_date]
     plan = RecoveryPlan(
         furthest_step=furthest,
         chain=holders[0].chain,
         step=furthest + 1,
-        result_sender=donor,
-        result_receivers=lacking,
+        result_sender=senders[0] if receivers else None,
+        result_receivers=receivers,
         owners=owners,
-        reassigned_slots=orphans,
+        reassigned_slots=reassigned,
         kept_slots=_count_kept_slots(holders, owners),
         syncing=tuple((worker, _state_source(ring, worker, holders)) for worker in outdated),
         up_to_date=up_to_date,
@@ -249,18 +253,19 @@ def _describe(plan: RecoveryPlan, size: int) -> str:
 
 
 def _find_diverged(
-    holders: Sequence[HandshakeReport],
+    reports: Sequence[HandshakeReport],
 ) -> tuple[tuple[Mismatch, ...], tuple[str, ...]]:
     """Return the mismatches with the majority, and the workers whose digests are missing.
 
-    Results are compared first, because a different result is enough to explain different weights.
+    All reports must be of the same step. Results are compared first, because a different result is
+    enough to explain different weights.
     """
-    furthest = holders[0].last_result_step
-    ballots = [Ballot(report.worker, report.chain, report.verified) for report in holders]
+    furthest = reports[0].last_result_step
+    ballots = [Ballot(report.worker, report.chain, report.verified) for report in reports]
     results = verification.majority_vote("result", f"of step {furthest}", ballots)
 
     where = f"in step {furthest + 1}"
-    voters = _without_outvoted(holders, results.wrong)
+    voters = _without_outvoted(reports, results.wrong)
     ballots = [
         Ballot(voter.worker, voter.weights_digest, voter.verified, voter.sketch) for voter in voters
     ]
@@ -274,7 +279,7 @@ def _find_diverged(
         for voter in voters
         if voter.optimizer_digest
     ]
-    if all(report.finished for report in holders):
+    if all(report.finished for report in reports):
         # After the last step, a tie between optimizer states cannot be repaired, but the weights
         # are still valid.
         wrong_states = verification.find_minority("state", where, ballots)
@@ -307,7 +312,7 @@ def reassign_slots(
     ring: Sequence[str],
     current: Collection[str],
     slots: int,
-    spares: Sequence[str] = (),
+    idle: Sequence[str] = (),
 ) -> tuple[tuple[Range, ...], int]:
     """Assign the micro-batch slots of failed workers to their ring neighbors.
 
@@ -321,7 +326,7 @@ def reassign_slots(
         previous: The previous assignment, in slot order.
         ring: The members of the new ring, in ring order.
         current: The members that are up to date.
-        spares: The up-to-date members that have no slots and may take some.
+        idle: The up-to-date members that have no slots and may take some.
 
     Returns:
         The new assignment, and the number of slots that have changed owners.
@@ -335,7 +340,7 @@ def reassign_slots(
     in_slot_order = [owner.worker for owner in survivors]
     in_ring_order = sorted(in_slot_order, key=lambda worker: ranks[worker])
     if in_slot_order == in_ring_order:
-        owners = _fill_gaps(survivors, spares, ranks, slots)
+        owners = _fill_gaps(survivors, idle, ranks, slots)
     else:
         owners = nonempty_ranges(micro_batch_assignment.split(slots, in_ring_order))
     moved = _assigned_slots(owners) - _assigned_slots(survivors)
@@ -347,20 +352,20 @@ def _assigned_slots(owners: Sequence[Range]) -> set[tuple[str, int]]:
 
 
 def _fill_gaps(
-    survivors: Sequence[Range], spares: Sequence[str], ranks: Mapping[str, int], slots: int
+    survivors: Sequence[Range], idle: Sequence[str], ranks: Mapping[str, int], slots: int
 ) -> tuple[Range, ...]:
-    """Divide each gap between the survivors' ranges among the spares in it, or its neighbors."""
+    """Divide each gap between the survivors' ranges among its idle members, or its neighbors."""
     counts = collections.Counter({owner.worker: owner.end - owner.first for owner in survivors})
     for left, right in itertools.pairwise([None, *survivors, None]):
         gap_start = 0
         gap_end = slots
-        takers = list(spares)
+        takers = list(idle)
         if left is not None:
             gap_start = left.end
-            takers = [spare for spare in takers if ranks[spare] > ranks[left.worker]]
+            takers = [worker for worker in takers if ranks[worker] > ranks[left.worker]]
         if right is not None:
             gap_end = right.first
-            takers = [spare for spare in takers if ranks[spare] < ranks[right.worker]]
+            takers = [worker for worker in takers if ranks[worker] < ranks[right.worker]]
         if gap_start >= gap_end:
             continue
 
@@ -457,7 +462,8 @@ def decide_step(
 
     with_state = set(up_to_date_workers) | {owner.worker for owner in owners}
     staying = with_state.intersection(ring) - requests.left_loop - requests.leaving
-    # Both values are steps at which a script entered its loop.
+    # `left_since` is the earliest step at which one of the exited scripts entered its loop, and
+    # `runs_since` is the same for the scripts that are still in the loop.
     has_oldest_script_left = requests.left_since <= requests.runs_since
     ends_run = has_oldest_script_left or not staying
     next_owners: tuple[Range, ...] = ()

@@ -89,9 +89,12 @@ class FinalCheckpoint:
     def save(self, last: Committed, max_writers: int, copy_share: CopyShare) -> str | None:
         """Save the state after the step ``last``, and return any error that must be reported.
 
-        Each attempt has a fixed list of writers. If one of them is lost, the attempt is abandoned,
-        and the survivors start a new one after it has ended. An attempt that fails without such a
-        loss is not repeated.
+        Each attempt has a fixed list of writers. Until there is an `_Outcome`, the loop acts as
+        follows::
+
+            attempt    same writers        a writer is lost
+            running    wait                `_end_early`
+            failed     return its error    start a new attempt with the survivors
         """
         committer = self._committer
         deadlines = {earlier: self._deadline_of(earlier) for earlier in committer.unfinished}
@@ -111,7 +114,7 @@ class FinalCheckpoint:
                 if has_ended:
                     pending = self._start(last, writers, copy_share)
                 elif writers != pending.writers:
-                    self._abandon(pending)
+                    self._end_early(pending)
 
                 self._cancel_overdue(deadlines)
                 self._fail_if_unshared(pending)
@@ -176,7 +179,7 @@ class FinalCheckpoint:
         self._committer.start_final(pending)
         return pending
 
-    def _abandon(self, pending: PendingCheckpoint) -> None:
+    def _end_early(self, pending: PendingCheckpoint) -> None:
         """End an attempt that has lost a writer.
 
         The missing writer may have exited because the checkpoint is already complete. If this

@@ -21,22 +21,23 @@ _DIVERGENCE_HINT = (
 
 
 class DivergenceReporter:
-    """Warns when a mismatch is first attributed to this worker's script, and then evicts it."""
+    """Warns at the first mismatch that this worker's script causes, and evicts at the second."""
 
     def __init__(self, driver: RingDriver, tracked: Tracked) -> None:
         self._driver = driver
         self._tracked = tracked
         # The number of this worker's differing weight updates that have been reported.
         self._divergences = 0
-        # The values that differed from a peer's, which are kept for a later report.
+        # The latest differences that could be identified. If the second mismatch reveals none,
+        # its report repeats those of the first mismatch as the likely cause.
         self._differences: list[str] = []
 
-    def warn_or_evict(self, position: int, step: int, layout: Layout) -> None:
+    def warn_or_evict(self, local_steps: int, peer_steps: int, layout: Layout) -> None:
         """Report a new mismatch, if there is one, before a peer's state replaces this worker's.
 
         Args:
-            position: The number of steps in this worker's state.
-            step: The number of steps in the peer's state.
+            local_steps: The number of steps in this worker's state.
+            peer_steps: The number of steps in the peer's state.
             layout: The layout of the peer's state, which contains its plain values.
 
         Raises:
@@ -45,11 +46,11 @@ class DivergenceReporter:
         if self._driver.state.mismatches_toward_eviction <= self._divergences:
             return
         self._divergences = self._driver.state.mismatches_toward_eviction
-        if details := self._describe_differences(layout, lag=step - position):
+        if details := self._describe_differences(layout, lag=peer_steps - local_steps):
             self._differences = details[:_MAX_REPORTED_DIFFERENCES]
         summary = (
             f"the script on {self._driver.worker} updated the weights differently than the other "
-            f"workers in step {position - 1}"
+            f"workers in step {local_steps - 1}"
         )
         reason = "; ".join([summary, *self._differences])
 
@@ -67,6 +68,7 @@ class DivergenceReporter:
         details = differences(self._tracked, layout)
         if lag == 0:
             return details
-        # Counters and schedulers have advanced in the meantime, so they always differ.
+        # Counters and schedulers have advanced in the meantime, so they always differ. Report only
+        # the optimizers' hyperparameters, such as the learning rate, which are in `param_groups`.
         unit = "steps" if lag > 1 else "step"
         return [f"{detail}, {lag} {unit} later" for detail in details if ".param_groups." in detail]

@@ -137,7 +137,10 @@ def _find_lease(leases: Leases, name: str, job: str) -> LeaseState:
 
 
 def _rows(lease: LeaseState) -> list[dict[str, Any]]:
-    """Return the table rows for the work items that are in progress or have failed."""
+    """Return the table rows for the work items that are in progress or have failed.
+
+    An item is "lapsed" if its worker is unresponsive, so that another worker may take it over.
+    """
     rows = []
     for assignment in lease.assignments:
         state = "lapsed" if assignment.is_reassignable else "held"

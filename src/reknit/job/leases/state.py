@@ -105,7 +105,7 @@ def apply_event(state: Leases, event: Event) -> Leases:
             state = dataclasses.replace(state, outcome=event.outcome)
         # After the loss of the event log, no run is known, so the event's run is adopted.
         case LeaseLoopChanged() if event.run == state.run or not state.run:
-            if not event.has_ended:
+            if not event.has_ended:  # `ShardsReported.left` handles the end of a loop.
                 state = _on_opened(dataclasses.replace(state, run=event.run), event)
         case LeaseGranted():  # A grant from an earlier run also consumes its token.
             state = _on_granted(state, event)
@@ -135,8 +135,9 @@ def _apply_liveness_event(state: Leases, event: Event) -> Leases:
             # A new incarnation proves that all earlier ones have exited.
             state = _release_dead_worker(state, event.worker, event.incarnation - 1)
         case ProcessStateChanged() if event.is_stopped or not event.is_stuck:
-            # SIGSTOP makes a worker's shards reassignable, and SIGCONT reverts that. A worker in
-            # uninterruptible sleep, such as a slow disk read, keeps its shards.
+            # The process is stopped (SIGSTOP), which makes its shards reassignable, or runs again,
+            # which reverts that. The guard excludes the third state, uninterruptible sleep: a
+            # worker keeps its shards during a slow disk read.
             is_stopped = event.is_stopped
             state = _set_reassignable_in_all_leases(
                 state, lambda holder: holder.worker == event.worker, is_reassignable=is_stopped
@@ -171,9 +172,9 @@ def _reset_for_new_run(state: Leases, event: JobSubmitted) -> Leases:
     for name, lease in state.leases.items():
         # The end of the earlier run does not count as a failure of the interrupted shards.
         released, _ = release_holders(lease, lambda _holder: True)
-        # While `has_succeeded` is False, repeated failures fail the run as a broken script. If 95
-        # shards are complete and the new run retries 5 corrupt ones, their failures must not have
-        # that effect. Without earlier failures, the new run must complete a shard first.
+        # While `has_succeeded` is False, repeated failures fail the run as a broken script. A new
+        # run normally has to complete a shard to set it. However, if 95 shards are complete and
+        # only 5 corrupt ones remain, even a correct script cannot complete another shard.
         has_succeeded = bool(lease.completed_shards and lease.failures)
         kept[name] = dataclasses.replace(
             requeue_failed(released), failures={}, has_succeeded=has_succeeded

@@ -95,7 +95,8 @@ def rebatch(
     """Return `count` batches, by merging the smallest neighbors or splitting the largest batch.
 
     A sampler that batches by length yields a different number of batches in each epoch, but the
-    number of steps is fixed before training, and no sample may be dropped.
+    number of steps is fixed before training, and no sample may be dropped. `weight` measures the
+    size of a batch when choosing the neighbors to merge.
 
     Raises:
         ValueError: If there are fewer than `count` samples.

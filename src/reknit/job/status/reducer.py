@@ -105,11 +105,12 @@ def apply_event(
     # The leases can outlast a run, so they are derived before a submission resets the status.
     leases = lease_state.apply_event(status.leases, event)
     status = record_last_seen(_dispatch(status, event, now, wall, seq), event, wall)
+    # The following reducers read the run and the membership that `_dispatch` has accepted.
     status = progress.with_event(status, event)
     status = _with_history(status, event, now)
     status = _with_size_limits(status, event)
 
-    # These two reducers return their input for an irrelevant event, which saves a copy.
+    # An irrelevant event leaves the faults and the leases identical, which saves a copy.
     if (faults := status.numerical_faults.after(event, status.run)) is not status.numerical_faults:
         status = frozen.replace(status, numerical_faults=faults)
     if status.leases is leases:

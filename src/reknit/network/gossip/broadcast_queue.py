@@ -55,7 +55,9 @@ class BroadcastQueue:
     ) -> tuple[MemberUpdate, ...]:
         """Return up to `budget` bytes of queued updates, and count them as transmitted.
 
-        `first` takes priority and is not counted. `cluster_size` determines the retransmit limit.
+        `first` takes priority and is not counted. If a queued update about the same node is
+        selected, `first` is sent in its place, and the queued update counts as transmitted.
+        `cluster_size` determines the retransmit limit.
         """
         taken: list[MemberUpdate] = []
         if first is not None and first.size <= budget:

@@ -3,7 +3,7 @@
 from reknit.events import CheckpointRestored, WorkerHeartbeat
 from reknit.worker.agent.decision.ring_snapshot import (
     RingSaveStatus,
-    are_workers_saving,
+    are_workers_expected_to_save,
     note_heartbeat,
     observe,
 )
@@ -15,4 +15,4 @@ def test_workers_that_repeat_steps_after_a_restore_can_save() -> None:
     heartbeat = WorkerHeartbeat(
         worker="w", incarnation=1, generation=2, step=11, committed=11, phase="user", in_phase=0.0
     )
-    assert are_workers_saving(note_heartbeat(status, heartbeat, 100.0), ["w"], 100.0)
+    assert are_workers_expected_to_save(note_heartbeat(status, heartbeat, 100.0), ["w"], 100.0)

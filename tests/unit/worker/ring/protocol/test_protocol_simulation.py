@@ -108,7 +108,7 @@ def test_members_agree_on_the_last_step_when_workers_join_an_interrupted_run() -
 
 
 def split_all_slots_again(patch: pytest.MonkeyPatch) -> None:
-    def reassign(_known, ring, current, slots, spares=()):
+    def reassign(_known, ring, current, slots, idle=()):
         return tuple(
             r for r in split(slots, [w for w in ring if w in current]) if r.end > r.first
         ), slots
