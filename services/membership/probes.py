@@ -59,7 +59,10 @@ class TcpProbe:
 def probe_agents(
     state: MembershipState, nodes: Collection[str], now: float
 ) -> tuple[MembershipState, tuple[TcpProbe, ...]]:
-    """Schedule probes of agents of the latest attempt, at most once per `PROBE_INTERVAL` each."""
+    """Schedule probes of agents of the latest attempt, at most once per `PROBE_INTERVAL` each.
+
+    A failure is published as `WorkerUnreachable`, so each probe names the first rank of its node.
+    """
     attempt = state.log_state.attempts.latest
     if attempt is None or not nodes:
         return state, ()
@@ -83,7 +86,11 @@ def probe_agents(
 def probe_workers(
     state: MembershipState, processes: tuple[WorkerIncarnation, ...], now: float, *, urgent: bool
 ) -> tuple[MembershipState, tuple[TcpProbe, ...]]:
-    """Schedule probes of suspected workers, unless they have been probed recently."""
+    """Schedule probes of suspected workers, unless they have been probed recently.
+
+    An `urgent` probe follows a disconnect from the broker. Decisions may wait briefly for its
+    result, so a recent probe suppresses it only if that probe was also urgent.
+    """
     pending = dict(state.local.liveness.pending_probes)
     probes = []
     for worker, incarnation in processes:

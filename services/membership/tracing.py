@@ -29,19 +29,23 @@ STALE_AFTER = 10.0
 
 
 def record_trace_cause(
-    log_state: LogState, local: LocalObservations, event: Event, trace: str, wall: float
+    log_state: LogState, local: LocalObservations, event: Event, trace: str, published_at: float
 ) -> LocalObservations:
-    """Record a joining worker's trace, or the time of the first cause of a membership change."""
+    """Record a joining worker's trace, or the time of the first cause of a membership change.
+
+    `trace` is the event's traceparent, or empty. `published_at` is its wall-clock time, or 0 if
+    that is unknown.
+    """
     if isinstance(event, WorkerRegistered | WorkerCaughtUp):
         if not trace or local.traces.joins.get(event.worker) == trace:
             return local
         joins = {**local.traces.joins, event.worker: trace}
         return frozen.replace(local, traces=PendingTraces(joins, local.traces.started_at))
-    if wall and _may_cause_change(log_state, event):
+    if published_at and _may_cause_change(log_state, event):
         started_at = local.traces.started_at
-        if started_at is None or wall - started_at > STALE_AFTER:
-            started_at = wall
-        traces = PendingTraces(local.traces.joins, min(started_at, wall))
+        if started_at is None or published_at - started_at > STALE_AFTER:
+            started_at = published_at
+        traces = PendingTraces(local.traces.joins, min(started_at, published_at))
         return frozen.replace(local, traces=traces)
     return local
 
@@ -51,8 +55,8 @@ def trace_for_change(
 ) -> tuple[str, TraceStart | None]:
     """Return the distributed trace to which a membership change belongs.
 
-    The result is a pair: the traceparent of a joining worker's existing trace, or the description
-    of a new trace to start. Both are empty if the change is not traced.
+    The result is `(traceparent, None)` to continue a joining worker's trace, `("", start)` to start
+    a new trace, or `("", None)` for neither. These are `Publication.trace` and `new_trace`.
     """
     if start := _trace_of_disruption(log_state, local, world, dead):
         return "", start

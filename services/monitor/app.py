@@ -178,9 +178,9 @@ def _dashboard(
 
     def on_listening(address: str, port: int) -> None:
         _log.info("serving the dashboard", url=address, token_file=str(token_file))
-        runner.about.update(http=address, port=port, hostname=socket.gethostname())
+        runner.ping_fields.update(http=address, port=port, hostname=socket.gethostname())
         if token_file is not None:
-            runner.about.update(token_file=str(token_file))
+            runner.ping_fields.update(token_file=str(token_file))
 
     return serving(
         application(jobs, collector, lambda: runner.ready and bus.connected, policy),

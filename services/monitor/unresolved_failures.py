@@ -64,6 +64,7 @@ class UnresolvedFailures:
             case WorkerDiverged():
                 events = self.nodes_diverged.get(event.node, ())
                 # A divergence that the script may have caused does not count against the node.
+                # Gradients also differ if the script depends on untracked state.
                 if event.attribution != "script" and event.quantity != "gradient":
                     events = (*events, event)
                 return dataclasses.replace(
@@ -84,10 +85,11 @@ class UnresolvedFailures:
                 diverged = dict(self.diverged)
                 del diverged[event.worker]
                 return dataclasses.replace(self, diverged=diverged)
+            # Any other event, including one that failed a guard above, may complete a replacement.
             case _ if status.mode == "ring" or isinstance(event, WorldChanged):
                 return self._without_recovered(status)
-            # A restart has thousands of other events, and only its membership change replaces the
-            # ranks.
+            # In restart mode, only a membership change replaces ranks. Skipping the check matters,
+            # because a restart has thousands of events.
             case _:
                 return self
 
@@ -96,8 +98,14 @@ class UnresolvedFailures:
     ) -> UnresolvedFailures:
         """Forget the non-finite steps after a later commit or a restore, if the loss is finite."""
         assert self.not_finite is not None
-        older = isinstance(event, StepsCommitted) and event.last <= self.not_finite.latest.step
-        if older or event.run != status.run or status.losses.non_finite_since is not None:
+        is_earlier_commit = (
+            isinstance(event, StepsCommitted) and event.last <= self.not_finite.latest.step
+        )
+        if (
+            is_earlier_commit
+            or event.run != status.run
+            or status.losses.non_finite_since is not None
+        ):
             return self
         return dataclasses.replace(self, not_finite=None)
 

@@ -54,6 +54,7 @@ class ShardsState:
         min_nodes: The minimum number of nodes, below which the job pauses.
         world: The run's latest membership.
         world_trace: Traceparent of the latest membership change.
+        members: The worker ID and incarnation of each member of `world`.
         registered: The latest registration of each worker in this run.
         sample_schedule: The run's sample schedule, once a member has reported it.
         synced: Workers that have the current training state, including non-members.

@@ -60,6 +60,7 @@ class WorkerLauncher:
     The agent runs `fork` as a task for each `Fork` action of its reducer. `fork` activates the
     worker's standby or forks a new process, and passes it to `agent.monitor`. A ring worker then
     runs the script immediately. In restart mode, the process stays idle until `Ranks.start`.
+    A worker is then called a *rank*, and one launch of all ranks is an *attempt*.
 
     Args:
         context: The agent's configuration.
@@ -115,10 +116,11 @@ class WorkerLauncher:
         context = self._context
         # The store is forked from a forkserver with torch, which normally starts when a rank
         # reports that it is importing torch. No rank reports that if seeding has imported torch
-        # before the script, or if preloading is disabled.
+        # before the script, or if preloading is disabled. With `--no-python`, the factory waits
+        # for the store's first client instead, because the command may not use torch at all.
         is_seeded = context.seed >= 0
-        is_unrecorded = not context.preload and not context.ranks.no_python
-        if is_seeded or is_unrecorded:
+        is_python_without_preload = not context.preload and not context.ranks.no_python
+        if is_seeded or is_python_without_preload:
             self._start_shared_forkserver(TORCH)
         self._factory.start_store(listener, on_error)
 
@@ -137,6 +139,7 @@ class WorkerLauncher:
         async with self._factory.lock:
             await self._factory.recover_forkserver_locked()
             if not self._agent.state().in_attempt:
+                # The next attempt must not see the keys of the previous one.
                 await self._factory.stop_store_locked()
             wall_ms = time.time_ns() // 1_000_000
             incarnation = next_incarnation(wall_ms, action.fork_count, action.last_incarnation)
@@ -155,11 +158,12 @@ class WorkerLauncher:
 
         self._agent.monitor(worker, process, incarnation, oom_kills)
         address = ""
-        if port is not None and process.channel is not None:
+        if port is not None and process.channel is not None:  # Every rank has both.
             rank = RankProcess(process.channel, port, incarnation)
             self._ranks.add(worker, rank)
             address = rank.address
-        elif self._context.preload:
+        if not is_rank and self._context.preload:
+            # The script starts now, and later standbys preload the modules that it imports.
             self.standbys.start_recording(
                 worker, StandbyRole(device=action.device), process.imports
             )

@@ -350,7 +350,7 @@ class Coordinator:
 
     def _count_step(self, *, irregular: bool) -> int:
         """Advance the step counter, and return the number of the launched step."""
-        self._final_save.mark_needed()
+        self._final_save.record_step()
         if irregular:
             self._steps.use_device(self._components.items.device())
         self._steps.advance()
@@ -457,7 +457,7 @@ class Coordinator:
 
     def _report_unfinished_work(self) -> None:
         """Report unsaved steps to the user, and an omitted training to the agent."""
-        if self._final_save.is_needed:
+        if self._final_save.has_new_steps:
             self.group.report(
                 "the training loop was left early, so reknit's latest checkpoint may be older "
                 "than the final weights"

@@ -36,8 +36,8 @@ class FinalSave:
         counter: Records the waits as time for saving instead of training.
 
     Attributes:
-        is_needed: Whether a step has been completed since the latest :meth:`start`, regardless of
-            whether that save succeeded. It serves only to warn about a loop that was left early.
+        has_new_steps: Whether a step has been completed since the latest :meth:`start`, even if
+            that save failed. It serves only to warn about a loop that was left early.
     """
 
     def __init__(
@@ -56,11 +56,11 @@ class FinalSave:
         self._memory = memory
         self._checkpoints = checkpoints
         self._counter = counter
-        self.is_needed = False
+        self.has_new_steps = False
 
-    def mark_needed(self) -> None:
+    def record_step(self) -> None:
         """Record that a step has been completed since the latest final save."""
-        self.is_needed = True
+        self.has_new_steps = True
 
     def start(self, measured: Measurements, *, checkpoint_step: int) -> None:
         """Announce the final save to the agent, and cancel a checkpoint that would delay it.
@@ -78,7 +78,7 @@ class FinalSave:
                 cancelled.
         """
         agent_channel.send(self._agent, agent_channel.FinalSaveStarted())
-        self.is_needed = False
+        self.has_new_steps = False
         if measured.stop_requested and self._checkpoints.has_pending:
             self._cancel_pending_if_slow(measured, checkpoint_step)
 
@@ -118,7 +118,8 @@ class FinalSave:
     def prepare_rollback(self, discard_suspect_steps: Callable[[], None]) -> None:
         """Secure the latest good state, and discard the digests of the suspect steps after it.
 
-        This ends with a barrier, so that no rank is killed before all ranks have finished.
+        This replaces the final save if the ranks exit for a rollback. It ends with a barrier, so
+        that no rank is killed before all ranks have finished.
 
         Args:
             discard_suspect_steps: Discards their records, after the wait for the checkpoints.

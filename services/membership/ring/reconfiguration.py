@@ -5,7 +5,8 @@ broken, a new worker is ready to join, or a spare worker can be activated. Befor
 is reported as paused until `admission.may_start` returns True.
 
 The failure detector's `Verdict` lists the members that are `dead` (failed) or `done` (finished or
-left). Both kinds are `gone`.
+left). Both kinds are `gone`. This module combines the rules of `admission` (which workers may join
+and train) and `failure_batching` (how long a removal waits for further failures).
 """
 
 from __future__ import annotations
@@ -178,6 +179,7 @@ def _propose_without_ring(
     retry_at = retries.next_attempt_at(log_state, local.broker_time(now))
     if retry_at is None and may_start(log_state, local, candidates, now):
         return _propose_new_ring(state, verdict, candidates, ())
+    # The announcement of a retry keeps all members, so departed members must be removed first.
     if retry_at is None or has_removals:
         return _propose_pause(state, verdict, candidates, now)
     return _announce_retry(state, verdict, retry_at)

@@ -36,8 +36,12 @@ def replace(view: View, worker: str) -> Remediation:
     return Remediation(suggestion=suggestion, remedy="replace", target=worker)
 
 
-def drain(view: View, node: str, fallback: str = "") -> Remediation:
-    """Propose draining a node, or suggest `fallback` if the job needs the node."""
+def drain(view: View, node: str, fallback: str) -> Remediation:
+    """Propose draining a node, or suggest `fallback` if the job needs the node.
+
+    With automatic actions in restart mode, the drain is proposed in both cases. The membership
+    service then postpones it until the job can continue without the node.
+    """
     automatic = f"{node} will be drained automatically"
     if view.status.spec is not None and can_remove_node(view, node):
         return Remediation(
@@ -79,9 +83,10 @@ def can_remove_node(view: View, node: str) -> bool:
             worker.node for worker in workers if worker.state in ("active", "spare")
         )
         ranks = [count for name, count in ranks_by_node.items() if name != node]
-        possible = (
+        # This is an estimate if the nodes differ in size, because it tries only one order of them.
+        world_sizes = (
             sum(ranks[:nodes]) for nodes in spec.permitted_node_counts if nodes <= len(ranks)
         )
-        return any(sizes.is_usable(view.status.size_limits, size) for size in possible)
+        return any(sizes.is_usable(view.status.size_limits, size) for size in world_sizes)
     others = {worker.node for worker in view.status.members if worker.state != "leaving"} - {node}
     return len(others) >= max(1, view.min_nodes)

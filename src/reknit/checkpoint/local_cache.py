@@ -219,12 +219,14 @@ def _is_complete(local: Path, manifest: Manifest) -> bool:
 
 
 def prune_cache(job_directory: Path, keep: int) -> None:
-    """Remove all but the latest `keep` checkpoints of a job from the local cache.
+    """Remove all but the `keep` most recently modified checkpoints of a job from the local cache.
 
-    A checkpoint that was never uploaded is kept until its own run has `keep` newer ones, and for
-    as long as it is the latest complete one of that run.
+    A checkpoint that was never uploaded is the only copy, so it is also kept in two further cases:
+
+    * It is among the `keep` most recently modified checkpoints of its own run.
+    * It is the *furthest* of its run: the complete checkpoint with the highest generation and step.
     """
-    per_run: Counter[str] = Counter()
+    seen_by_run: Counter[str] = Counter()
     # Another worker on this node may delete the same directories concurrently.
     with contextlib.suppress(FileNotFoundError):
         cached = []
@@ -234,26 +236,26 @@ def prune_cache(job_directory: Path, keep: int) -> None:
                 cached.append((path.stat().st_mtime, path, run_of(name.checkpoint)))
 
         # A recently modified directory may be an aborted save or the download of an old checkpoint.
-        latest_complete = _latest_complete_by_run(job_directory)
-        for position, (_, path, run) in enumerate(sorted(cached, reverse=True)):
-            per_run[run] += 1
+        furthest = _furthest_by_run(job_directory)
+        for position, (_modified_at, path, run) in enumerate(sorted(cached, reverse=True)):
+            seen_by_run[run] += 1
             if position < keep:
                 continue
-            is_superseded = per_run[run] > keep and path != latest_complete.get(run)
+            is_superseded = seen_by_run[run] > keep and path != furthest.get(run)
             if is_superseded or not (path / NOT_UPLOADED).exists():
                 # Delete the manifest first, so that a partially deleted copy is never loaded.
                 (path / MANIFEST).unlink(missing_ok=True)
                 shutil.rmtree(path, ignore_errors=True)
 
 
-def _latest_complete_by_run(job_directory: Path) -> dict[str, Path]:
+def _furthest_by_run(job_directory: Path) -> dict[str, Path]:
     complete = []
     for path in job_directory.iterdir():
         name = parse_directory(path.name)
         if name is not None and (path / MANIFEST).exists():
             progress = (generation_of(name.checkpoint), name.step)
             complete.append((progress, run_of(name.checkpoint), path))
-    return {run: path for _, run, path in sorted(complete)}
+    return {run: path for _, run, path in sorted(complete)}  # The last entry of each run wins.
 
 
 def describe_location(listed: Listed) -> str:

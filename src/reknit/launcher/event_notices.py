@@ -56,7 +56,7 @@ class EventNotices:
             self._screen.note(MODE_LINES[after.mode])
 
         if isinstance(event, WorldChanged):
-            if self._is_irrelevant(event, spec):
+            if self._is_irrelevant_change(event, spec):
                 return
             if not self._has_seen_workers_start:
                 self._has_seen_workers_start = event.status == "running"
@@ -65,9 +65,9 @@ class EventNotices:
         if not _is_routine(event, spec, before, after):
             self._print_event(event, before, after)
 
-    def _is_irrelevant(self, event: WorldChanged, spec: JobSubmitted) -> bool:
+    def _is_irrelevant_change(self, event: WorldChanged, spec: JobSubmitted) -> bool:
         if event.generation < spec.generation_base:
-            return True  # A lost event log has assigned this generation.
+            return True  # The change is stale, because it predates the loss of the event log.
         return event.mode == "restart" and bool(event.awaiting) and self._is_leaving
 
     def _print_event(self, event: Event, before: Status, after: Status) -> None:

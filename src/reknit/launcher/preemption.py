@@ -3,7 +3,7 @@
 On AWS, `spot/instance-action` returns HTTP 404 until there is a notice. On Google Cloud,
 `instance/preempted` and `instance/maintenance-event` are polled. On Azure, `scheduledevents` lists
 the events of all machines in a scale set. For any other URL, a response counts as a notice unless
-it is empty, `0`, `false` or `none`.
+it is empty, `0`, `false`, `none` or `null`.
 """
 
 from __future__ import annotations

@@ -2,6 +2,17 @@
 
 These events admit, evict, reject or replace the node's workers, change their number, or quarantine
 the node.
+
+A record's `phase` describes the process: it is `alive` until the agent starts to stop it.
+Independently, its `participation` describes the membership:
+
+    State     role             evicted_at   Entered in
+    joining   None             None         `on_registered`
+    member    active or spare  None         `on_world`
+    evicted   None             a time       `_on_evicted`
+
+`evicted_at` starts a timer, after which `replace_evicted` kills and restarts a process that is
+still `alive`. Clearing the field cancels that timer.
 """
 
 from __future__ import annotations
@@ -83,19 +94,27 @@ def on_leasing(state: AgentState, event: LeaseLoopChanged) -> AgentDecision:
 
 def on_refused(state: AgentState, event: WorkerRefused, now: float) -> AgentDecision:
     """Report that the job rejected this node or a worker, and stop it if that is permanent."""
-    if event.worker == state.node:
-        message = PrintMessage(f"{state.node} was rejected by the job: {event.reason}")
-        if not event.final:
-            return AgentDecision(state, (message,))
-        state = replace(
-            state,
-            phase="draining",
-            exit_reason=f"rejected: {event.reason}",
-            exit_code=1,
-            root_cause=message.text,
-        )
-        decision = request_exit_all(state, now, state.config.grace, "rejected by the job")
-        return decision.preceded_by(message)
+    if event.worker == state.node:  # The field holds a node's name if a whole node is rejected.
+        return _on_node_refused(state, event, now)
+    return _on_worker_refused(state, event, now)
+
+
+def _on_node_refused(state: AgentState, event: WorkerRefused, now: float) -> AgentDecision:
+    message = PrintMessage(f"{state.node} was rejected by the job: {event.reason}")
+    if not event.final:
+        return AgentDecision(state, (message,))
+    state = replace(
+        state,
+        phase="draining",
+        exit_reason=f"rejected: {event.reason}",
+        exit_code=1,
+        root_cause=message.text,
+    )
+    decision = request_exit_all(state, now, state.config.grace, "rejected by the job")
+    return decision.preceded_by(message)
+
+
+def _on_worker_refused(state: AgentState, event: WorkerRefused, now: float) -> AgentDecision:
     refused = state.living_record(event.worker)
     if refused is None or event.incarnation < refused.incarnation:
         return AgentDecision(state)
@@ -115,7 +134,10 @@ def on_refused(state: AgentState, event: WorkerRefused, now: float) -> AgentDeci
 
 
 def on_declared_lost(state: AgentState, event: WorkerUnreachable, now: float) -> AgentDecision:
-    """Replace a joining worker that was declared lost during a network partition."""
+    """Replace a worker that was declared lost during a network partition.
+
+    The membership service declares only joining workers lost. It evicts members instead.
+    """
     record = state.record_in_phase(event.worker, "alive")
     if record is None or event.incarnation < record.incarnation:
         return AgentDecision(state)
@@ -156,9 +178,11 @@ def _on_evicted(
     return AgentDecision(state, (message,))
 
 
-def _scale_to_target(state: AgentState, target: int, spares: int, now: float) -> AgentDecision:
-    """Add or stop workers. A worker and its chain of successors count as one."""
-    # The oldest worker represents the chain, because it still trains while its successors join.
+def _replacement_chains(state: AgentState) -> dict[str, list[WorkerRecord]]:
+    """Group each wanted worker with the successors that `start_replacement` has started for it.
+
+    If B is to replace A, and C has no successor, the result is `{"A": [A, B], "C": [C]}`.
+    """
     predecessors = {
         record.successor: record
         for record in state.wanted_records
@@ -171,17 +195,26 @@ def _scale_to_target(state: AgentState, target: int, spares: int, now: float) ->
             while predecessor := predecessors.get(chain[0].worker):
                 chain.insert(0, predecessor)
             chains[chain[0].worker] = chain
-    kept = [chain[0] for chain in chains.values()]
+    return chains
+
+
+def _scale_to_target(state: AgentState, target: int, spares: int, now: float) -> AgentDecision:
+    """Add or stop workers. A worker and its successors count as one, and are stopped together."""
+    chains = _replacement_chains(state)
+    # The oldest worker represents the chain, because it still trains while its successors join.
+    current = [chain[0] for chain in chains.values()]
 
     decision = AgentDecision(state)
-    for oldest in _select_for_removal(kept, len(kept) - target, spares):
+    for oldest in _select_for_removal(current, len(current) - target, spares):
         for record in chains[oldest.worker]:
             decision = decision.chain(_remove_worker, record, now)
-    for _ in range(target - len(kept)):
+    for _ in range(target - len(current)):
         state, _worker = add_worker(decision.state, now)
         decision = AgentDecision(state, decision.actions)
     return decision.then(
-        PrintMessage(f"scaling {state.node} to {format_count(target, 'worker')} (was {len(kept)})")
+        PrintMessage(
+            f"scaling {state.node} to {format_count(target, 'worker')} (was {len(current)})"
+        )
     )
 
 
@@ -190,14 +223,16 @@ def _remove_worker(state: AgentState, record: WorkerRecord, now: float) -> Agent
     return request_exit(state, unwanted, now, state.config.grace, "the job was scaled down")
 
 
-def _select_for_removal(kept: list[WorkerRecord], number: int, spares: int) -> list[WorkerRecord]:
+def _select_for_removal(
+    current: list[WorkerRecord], number: int, spares: int
+) -> list[WorkerRecord]:
     """Choose the workers to remove in a scale-down.
 
     The order of removal is: joining workers, surplus spare workers, active workers, and the
     remaining spare workers.
     """
-    joining = [record for record in kept if not record.participation.is_member]
-    members = [record for record in kept if record.participation.is_member]
+    joining = [record for record in current if not record.participation.is_member]
+    members = [record for record in current if record.participation.is_member]
     active = [record for record in members if record.participation.role == "active"]
     spare_workers = [record for record in members if record.participation.role == "spare"]
 
@@ -258,7 +293,7 @@ def advance_replacements(state: AgentState, now: float) -> AgentDecision:
 # --- Quarantine ---
 # Running workers are not affected. If training has not started or is paused, the agent still starts
 # workers, because the run may need this node to continue, and the membership service then admits
-# it.
+# those workers.
 
 
 def on_quarantined(

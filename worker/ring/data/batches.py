@@ -1,10 +1,21 @@
-"""Fetches and collates micro-batches, and seeds the random number generators (RNGs) for each."""
+"""Fetches and collates micro-batches, and seeds the random number generators (RNGs) for each.
+
+Each part of a step has a separate seed, which is derived from ``slot_seed(seed, step, index)``:
+
+    Part of the step                 Index
+    before the first micro-batch     `_BEFORE_FIRST_SLOT`
+    loading a micro-batch            its slot
+    after the last micro-batch       the number of slots, plus one for each repeated pass
+
+A forward pass continues with the RNG state that loading has left. Prefetching sources instead
+reseed with the lowest bit flipped, so that dropout does not repeat the augmentations' numbers.
+"""
 
 from __future__ import annotations
 
 import abc
 import dataclasses
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 import msgspec
@@ -20,7 +31,7 @@ from reknit.job.sampling.sample_order import IndexedSchedule, SampleSchedule, sl
 from reknit.job.sampling.stream_position import LaneNote
 from reknit.worker.process.global_generators import seed_all
 
-from . import dataset_fingerprint
+from . import collated_size, dataset_fingerprint
 from .random_generators import ReachableGenerators, seed_each
 
 Collate = Callable[[list[Any]], Any]
@@ -41,12 +52,12 @@ def length_of(dataset: Any, call: str = "ring.steps") -> int:
                 "that all workers could share"
             ),
         )
-    samples = len(dataset)
-    if samples < 1:
+    length = len(dataset)
+    if length < 1:
         raise UsageError(
             f"the dataset passed to {call} is empty", hint="check its path and filters"
         )
-    return samples
+    return length
 
 
 class Fetched(msgspec.Struct, frozen=True):
@@ -86,11 +97,11 @@ class Fetch:
         # length of its result may thus be the number of fields.
         fetched = self.collate(loaded)
         size = None
-        if not isinstance(loaded, list):
-            size = _size_from_fields(fetched.batch, len(ids), shapes=set())
+        if not isinstance(loaded, list):  # A list is assumed to contain samples, not fields.
+            size = collated_size.size_from_fields(fetched.batch, len(ids), shapes=set())
         if size is None:
             size = fetched.size
-        return Fetched(fetched.batch, size, _size_warning(size, len(ids), missing=0))
+        return Fetched(fetched.batch, size, collated_size.size_warning(size, len(ids), missing=0))
 
     def collate(self, items: list[Any]) -> Fetched:
         """Collate loaded samples, and determine how many of them the batch contains."""
@@ -109,8 +120,8 @@ class Fetch:
         if batch is None and not missing:
             # The collate function returns nothing; the script gets its data elsewhere.
             return Fetched(None, len(items))
-        size = size_of(batch, items)
-        size_warning = _size_warning(size, len(items), missing)
+        size = collated_size.size_of(batch, items)
+        size_warning = collated_size.size_warning(size, len(items), missing)
         if size is None:
             size = len(items)
         return Fetched(batch, size, size_warning)
@@ -120,28 +131,6 @@ class _SlotSamples(NamedTuple):
     step: int
     slot: int
     ids: tuple[int, ...]
-
-
-def _size_warning(size: int | None, samples: int, missing: int) -> str | None:
-    """Return a warning if a batch may contain fewer samples than were requested.
-
-    ``size`` is None if it is unknown, and ``missing`` counts the samples that were None.
-    """
-    if size == samples:
-        return None
-    if size is not None:
-        return (
-            f"a batch contains {size} samples although {samples} were requested, and is weighted "
-            "by the number it contains. If the loss is a mean over something else, such as "
-            "tokens, pass their count: step.backward(loss, weight=count)"
-        )
-    if missing:
-        return (
-            f"the dataset returned None for {missing} of {samples} samples, and the size of the "
-            "batch cannot be determined, so it is weighted as a full batch. Pass its size: "
-            "step.backward(loss, weight=size)"
-        )
-    return None
 
 
 class Seeder:
@@ -361,75 +350,6 @@ class DatasetBatches(Batches):
         fetched = self._fetch(self.samples(step, slot))
         self.seeder.after_load()
         return fetched
-
-
-def size_of(batch: Any, items: Sequence[Any]) -> int | None:
-    """Return how many samples a batch collated from ``items`` has, or None if that is ambiguous.
-
-    A collate function may drop samples, such as unreadable images, and the loss must be weighted
-    by the number that remain. If any field of the batch has one entry for each item, no sample was
-    dropped. Otherwise, all fields must have the same length. For 8 items, fields with the lengths
-    (8, 20) give 8, the lengths (7, 7) give 7, and (7, 20) give None.
-    """
-    if batch is None:
-        return 0
-    if isinstance(batch, (tuple, list)):
-        item_ids = {id(item) for item in items}
-        if all(id(part) in item_ids for part in batch):
-            return len(batch)  # The batch is a list of the unchanged samples.
-
-    shapes = {shape for item in items for shape in _shapes(item)}
-    return _size_from_fields(batch, len(items), shapes)
-
-
-def _size_from_fields(batch: Any, samples: int, shapes: set[tuple[int, ...]]) -> int | None:
-    lengths = {_length(part, samples, shapes) for part in _parts(batch)}
-    lengths.discard(None)
-    if samples in lengths:
-        return samples
-    if len(lengths) == 1:
-        return lengths.pop()
-    return None
-
-
-def _parts(batch: Any) -> list[Any]:
-    if isinstance(batch, (tuple, list)):
-        return list(batch)
-    if isinstance(batch, Mapping):
-        return list(batch.values())
-    if hasattr(batch, "shape"):
-        return [batch]
-    # The batch is an instance of a user-defined class.
-    return list(getattr(batch, "__dict__", {}).values())
-
-
-def _length(part: Any, samples: int, shapes: set[tuple[int, ...]]) -> int | None:
-    """Return the number of samples in one field of a batch, or None if it has no length.
-
-    ``shapes`` contains the shapes in the uncollated samples. They distinguish a batch of stacked
-    samples from one whose second dimension is the batch dimension.
-    """
-    shape = getattr(part, "shape", None)
-    if shape is None:
-        if hasattr(part, "__len__") and not isinstance(part, (str, bytes, Mapping)):
-            return len(part)
-        return None
-    if len(shape) == 0:
-        return None
-    if len(shape) > 1 and shape[1] == samples and tuple(shape[1:]) not in shapes:
-        return samples  # The layout is (time, batch, ...).
-    return int(shape[0])
-
-
-def _shapes(item: Any) -> list[tuple[int, ...]]:
-    parts: Iterable[Any]
-    if isinstance(item, Mapping):
-        parts = item.values()
-    elif isinstance(item, (tuple, list)):
-        parts = item
-    else:
-        parts = [item]
-    return [tuple(part.shape) for part in parts if hasattr(part, "shape")]
 
 
 @dataclasses.dataclass(frozen=True)

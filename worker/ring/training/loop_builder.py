@@ -1,4 +1,15 @@
-"""Creates the step loop of a ring worker, and connects the components that the loop uses."""
+"""Creates the step loop of a ring worker, and connects the components that the loop uses.
+
+The main components are::
+
+    StepLoop
+        RingDriver        Runs the ring protocol. Most other components send events to it.
+        JobClient         Connects the worker to the job's control plane.
+            RingThread    Communicates with the other workers, using a `Transport`.
+        ReplicaManager    Saves and restores this worker's copy of the training state.
+        SlotRunner        Runs this worker's micro-batches (slots), and sums their gradients.
+        FlatPacker        Lays out the gradients in the buffer that is all-reduced.
+"""
 
 from __future__ import annotations
 
@@ -72,10 +83,14 @@ class LoopBuilder:
     """Builds one ``StepLoop``.
 
     The constructor prepares the training state, and creates the ring driver on which the other
-    components depend. :meth:`build` creates those components.
+    components depend. :meth:`build` creates those components, and must be called only once.
+    The driver has its initial state and its network before the job client exists, so that no
+    event of the job reaches an incomplete driver.
 
     Args:
         bus: The connection to the broker, or None for a single worker without a launcher.
+        sink: Publishes this worker's events.
+        tracked: The models, optimizers and other objects that form the training state.
         block_size: The number of consecutive slots whose gradients are summed first.
     """
 
@@ -109,7 +124,7 @@ class LoopBuilder:
         self._faults = FaultInjector(context.worker, tracked, allowed=context.chaos)
 
         trained = [parameter for _, parameter in tracked.trained()]
-        self._transport = TransportChoice(context.transport, trained)
+        self._transport_choice = TransportChoice(context.transport, trained)
         self._shared_buffers = self._build_shared_buffers()
         self._driver = self._build_driver(block_size)
         # The driver needs the batches, so they can only learn this worker's slots afterward.
@@ -123,14 +138,10 @@ class LoopBuilder:
         """Return the loop for a script whose own state already has ``preloaded_steps`` steps."""
         checkpointer = self._build_checkpointer(preloaded_steps)
         restorer = self._build_restorer(checkpointer, preloaded_steps)
-        self._driver.handle_event(
-            ev.Initialized(self._initial_digest(), restorer.restorable_step())
-        )
-        if preloaded_steps:
-            self._driver.handle_event(ev.ResumeStepDeclared(preloaded_steps))
+        self._initialize_driver(restorer, preloaded_steps)
 
         meter = HeartbeatMeter(self._driver, self._batches.schedule, lambda: restorer.store_error)
-        self._registration.record_code_and_data()
+        self._registration.record_code_and_data()  # The job client registers with the result.
         servers = self._build_server_pool()
         ring_thread = self._build_ring_thread(checkpointer, restorer, servers)
         self._driver.attach_network(ring_thread)
@@ -171,6 +182,14 @@ class LoopBuilder:
         )
         tracked.set_reseeded(self._batches.seeder.generators())
 
+    def _initialize_driver(self, restorer: ReplicaRestorer, preloaded_steps: int) -> None:
+        """Report to the protocol which state this worker has, and which it could restore."""
+        self._driver.handle_event(
+            ev.Initialized(self._initial_digest(), restorer.restorable_step())
+        )
+        if preloaded_steps:
+            self._driver.handle_event(ev.ResumeStepDeclared(preloaded_steps))
+
     def _initial_digest(self) -> int:
         """Return a nonzero digest of the initial state, or 0 if ``--init-from`` replaces it."""
         if self._context.init_from:
@@ -178,10 +197,13 @@ class LoopBuilder:
         return serialization.digest(self._tracked) or 1
 
     def _build_shared_buffers(self) -> SharedBuffers | None:
-        """Return gradient buffers that this node's workers share, if they can be used."""
+        """Return gradient buffers that this node's workers share, if they can be used.
+
+        Peers read these buffers in place, which requires complete gradients in host memory.
+        """
         if self._bus is None or not self._context.shared_memory:
             return None
-        if self._context.overlap or not self._transport.reduces_in_place:
+        if self._context.overlap or not self._transport_choice.reduces_in_place:
             return None
         try:
             return SharedBuffers()
@@ -197,7 +219,7 @@ class LoopBuilder:
             self._context,
             self._sink,
             schedule,
-            self._transport.buffer_shape(self._flat.shape),
+            self._transport_choice.buffer_shape(self._flat.shape),
             data=DataQueries(
                 schedule.used_slots, batches.samples, batches.order_of, batches.auditable
             ),
@@ -246,7 +268,7 @@ class LoopBuilder:
         return RingThread(
             self._driver,
             transport=self._build_transport(servers),
-            rolling_hash=self._transport.rolling_hash,
+            rolling_hash=self._transport_choice.rolling_hash,
             save_activity=checkpointer.activity,
             prepare_copy=self._snapshotter.reserve_for_joining_worker,
             find_checkpoint=restorer.restorable_step,
@@ -262,7 +284,7 @@ class LoopBuilder:
 
     def _build_transport(self, servers: ServerPool | None) -> Transport:
         if self._context.transport != "tcp":
-            return self._transport.create(self._driver.interrupted)
+            return self._transport_choice.create(self._driver.interrupted)
         ring = SlicedTransport(self._shared_buffers)
         if servers is None:
             return ring
@@ -288,18 +310,18 @@ class LoopBuilder:
 
     def _build_slot_runner(self, meter: HeartbeatMeter) -> SlotRunner:
         driver = self._driver
-        transport = self._transport
+        transport = self._transport_choice
         is_standalone = self._bus is None
         overlaps = self._context.overlap and transport.supports_overlap and not is_standalone
 
         downloads = Downloads()
-        sums = SlotSums(self._flat, driver.pool, downloads, keep_on_device=transport.on_device)
-        overlap = BackwardOverlap(self._flat, sums, driver, print_notice, enabled=overlaps)
-        pending = PendingSums(
+        slot_sums = SlotSums(self._flat, driver.pool, downloads, keep_on_device=transport.on_device)
+        overlap = BackwardOverlap(self._flat, slot_sums, driver, print_notice, enabled=overlaps)
+        pending_sums = PendingSums(
             driver=driver,
             batches=self._batches,
             flat=self._flat,
-            sums=sums,
+            sums=slot_sums,
             downloads=downloads,
             meter=meter,
         )
@@ -307,7 +329,7 @@ class LoopBuilder:
             driver=driver, batches=self._batches, flat=self._flat, is_standalone=is_standalone
         )
         layout = LayoutFollower(
-            driver=driver, flat=self._flat, transport=transport, overlap=overlap, sums=pending
+            driver=driver, flat=self._flat, transport=transport, overlap=overlap, sums=pending_sums
         )
         lifecycle = SlotLifecycle(
             driver=driver,
@@ -324,7 +346,7 @@ class LoopBuilder:
             driver=driver,
             batches=self._batches,
             lifecycle=lifecycle,
-            sums=pending,
+            sums=pending_sums,
             notes=notes,
             audit=audit,
             layout=layout,

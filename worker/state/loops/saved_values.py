@@ -55,10 +55,10 @@ class LoopValues(SavedIterable):
         siblings: ``siblings[depth][n]`` is the end of the n-th loop that has already finished at
             that depth, within the current iteration of the enclosing loop. ``siblings[0]`` is
             empty.
-        script: The encoded record with which a resume reports changes to the script, or ``None``
-            on a rank that keeps none.
-        batches: The observed optimizer steps, with which a resume notices that a resize has
-            changed them.
+        script: An encoded description of the script's sources and optimizers, or ``None`` on a
+            rank that keeps none. A resume compares it to report what the user has changed.
+        batches: The usual size of an optimizer step, with which a resume notices that a resize has
+            changed the batch size or the gradient accumulation.
         skips: The value of ``--skip-steps``, and which loops are known to iterate over steps.
         buckets: The configuration and the encoded order of DDP's gradient buckets, by model path.
     """

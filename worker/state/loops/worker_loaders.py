@@ -45,13 +45,15 @@ class WorkerLoaders:
     """Creates a :class:`LoaderIterator` for each epoch, or reuses one with persistent workers.
 
     Persistent workers keep their generators while other loops run, so every snapshot includes them.
-    A loader has no name, so it is recognized after a restart by its dataset's type and length, its
-    batch size and its worker count.
+    A loader has no name, so it is recognized after a restart by a *key*: its dataset's type and
+    length, its batch size and its worker count.
 
     For example, a snapshot in a validation loop also saves the idle workers of the training loader.
-    If both loaders look the same, it omits them, and the next training epoch warns. That epoch also
-    warns if the script had started a plain ``for`` loop over the training loader before the
-    snapshot.
+    The next training epoch warns about an inexact resume in two cases:
+
+    * Both loaders have the same key (``_AMBIGUOUS``), so the snapshot has omitted the idle workers.
+    * The script had started a plain ``for`` loop over the training loader (``_UNTRACKED``), so the
+      snapshot has saved the workers without draining their prefetched batches.
 
     Args:
         idle: The result of :meth:`drain_and_save_idle_workers` in the snapshot to resume from.

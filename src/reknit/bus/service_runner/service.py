@@ -10,6 +10,10 @@ events are deduplicated by ID and conflicts are resolved with compare-and-set.
 While the log is replayed at startup (`ReducerInput.live` is False), the reducer's outputs are
 discarded. They have either been published already or are produced again on the first timer tick.
 Duplicates of a pending output are ignored.
+
+To start quickly, the replay reads an *abridged* log, which omits some old events (see
+`bus.backlog`). A service with `HistoryHooks` then *loads the history*: it reads the unabridged log
+in the background while it is already live.
 """
 
 from __future__ import annotations
@@ -74,7 +78,7 @@ _GC_THRESHOLDS = (20_000, 20, 50)
 _SHUTDOWN_TIMEOUT = 2.0
 # Seconds between two measurements of the broker's clock offset.
 _CLOCK_SYNC_INTERVAL = 30.0
-# Seconds between two attempts to replay the whole log.
+# Seconds between two attempts to load the history.
 _HISTORY_RETRY_PAUSE = 30.0
 # Seconds for which a finished job still receives ticks.
 _TICKS_AFTER_END = 30.0
@@ -84,6 +88,8 @@ _UNHEALTHY_SECONDS = 60.0
 _MAX_REASON_LENGTH = 200
 # Maximum number of distinct error messages whose repetitions are counted.
 _MAX_DISTINCT_ERRORS = 1000
+# A recurring error is logged once per this many occurrences.
+_ERROR_LOG_PERIOD = 1000
 
 S = TypeVar("S")
 
@@ -150,7 +156,7 @@ class _Job(Generic[S]):
     # The ID of the latest run, which is empty before the first submission.
     run: str = ""
     # Monotonic time of the latest event since `job.finished`, or None if the run has not ended.
-    ended_at: float | None = None
+    inactive_since: float | None = None
     # The latest `Decision.reason` that was logged, so that ticks do not repeat it.
     last_reason: str = ""
     # The queue is created with the first action.
@@ -160,10 +166,10 @@ class _Job(Generic[S]):
 
     @property
     def has_ended(self) -> bool:
-        return self.ended_at is not None
+        return self.inactive_since is not None
 
     def needs_ticks(self, now: float) -> bool:
-        return self.ended_at is None or now - self.ended_at < _TICKS_AFTER_END
+        return self.inactive_since is None or now - self.inactive_since < _TICKS_AFTER_END
 
     def track_lifecycle(self, input_: ReducerInput) -> None:
         """Record whether an event starts or ends a run."""
@@ -171,20 +177,20 @@ class _Job(Generic[S]):
         match event:
             case JobSubmitted() if lifecycle.is_run_start(event, self.run, over=self.has_ended):
                 self.run = event.run
-                self.ended_at = None
-            case _ if self.has_ended:
-                self.ended_at = input_.now
+                self.inactive_since = None
+            case _ if self.has_ended:  # A late event extends the period of ticks.
+                self.inactive_since = input_.now
             case JobFinished() if lifecycle.is_run_end(event, self.run, over=False):
-                self.ended_at = input_.now
+                self.inactive_since = input_.now
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HistoryHooks(Generic[S]):
-    """Updates a job's state before and after the background replay of the unabridged log."""
+    """Updates a job's state before and after the history is loaded."""
 
-    # Returns the state to use while the replay is in progress.
+    # Returns the state to use while the history is loading.
     mark_abridged: Callable[[S], S]
-    # Combines the current state (the first argument) with the result of the replay.
+    # Combines the current state (the first argument) with the state from the unabridged log.
     merge: Callable[[S, S], S]
 
 
@@ -202,16 +208,14 @@ class Service(Generic[S]):
     decide: Callable[[S, ReducerInput], Decision[S]]
     # The events that the reducer needs, which must include the area `job`.
     areas: tuple[str, ...] | None = None
-    # To start quickly, a service reads an *abridged* log, which omits some old events (see
-    # `bus.backlog`). If this is set, the whole log is then replayed in the background.
+    # If set, the history is loaded after startup.
     history: HistoryHooks[S] | None = None
     # Seconds between ticks. The default is half the heartbeat interval.
     tick: float = 0.125
     # Whether a job's state needs no prompt ticks. While that holds for all jobs, `quiet_tick`
     # replaces `tick`.
     is_quiet: Callable[[S], bool] = lambda _state: False
-    # Seconds between ticks while all jobs are quiet. With None, the service sleeps instead: it gets
-    # no ticks then, and subscribes to heartbeats only when a job first stops being quiet.
+    # Seconds between ticks while all jobs are quiet, or None for `sleeps_when_quiet`.
     quiet_tick: float | None = None
     # Whether to subscribe to heartbeats.
     heartbeats: bool = False
@@ -225,6 +229,11 @@ class Service(Generic[S]):
     # Creates a context for extra resources, such as an HTTP server. It is entered once the bus is
     # connected.
     resources: Callable[[Bus, Runner[S]], AbstractAsyncContextManager[object]] | None = None
+
+    @property
+    def sleeps_when_quiet(self) -> bool:
+        """Whether ticks stop while all jobs are quiet, and heartbeats start with a busy job."""
+        return self.quiet_tick is None
 
 
 async def run_service(service: Service[S]) -> None:
@@ -248,7 +257,7 @@ async def run_service(service: Service[S]) -> None:
     endpoint = from_env(ENDPOINT, Endpoint)
     bus = await Bus.connect(endpoint, source=name, timeout=_CONNECT_TIMEOUT)
     runner = Runner(service, bus)
-    bus.micro.announce(name, service.about, lambda: runner.health, runner.about)
+    bus.micro.announce(name, service.about, lambda: runner.health, runner.ping_fields)
     try:
         async with contextlib.AsyncExitStack() as stack:
             if service.resources is not None:
@@ -309,11 +318,11 @@ class Runner(Generic[S]):
         self._phase = _Phase.REPLAY
         self._position = _Position()
         self._history_task: asyncio.Task[None] | None = None
-        # The events that arrive during `_replay_all`, or None at other times.
-        self._events_during_replay: list[Received] | None = None
+        # The events that arrive during `_reduce_history`, or None at other times.
+        self._events_during_history_load: list[Received] | None = None
         self._tasks = Tasks()
         # Extra fields for the service's reply to a ping.
-        self.about: dict[str, Any] = {}
+        self.ping_fields: dict[str, Any] = {}
         self._errors = _ReducerErrors()
         self._ticks = TickScheduler(self._tick, service.tick, service.quiet_tick)
 
@@ -364,21 +373,24 @@ class Runner(Generic[S]):
 
     async def _subscribe(self) -> None:
         """Replay the abridged event log, enter the live phase, and subscribe to other inputs."""
+        # This precedes `follow`, because the broker can lose its log during the first replay.
         self._bus.add_new_log_callback(self._forget_jobs)
         subscription = await self._bus.follow(
             self._on_event, areas=self._service.areas, abridged=True
         )
         if subscription.is_abridged and self._service.history is not None:
             self._history_task = self._tasks.start(self._load_history(self._service.history))
+        # After a later loss, `_forget_jobs` enters the replay phase, and this callback ends it.
         self._bus.add_new_log_callback(
             lambda: self._tasks.start(self._resume_after_replay(subscription))
         )
         self._enter(_Phase.LIVE)
 
-        if self._service.heartbeats and self._service.quiet_tick is not None:
-            await self._subscribe_heartbeats()
-        elif self._service.heartbeats:
-            self._tasks.start(self._subscribe_heartbeats_when_busy())
+        if self._service.heartbeats:
+            if self._service.sleeps_when_quiet:
+                self._tasks.start(self._subscribe_heartbeats_when_busy())
+            else:
+                await self._subscribe_heartbeats()
         if self._service.disconnects and not await self._bus.subscribe_disconnects(
             self._on_disconnect
         ):
@@ -387,13 +399,13 @@ class Runner(Generic[S]):
             )
 
     async def _load_history(self, hooks: HistoryHooks[S]) -> None:
-        """Replay the unabridged log, and merge the result into the state of each job."""
+        """Read the unabridged log, and merge the result into the state of each job."""
         for job in self._jobs.values():
             job.state = hooks.mark_abridged(job.state)
         complete = None
         while complete is None:
             try:
-                complete = await self._replay_all()
+                complete = await self._reduce_history()
             except ReknitError as error:
                 self._log.warning(
                     "failed to read the history of the jobs; will retry", reason=str(error)
@@ -403,29 +415,29 @@ class Runner(Generic[S]):
             job.state = hooks.merge(job.state, complete.get(name, job.state))
         self._log.info("loaded the history of the jobs")
 
-    async def _replay_all(self) -> dict[str, S]:
+    async def _reduce_history(self) -> dict[str, S]:
         """Return the states that result from the unabridged log, up to the last delivery.
 
         A second runner reduces the events. It never becomes live, so it publishes nothing. If this
         runner is at event 900, the second runner reads up to event 900. It then applies the events
         that this runner has received meanwhile, so that both states cover the same period.
         """
-        replica = Runner(self._service, self._bus)
+        history_runner = Runner(self._service, self._bus)
         end = replace(self._position)
         new_events: list[Received] = []
 
         def replay(received: Received) -> None:
             if end.includes(received):
-                replica._on_event(received)
+                history_runner._on_event(received)
 
-        self._events_during_replay = new_events
+        self._events_during_history_load = new_events
         try:
             await self._bus.read(replay, areas=self._service.areas, timeout=math.inf)
         finally:
-            self._events_during_replay = None
+            self._events_during_history_load = None
         for received in new_events:
-            replica._on_event(received)
-        return replica.states
+            history_runner._on_event(received)
+        return history_runner.states
 
     def _expire(self, name: str) -> None:
         """Forget an expired job, unless it has an open run."""
@@ -468,8 +480,8 @@ class Runner(Generic[S]):
     # Inputs
 
     def _on_event(self, received: Received) -> None:
-        if self._events_during_replay is not None:
-            self._events_during_replay.append(received)
+        if self._events_during_history_load is not None:
+            self._events_during_history_load.append(received)
         self._position.advance_to(received)
         if isinstance(received.event, JobExpired):
             self._expire(received.job)
@@ -566,7 +578,7 @@ class Runner(Generic[S]):
 
     def _count_error(self, input_: ReducerInput, error: Exception) -> None:
         count = self._errors.record(f"{input_.job}: {type(error).__name__}: {error}")
-        if count == 1 or count % 1000 == 0:
+        if count == 1 or count % _ERROR_LOG_PERIOD == 0:
             self._log.error(
                 "failed to process an input; the state is unchanged",
                 job=input_.job,
@@ -619,6 +631,6 @@ class Runner(Generic[S]):
                 "seq": self._position.event_seq,
                 "jobs": sorted(self._jobs),
                 "errors": self._errors.total,
-                **self.about,
+                **self.ping_fields,
             }
         ).encode()

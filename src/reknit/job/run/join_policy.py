@@ -117,20 +117,12 @@ def decide_join(
         return _decide_after_end(run_state, run_state.end, joining)
 
     has_other_secret = bool(spec.secret_check) and spec.secret_check != submitted.secret_check
-    if run_state.can_be_rejoined:
-        # A batch script may generate a new secret each time that it is requeued. Such a node
-        # cannot rejoin the interrupted run, so it replaces that run.
-        must_replace = has_other_secret and not live_nodes
-    else:
-        must_replace = not has_launcher
-    if must_replace:
-        is_fresh_already_applied = submitted.fresh and _is_repeated(run_state, joining)
-        return StartDecision(
-            submitted,
-            run_state.seq,
-            is_fresh_already_applied=is_fresh_already_applied,
-            canceled_run=spec.run,
-        )
+    awaits_rejoin = run_state.can_be_rejoined and not live_nodes
+    if not run_state.can_be_rejoined and not has_launcher:
+        return _start_after_unfinished(run_state, joining, canceled_run=spec.run)
+    if awaits_rejoin and has_other_secret:
+        # A batch script may generate a new secret each time that it is requeued.
+        return _start_after_unfinished(run_state, joining, canceled_run=spec.run)
     if has_other_secret:
         raise Unauthorized(
             f"this node's secret does not match the secret of job {job!r}",
@@ -139,12 +131,24 @@ def decide_join(
                 "the file `secret` in the job's directory"
             ),
         )
-    if run_state.can_be_rejoined and not live_nodes and _has_new_resume_option(run_state, joining):
+    if awaits_rejoin and _has_new_resume_option(run_state, joining):
         return StartDecision(submitted, run_state.seq, canceled_run=spec.run)
     return _join_open_run(job, run_state, joining, live_nodes)
 
 
-def _is_repeated(run_state: RunState, joining: JoiningNode) -> bool:
+def _start_after_unfinished(
+    run_state: RunState, joining: JoiningNode, *, canceled_run: str | None = None
+) -> StartDecision:
+    """Start the successor of a run that did not complete. A requeued command keeps its progress."""
+    return StartDecision(
+        joining.spec,
+        run_state.seq,
+        is_fresh_already_applied=joining.spec.fresh and _is_requeued_command(run_state, joining),
+        canceled_run=canceled_run,
+    )
+
+
+def _is_requeued_command(run_state: RunState, joining: JoiningNode) -> bool:
     """Return whether the scheduler repeats the command that started the run."""
     spec = run_state.spec
     assert spec is not None
@@ -156,7 +160,7 @@ def _is_repeated(run_state: RunState, joining: JoiningNode) -> bool:
 
 
 def _has_new_resume_option(run_state: RunState, joining: JoiningNode) -> bool:
-    if _is_repeated(run_state, joining):
+    if _is_requeued_command(run_state, joining):
         return False  # The command's `--resume` option has already been applied.
     return bool(joining.spec.fresh or joining.spec.resume)
 
@@ -173,13 +177,9 @@ def _decide_after_end(
     if joining.identity == run_state.run:
         return ExitDecision(end)
 
-    is_repeated = _is_repeated(run_state, joining)
     if end.outcome != "completed":
-        is_fresh_already_applied = is_repeated and joining.spec.fresh
-        return StartDecision(
-            joining.spec, run_state.seq, is_fresh_already_applied=is_fresh_already_applied
-        )
-    if is_repeated or _was_cut_off(run_state, joining):
+        return _start_after_unfinished(run_state, joining)
+    if _is_requeued_command(run_state, joining) or _may_have_missed_end(run_state, joining):
         return ExitDecision(end)
     return StartDecision(joining.spec, run_state.seq)
 
@@ -190,8 +190,8 @@ def _join_open_run(
     """Check that a node may join the open run, and choose its name.
 
     As with torchrun, nodes that use the rendezvous flags in restart mode may have different
-    commands and exceed the maximum number. A node that resumes an interrupted single-node ring may
-    change its number of workers.
+    commands and exceed the maximum number. Any multi-node job in restart mode also accepts surplus
+    nodes, which wait as spares.
     """
     spec = run_state.spec
     assert spec is not None
@@ -214,14 +214,20 @@ def _join_open_run(
     is_interrupted = run_state.phase == "interrupted" or has_lost_all_nodes
     if run_state.mode != "ring" or not is_interrupted:
         return JoinDecision(spec, node, interrupted=False)
+    return JoinDecision(
+        spec, node, interrupted=True, scale=_new_ring_size(run_state, spec, joining)
+    )
 
+
+def _new_ring_size(run_state: RunState, spec: JobSubmitted, joining: JoiningNode) -> int | None:
+    """Return the number of workers with which an interrupted ring resumes, if that changes."""
     # In a multi-node job, each command only specifies its own node's workers, so it cannot rescale
     # the job.
-    may_rescale = spec.max_nodes == 1 and not _is_repeated(run_state, joining)
+    if spec.max_nodes != 1 or _is_requeued_command(run_state, joining):
+        return None
     current_size = run_state.requested_workers or spec.nproc_per_node
-    if may_rescale and submitted.nproc_per_node != current_size:
-        return JoinDecision(spec, node, interrupted=True, scale=submitted.nproc_per_node)
-    return JoinDecision(spec, node, interrupted=True)
+    new_size = joining.spec.nproc_per_node
+    return None if new_size == current_size else new_size
 
 
 def _replaces_host_of_other_job(spec: JobSubmitted, joining: JoiningNode) -> bool:
@@ -231,11 +237,12 @@ def _replaces_host_of_other_job(spec: JobSubmitted, joining: JoiningNode) -> boo
     address under the same job name. The surviving nodes of `a.py` reconnect and register their run
     with the new broker. The node of `b.py` must not join that run.
     """
-    is_replacement = joining.hosts_broker and spec.continuation is not None
+    started_on_earlier_broker = spec.continuation is not None
+    is_replacement = joining.hosts_broker and started_on_earlier_broker
     return is_replacement and _base_name(spec.script) != _base_name(joining.spec.script)
 
 
-def _was_cut_off(run_state: RunState, joining: JoiningNode) -> bool:
+def _may_have_missed_end(run_state: RunState, joining: JoiningNode) -> bool:
     """Return whether the node may have left the ring before the end, or replaces such a node.
 
     For example, node B fails, and node A completes the run. When B or its replacement starts, it

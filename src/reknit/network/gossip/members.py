@@ -27,6 +27,8 @@ from reknit.config.address import Address
 BUCKETS: Final = 64
 # Maximum number of dead members whose addresses are kept for reconnecting.
 MAX_DEAD_ADDRESSES = 4096
+# The encoded size that is reserved for an update's integers and length prefixes.
+_UPDATE_OVERHEAD_BYTES = 32
 
 
 class MemberState(enum.IntEnum):
@@ -79,7 +81,7 @@ class MemberUpdate(msgspec.Struct, frozen=True, array_like=True, gc=False):
     @property
     def size(self) -> int:
         """An upper bound on the encoded size in bytes, assuming ASCII node names."""
-        return len(self.name) + len(self.host) + len(self.by) + 32
+        return len(self.name) + len(self.host) + len(self.by) + _UPDATE_OVERHEAD_BYTES
 
     def digest(self) -> int:
         """Return a 64-bit hash of the node's identity, incarnation and address, or 0 if absent.
@@ -156,17 +158,25 @@ class HashRing:
 class Roster:
     """An immutable snapshot of a cluster's live nodes, which member lists can share."""
 
-    __slots__ = ("__weakref__", "_names_by_address", "_rings", "digest", "entries", "names", "sums")
+    __slots__ = (
+        "__weakref__",
+        "_names_by_address",
+        "_rings",
+        "bucket_digests",
+        "digest",
+        "entries",
+        "names",
+    )
 
     def __init__(self, entries: Mapping[str, MemberUpdate]) -> None:
         self.entries = dict(entries)  # The latest update about each member.
         self.names = tuple(sorted(self.entries))
-        sums = [0] * BUCKETS
+        digests = [0] * BUCKETS
         for update in self.entries.values():
-            sums[_bucket_of(update.name)] ^= update.digest()
-        self.sums = tuple(sums)  # The digest of each bucket.
+            digests[_bucket_of(update.name)] ^= update.digest()
+        self.bucket_digests = tuple(digests)
         self.digest = 0  # The digest of all entries.
-        for part in sums:
+        for part in digests:
             self.digest ^= part
         self._rings: dict[int, HashRing] = {}
         self._names_by_address: dict[tuple[str, int], str] | None = None
@@ -347,14 +357,14 @@ class MemberList:
 
     def bucket_digests(self) -> tuple[int, ...]:
         """Return a checksum of each hash bucket, for comparison with another node's list."""
-        sums = list(self._roster.sums)
+        digests = list(self._roster.bucket_digests)
         for name, update in self._recent_updates.items():
             before = self._roster.entries.get(name)
             bucket = _bucket_of(name)
-            sums[bucket] ^= update.digest()
+            digests[bucket] ^= update.digest()
             if before is not None:
-                sums[bucket] ^= before.digest()
-        return tuple(sums)
+                digests[bucket] ^= before.digest()
+        return tuple(digests)
 
     def updates_in_buckets(self, buckets: frozenset[int]) -> Iterator[MemberUpdate]:
         """Yield the updates about the nodes whose names fall into the given hash buckets."""
@@ -397,7 +407,10 @@ class MemberList:
         return (*dead, *self._dead_addresses.values())
 
     def compact(self, now: float, quiet: float) -> None:
-        """Compact the list into a shared roster once it has not changed for `quiet` seconds."""
+        """Compact the list into a shared roster once it has not changed for `quiet` seconds.
+
+        A list with tombstones or suspected members is not compacted.
+        """
         if not self._recent_updates or self._tombstones or now - self.changed_at < quiet:
             return
         if any(update.state == MemberState.SUSPECT for update in self._recent_updates.values()):

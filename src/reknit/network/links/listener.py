@@ -28,7 +28,7 @@ from .tcp import choose_congestion_control
 
 HELLO_SECONDS = 5.0
 _ACCEPT_RETRY_SECONDS = 0.05  # An error can persist, such as a lack of file descriptors.
-_MAX_PENDING = 64
+_MAX_PENDING = 64  # Limits the concurrent handshakes, each of which needs a thread.
 _MAX_REFUSALS = 32  # The number of recent rejections that are kept for diagnostics.
 _LOG_INTERVAL = 60.0  # Seconds during which the same rejection is not logged again.
 _MAX_LOGGED = 16  # The most distinct rejections that are logged in that interval.

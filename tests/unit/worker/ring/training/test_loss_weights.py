@@ -17,7 +17,8 @@ from torch.utils.data import Dataset, default_collate
 import reknit
 from reknit._utils.errors import UsageError
 from reknit.worker.process import script_misuse
-from reknit.worker.ring.data.batches import Fetch, size_of
+from reknit.worker.ring.data.batches import Fetch
+from reknit.worker.ring.data.collated_size import size_of
 
 X = torch.randn(90, 4, generator=torch.Generator().manual_seed(1))
 Y = (X.sum(1) > 0).long()
