@@ -39,6 +39,7 @@ def next_plan(
         return _make_plan(world.generation, 1, ranges, reason, chosen), state.tracker
 
     planned = tuple(share.worker for share in plan.ranges)
+    # If no active worker is eligible, `chosen` is a fallback that only a first plan needs.
     if chosen.workers != planned and not chosen.is_fallback:
         ranges = _initial_ranges(state, slots, chosen.workers)
         reason = _describe_difference(planned, chosen.workers)
@@ -55,6 +56,7 @@ def _rebalance(
     """Reassign micro-batches by measured speed, once several checks in a row predict a gain."""
     computing = {share.worker for share in plan.ranges if share.end > share.first}
     if not computing.issubset(state.slot_seconds):
+        # A worker has no measurement yet, so the count of consecutive gains restarts.
         return None, state.tracker.with_gain(0.0, now)
 
     expected = speed.expected_seconds(state.speeds, state.ring, state.slot_seconds)

@@ -90,7 +90,7 @@ def _baseline_seconds(
 # The service measures each worker's compute time per slot, because the all-reduce makes all step
 # times equal. A new split must save more than 10% in several consecutive checks. Each change raises
 # the number of required checks, which prevents oscillation when a worker speeds up after getting
-# less work.
+# less work. Each check without a sufficient gain lowers that number by one.
 
 
 # Weight of one heartbeat in the moving average. At 4 Hz, the average covers about one second.

@@ -36,7 +36,7 @@ from .milestones import Milestones
 from .numerics.guard import NumericalGuard
 from .result_saver import ResultSaver
 from .result_writer import ResultWriter
-from .snapshot_procedure import SnapshotProcedure
+from .snapshot_procedure import HeaderBuilder, SnapshotProcedure
 from .snapshots.replicated import ReplicatedSnapshots
 from .snapshotter import RankSnapshotter
 from .state_search import StateSearch
@@ -244,20 +244,24 @@ class RankComponents:
         )
 
     def _create_snapshot_procedure(self) -> SnapshotProcedure:
+        headers = HeaderBuilder(
+            group=self.core.group,
+            trainings=self.core.trainings,
+            losses=self.checks.losses,
+            keep_best=self.core.keep_best,
+            batch_planner=self.storage.batch_planner,
+        )
         return SnapshotProcedure(
             group=self.core.group,
             steps=self.core.steps,
-            trainings=self.core.trainings,
+            headers=headers,
             snapshotter=self.storage.snapshotter,
-            losses=self.checks.losses,
             resume_check=self.checks.resume_check,
             step_recorder=self.checks.step_recorder,
             guard=self.checks.guard,
             checkpoints=self.storage.checkpoints,
             live_state=self.checks.live_state,
             inbox=self.stopping.inbox,
-            keep_best=self.core.keep_best,
-            batch_planner=self.storage.batch_planner,
         )
 
     def _create_points(self, procedure: SnapshotProcedure) -> CoordinationPoints:

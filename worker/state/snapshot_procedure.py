@@ -45,6 +45,58 @@ class SnapshotKind(enum.Enum):
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
+class HeaderBuilder:
+    """Collects reknit's own records for the header of a snapshot.
+
+    Attributes:
+        group: The ranks.
+        trainings: Provides the record of the script's earlier trainings.
+        losses: Provides the loss history.
+        keep_best: Names the metric of ``--keep-best``.
+        batch_planner: Provides the batch settings of each Trainer.
+    """
+
+    group: Group
+    trainings: Trainings
+    losses: LossWatcher
+    keep_best: KeepBest
+    batch_planner: BatchPlanner
+
+    def build(
+        self,
+        kind: SnapshotKind,
+        evaluation: dict[str, float],
+        *,
+        step: int,
+        seconds_since_previous: float,
+        inside_accumulation: bool,
+    ) -> Part:
+        """Return this rank's header. Only rank 0 stores the fields that describe the whole run."""
+        header = Part(
+            step=step,
+            rank=self.group.rank,
+            world_size=self.group.size,
+            seconds_since_previous=seconds_since_previous,
+            inside_accumulation=inside_accumulation,
+            # The names of these flags are part of the stored format. `planned` makes a restart
+            # prefer this snapshot, and `loop_ended` makes it repeat the last iteration instead.
+            planned=kind in (SnapshotKind.PLANNED, SnapshotKind.RESULT),
+            loop_ended=kind is SnapshotKind.RESULT_NEEDING_LAST_STEP,
+            is_result=kind.is_result,
+            evaluation=evaluation.get(self.keep_best.metric),
+            losses=self.losses.history_to_save(),
+        )
+        if self.group.rank != 0:
+            return header
+        return msgspec.structs.replace(
+            header,
+            final_checkpoints=self.trainings.earlier,
+            batch_plans=dict(self.batch_planner.plans),
+            labels=self.trainings.labels.to_save(),
+        )
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True)
 class SnapshotProcedure:
     """Runs the steps of a snapshot that is due, and keeps no state between snapshots.
 
@@ -54,32 +106,26 @@ class SnapshotProcedure:
     Attributes:
         group: The ranks.
         steps: Provides the current step, and detects failed collectives.
-        trainings: Provides the header's record of the script's earlier trainings.
+        headers: Builds the snapshot's header.
         snapshotter: Divides the state among the ranks, and stores it.
-        losses: Provides the header's loss history.
         resume_check: Provides the conditions under which the steps have run.
         step_recorder: Hashes the steps after a snapshot, so that a resume can be verified.
         guard: Rolls back to the latest stored snapshot after a numerical fault.
         checkpoints: Queues the snapshots that are being written to storage.
         live_state: Provides the items and their accumulation, and warns about unsaved parameters.
         inbox: Knows whether this node is leaving the job.
-        keep_best: Names the metric of ``--keep-best``.
-        batch_planner: Provides the header's batch settings of each Trainer.
     """
 
     group: Group
     steps: StepTracker
-    trainings: Trainings
+    headers: HeaderBuilder
     snapshotter: RankSnapshotter
-    losses: LossWatcher
     resume_check: ResumeCheck
     step_recorder: StepRecorder
     guard: NumericalGuard
     checkpoints: Checkpoints
     live_state: LiveState
     inbox: AgentInbox
-    keep_best: KeepBest
-    batch_planner: BatchPlanner
 
     def take_snapshot(
         self,
@@ -103,9 +149,16 @@ class SnapshotProcedure:
 
         start_time = time.monotonic()
         state = read()
+        # Warn only at the first snapshot, and only if training can continue from it.
         if not kind.is_result and not self.snapshotter.has_snapshot:
             self.live_state.report_unsaved_parameters(state.captured)
-        header = self._header(start_time, evaluation, kind)
+        header = self.headers.build(
+            kind,
+            evaluation,
+            step=self.steps.launched,
+            seconds_since_previous=start_time - self.snapshotter.last_snapshot.time,
+            inside_accumulation=self.live_state.is_accumulating,
+        )
         contents = self.snapshotter.start_snapshot(self._annotate(state), header)
         # A failed collective, including one in a `state_dict()`, leaves wrong values in tensors.
         # The check must follow the read, and precede `store`, which replaces a good snapshot.
@@ -142,30 +195,6 @@ class SnapshotProcedure:
             self.guard.on_snapshot(step)
         if checkpoint:
             self.step_recorder.on_checkpoint(self.checkpoints.create_record())
-
-    def _header(self, start_time: float, evaluation: dict[str, float], kind: SnapshotKind) -> Part:
-        """Return this rank's header. Only rank 0 stores the fields that describe the whole run."""
-        header = Part(
-            step=self.steps.launched,
-            rank=self.group.rank,
-            world_size=self.group.size,
-            seconds_since_previous=start_time - self.snapshotter.last_snapshot.time,
-            inside_accumulation=self.live_state.is_accumulating,
-            # These three flags are the stored form of `kind`.
-            planned=kind in (SnapshotKind.PLANNED, SnapshotKind.RESULT),
-            loop_ended=kind is SnapshotKind.RESULT_NEEDING_LAST_STEP,
-            is_result=kind.is_result,
-            evaluation=evaluation.get(self.keep_best.metric),
-            losses=self.losses.history_to_save(),
-        )
-        if self.group.rank != 0:
-            return header
-        return msgspec.structs.replace(
-            header,
-            final_checkpoints=self.trainings.earlier,
-            batch_plans=dict(self.batch_planner.plans),
-            labels=self.trainings.labels.to_save(),
-        )
 
     def _annotate(self, state: RankState) -> RankState:
         """Add the information that the checks need after a resume from this state."""

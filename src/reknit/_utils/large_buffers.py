@@ -20,7 +20,7 @@ def anonymous(size: int) -> mmap.mmap:
 
     The first access to this memory causes far fewer page faults than the first access to shared
     anonymous memory. If a child inherited the buffer, each page would be copied on the parent's
-    next write.
+    next write. Before Linux 4.14, the buffer is shared with children to avoid those copies.
 
     Raises:
         OSError: If the memory cannot be allocated.

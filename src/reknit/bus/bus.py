@@ -75,6 +75,9 @@ from .streams import LEDGER, LOG_NAME, LOG_SEQUENCE
 __all__ = ["Bus", "FollowFrom", "Received"]
 
 _SELECTORS = {*AREAS, *map(kind_of, Event.__subclasses__())} - {"heartbeat"}
+# After a reconnect: the seconds for one attempt to verify the streams, and between two attempts.
+_STREAM_CHECK_TIMEOUT = 30.0
+_STREAM_CHECK_PAUSE = 1.0
 
 _log = log.get("bus")
 
@@ -111,6 +114,7 @@ class Bus:
         self._reads = PendingReads()
         replicas = endpoint.replicas or None
         self._event_log = EventLog(connection, replicas=replicas, reads=self._reads)
+        # `EventLog` is the client for either stream.
         self._ledger = EventLog(connection, LEDGER, replicas=replicas, reads=self._reads)
         self._outbox = Outbox(self._append)
         self._subscriptions: set[LogSubscription] = set()
@@ -272,6 +276,7 @@ class Bus:
             try:
                 return await self._append(message, expect_last, deadline)
             except StaleWorld:
+                # Retry only if all conflicting messages are undecodable and in the same event log.
                 expect_last = await self._last_undecodable_seq(
                     message.subject, expect_last or 0, deadline
                 )
@@ -656,12 +661,12 @@ class Bus:
         """Verify both streams after a reconnect, because the broker may have lost its store."""
         while True:
             try:
-                await self._ensure_streams(time.monotonic() + 30.0)
+                await self._ensure_streams(time.monotonic() + _STREAM_CHECK_TIMEOUT)
             except ReknitError as error:
                 _log.warning("the event log is unavailable after reconnecting", reason=str(error))
                 if not isinstance(error, ControlPlaneUnreachable):
                     return
-                await asyncio.sleep(1.0)
+                await asyncio.sleep(_STREAM_CHECK_PAUSE)
             else:
                 return
 

@@ -1,4 +1,7 @@
-"""Describes the two JetStream streams of a broker, and the order between their messages."""
+"""Describes the two JetStream streams of a broker, and the order between their messages.
+
+If a broker loses its store, clients create a new *incarnation* of each stream under a new name.
+"""
 
 from __future__ import annotations
 
@@ -59,10 +62,11 @@ def precedes(event: StoredMessage, record: StoredMessage) -> bool:
     had already seen therefore precedes the record regardless of its timestamp.
     """
     known_seq = record.headers.get(LOG_SEQUENCE, "")
+    # Unlike `int`, `float` does not raise for a malformed header with thousands of digits.
     was_known_to_publisher = known_seq.isdecimal() and event.seq <= float(known_seq)
     return was_known_to_publisher or event.time <= record.time
 
 
 def belongs_to(record: StoredMessage, event_log: str) -> bool:
-    """Return whether a ledger record refers to this incarnation of the event log."""
+    """Return whether a ledger record names this incarnation of the event log, or names none."""
     return record.headers.get(LOG_NAME, event_log) == event_log

@@ -164,6 +164,7 @@ def build_launch_spec(
         script=script.typed,
         ranks=msgspec.structs.replace(flags.ranks, allow_remote_ranks=allow_remote_ranks),
         rendezvous=rendezvous_role is not None,
+        # Only `--job` counts here, whereas `flags.job` may also be derived from `--rdzv-id`.
         auto_resume=bool(settings.job.job),
     )
 
@@ -200,7 +201,9 @@ def _build_submission(
         checkpoint_dir=checkpoint_dir,
         checkpoint_keep=checkpointing.keep,
         mode=settings.mode,
+        # An explicit `--max-restarts` replaces the rule that a persistent failure ends the run.
         stop_on_repeat=not settings.given("max_restarts"),
+        # If the user has set a hang timeout, the run must not continue without enforcing it.
         require_hang_detection=job_settings.stuck_after > 0 or settings.given("hang_alert_after"),
         last_call=flags.last_call,
         join_timeout=flags.join_timeout,
@@ -250,7 +253,7 @@ def _locate_weights(weights: str, directory: JobDirectory) -> str:
         # Unlike `Path.absolute`, this removes `..`.
         weights = os.path.abspath(Path(weights).expanduser())  # noqa: PTH100
     if not directory.run_file.exists():  # A job that resumes no longer needs the file.
-        weight_files(weights)
+        weight_files(weights)  # This raises if the path has no weights.
     return weights
 
 

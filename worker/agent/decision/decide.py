@@ -125,8 +125,7 @@ def _dispatch(state: AgentState, trigger: Input) -> AgentDecision:  # noqa: C901
         case SaveEnded():
             decision = saving.on_save_ended(state)
         case EventReceived():
-            state = saving.note_event(state, trigger.event)
-            decision = resize.on_event(health.note_event(state, trigger.event), trigger, _on_event)
+            decision = _receive_event(state, trigger)
         case StandbysChecked():
             decision = resize.on_standbys_checked(state, trigger)
         case Ticked():
@@ -150,16 +149,29 @@ def _dispatch(state: AgentState, trigger: Input) -> AgentDecision:  # noqa: C901
     return decision
 
 
+def _receive_event(state: AgentState, trigger: EventReceived) -> AgentDecision:
+    """Record an event's facts immediately, and then act on it now or after a resize is prepared.
+
+    `resize` may postpone a drain request or a new worker count. `_reconcile_resize` then passes it
+    to `_on_event` in a later decision.
+    """
+    state = saving.note_event(state, trigger.event)
+    state = health.note_event(state, trigger.event)
+    return resize.on_event(state, trigger, handle=_on_event)
+
+
 def _on_event(state: AgentState, trigger: EventReceived) -> AgentDecision:  # noqa: PLR0911 - One return per event type.
     """Handle an event from the event log, which the agent also replays at startup.
 
-    Events that describe the run apply even if they precede this agent's `node.joined`. Requests and
-    worker events from before that point concern an earlier agent, and are ignored.
+    The events that are named here apply even if they precede this agent's `node.joined`. An earlier
+    stop request must follow the submission of this run, and a rank's failure affects only the
+    incarnation that it names. Any other earlier event concerns a previous agent, and is ignored.
     """
     match trigger.event:
         case JobSubmitted(run=state.run):
             return AgentDecision(replace(state, submitted=True))
         case JobFinished(run=state.run) as event if state.phase != "failing":
+            # In the phase "failing", an earlier `JobFinished` has already started the shutdown.
             return shutdown.finish(state, event, trigger.now)
         case WorldChanged(mode="restart") as event:
             return ranks.on_world(state, event, trigger.now)
@@ -185,8 +197,8 @@ def _is_from_rank(event: WorkerFailed) -> bool:
 
 def _on_event_since_joining(state: AgentState, event: Event, now: float) -> AgentDecision:  # noqa: PLR0911 - One return per event type.
     match event:
-        case DrainRequested(target=target, reason=reason, replace=replaced):
-            return _drain(state, target, reason, now, replaced=replaced)
+        case DrainRequested(target=target, reason=reason, replace=needs_replacement):
+            return _drain(state, target, reason, now, needs_replacement=needs_replacement)
         case JobScaled():
             # Apply the next target even if it is unchanged, so that workers drained since then are
             # replaced.
@@ -247,7 +259,7 @@ def _stop(state: AgentState, request: JobStopRequested, now: float) -> AgentDeci
 
 
 def _drain(
-    state: AgentState, target: str, detail: str, now: float, *, replaced: bool
+    state: AgentState, target: str, detail: str, now: float, *, needs_replacement: bool
 ) -> AgentDecision:
     """Handle a drain request, whose `target` is a node name or a worker ID."""
     reason = f"drained: {detail}" if detail else "drained"
@@ -260,7 +272,7 @@ def _drain(
     record = state.record(target)
     if record is None:
         return AgentDecision(state)
-    if replaced:
+    if needs_replacement:
         if state.training_mode == "ring":
             return membership.start_replacement(state, record, now, detail or "on request")
         return ranks.restart(state, now, f"replacement of {target} was requested")
@@ -294,6 +306,7 @@ def _on_forked(state: AgentState, trigger: Forked) -> AgentDecision:
     if record is None:
         return AgentDecision(state)
 
+    # An exit request during the fork could only store its reason. The request is repeated below.
     stop_reason = record.stop_reason or state.exit_reason
     record = replace(
         record,
@@ -345,7 +358,8 @@ def _report_stuck(
         state=notice.state,
         seconds=notice.seconds,
     )
-    message_id = f"stuck/{record.worker}/{record.incarnation}/{notice.state[0]}/{int(now * 1000)}"
+    state_letter = notice.state[0]  # For example, the kernel's "T" in "T stopped".
+    message_id = f"stuck/{record.worker}/{record.incarnation}/{state_letter}/{int(now * 1000)}"
     message = PrintMessage(
         f"{record.worker} (pid {record.pid}): {notice.state}, {notice.seconds:.1f} s"
     )

@@ -205,9 +205,9 @@ def batches_of_loader(
     if size is not None and _has_default_batching(loader) and _is_permutation(sampler, samples):
         # This order can be computed without storing a list of indices.
         order = Order.SHUFFLED if type(sampler) is RandomSampler else Order.SEQUENTIAL
-        left_out = samples % size if loader.drop_last else 0
+        dropped_samples = samples % size if loader.drop_last else 0
         schedule = IndexedSchedule(
-            samples, size, slots, epochs, seed, order=order, dropped_samples=left_out
+            samples, size, slots, epochs, seed, order=order, dropped_samples=dropped_samples
         )
     else:
         sampler_order = SamplerOrder(loader, samples, seed)

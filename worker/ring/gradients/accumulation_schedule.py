@@ -20,7 +20,7 @@ SMOOTHING = 0.05
 
 The estimate from a single step is very noisy.
 """
-MIN_STEPS_BETWEEN_CHANGES = 20
+MIN_STEPS_BETWEEN_CHANGES = 20  # The moving averages cover about 1 / SMOOTHING steps.
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

@@ -44,7 +44,7 @@ class _UnsealedSnapshot(NamedTuple):
     step: int
     file: SnapshotFile
     copy: Future[Snapshot]
-    script: bytes  # The serialized `ScriptState`.
+    script: bytes  # The serialized `DatasetPosition`.
     started_at: float  # In monotonic time.
     stall_seconds: float  # The CPU time that the training thread has spent on it.
 
@@ -67,7 +67,7 @@ class BackgroundSnapshots:
         tracked: The tracked objects.
         export_ledger: Returns the records of committed steps that may not be in the event log yet.
             It is called on a background thread.
-        export_script: Returns the serialized ``ScriptState``.
+        export_script: Returns the serialized ``DatasetPosition``.
     """
 
     def __init__(

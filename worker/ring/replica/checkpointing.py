@@ -104,7 +104,7 @@ class Checkpointer:
         snapshotter: Copies the state for checkpoints and joining workers.
         digests: The digests that a copy must match, or None if the workers do not compare their
             weights.
-        export_script: Returns the serialized ``ScriptState``.
+        export_script: Returns the serialized ``DatasetPosition``.
         export_ledger: Returns the records of committed steps that may not be in the event log yet.
         event_log: Returns the ID of the event log, which fences the commits.
         terms: Returns the run configuration for the manifest, once this worker has registered.

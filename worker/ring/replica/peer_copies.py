@@ -18,7 +18,7 @@ class PeerCopies:
     """Takes each copy in the background, and passes it or its error to the ring protocol.
 
     Args:
-        export_script: Returns the serialized ``ScriptState``.
+        export_script: Returns the serialized ``DatasetPosition``.
         export_ledger: Returns the records of committed steps that may not be in the event log yet.
     """
 

@@ -167,7 +167,7 @@ class Snapshotter:
         self._copy_threads: list[threading.Thread] = []
 
     def measure(self) -> int:
-        """Return the size of the state in bytes.
+        """Return the size of the state in bytes, and record it for later reservations of memory.
 
         Call this after the first step, when optimizer state exists.
         """
@@ -213,7 +213,7 @@ class Snapshotter:
             for_joining_workers: Whether the snapshot is for joining workers. It then uses a
                 separate buffer, which is freed when the snapshot is no longer referenced.
             allocate: Returns the buffer for a snapshot of the given number of bytes, instead of
-                anonymous memory.
+                anonymous memory. If it is given, ``for_joining_workers`` has no effect.
 
         Returns:
             A future for the snapshot. It raises `StateError` if there is not enough memory or the

@@ -2,6 +2,7 @@
 
 The *owners* of a step are the workers that have slots in it. A *chain* is the rolling hash of all
 results so far. A *ticket* is the sequence number of the last frame that reads a buffer on a link.
+The buffer must not be reused until the link has finished with that frame.
 """
 
 from __future__ import annotations
@@ -57,12 +58,22 @@ class _ConfirmedOwners(NamedTuple):
     incoming_link: Link | None
 
 
+def _have_all_owners_computed(owners: tuple[Range, ...], *, used_slots: int) -> bool:
+    """Return whether a committed step proves that all of its owners have the state.
+
+    A short step may use only slots 0 to 2 of 8. An owner of slots 4 to 7 then computes nothing.
+    """
+    return owners[-1].first < used_slots
+
+
 class RingThread(Network):
     """Performs the ring protocol's network operations, and owns the connections to peers.
 
     The thread takes one operation at a time from the driver, performs it without the driver's lock,
-    and sends the reply as an event. The training thread runs the same code when an operation is
-    lent to it (see ``driver``). The ring thread sleeps meanwhile, so operations never overlap.
+    and sends the reply as an event. `StartCatchUp`, `FetchState` and `DrainLinks` have no reply.
+
+    To avoid a thread switch, the driver can *lend* an all-reduce to the training thread, which runs
+    it after computing its slots. The ring thread sleeps meanwhile, so operations never overlap.
 
     The driver's methods and its buffer pool do their own locking. The driver holds its lock when it
     calls `can_lend`, `stream_result`, `restart_catch_up` and `_observe`, and may hold it when it
@@ -72,7 +83,7 @@ class RingThread(Network):
         transport: Performs the all-reduce. By default it uses the ring's own links.
         rolling_hash: The transport's function that extends the chain with a result.
         save_activity: Returns the progress of this worker's checkpoints, without blocking.
-        prepare_copy: See `StateServer`.
+        prepare_copy: Reserves the memory for a joining worker's copy of the state.
         find_checkpoint: Returns the number of steps in the latest checkpoint that this worker can
             restore, or -1.
         script_handles_signals: Returns whether a signal could run the script's code on the training
@@ -134,6 +145,7 @@ class RingThread(Network):
 
     def close(self) -> None:
         """Stop all threads and release all resources. This method is idempotent."""
+        # The ring thread must exit first, because its operations use the resources below.
         self._driver.handle_event(ev.Closed())
         if self._thread.is_alive() and self._thread is not threading.current_thread():
             self._thread.join()
@@ -166,8 +178,8 @@ class RingThread(Network):
           training thread could not make while it waits for that owner's gradients.
         * The transport needs complete slots. Otherwise the ring thread can make progress while the
           training thread still computes.
-        * This worker has slots. Otherwise the all-reduce has no gradients to wait for, and the
-          script would delay the peers.
+        * This worker has slots. Otherwise it only forwards its peers' data, which the ring thread
+          can do without waiting for the script.
         * The script has no signal handler, whose exception could interrupt a commit.
         """
         if self._confirmed_owners != _ConfirmedOwners(operation.owners, self.links.previous):
@@ -210,7 +222,8 @@ class RingThread(Network):
             is_training_thread = threading.current_thread() is not self._thread
             is_exiting = state.error is not None or state.exit_reason is not None
             if is_training_thread and is_exiting:
-                # The driver aborts the links in this case, so the neighbor is not at fault.
+                # The driver has aborted the links to release the training thread from a lent
+                # all-reduce, so the neighbor is not at fault.
                 return ev.OperationCancelled()
             return self._link_failed(error)
 
@@ -257,7 +270,9 @@ class RingThread(Network):
             case op.GatherFinalDigests(rank, size, weights, state):
                 items = self._all_gather(rank, size, [weights, state])
                 return ev.FinalDigestsReceived(
-                    tuple((int(first), int(second)) for first, second in items)
+                    tuple(
+                        (int(peer_weights), int(peer_state)) for peer_weights, peer_state in items
+                    )
                 )
             case op.SendGoodbye(steps):
                 self.links.bye(steps)
@@ -281,11 +296,38 @@ class RingThread(Network):
     def _all_reduce(self, operation: op.AllReduce) -> ev.AllReduceFinished:
         """Reduce one step. Unless it commits, its result buffer is kept until the links close."""
         driver = self._driver
-        state = self._driver.state
         following = self.links.following
         self._confirmed_owners = None
         driver.partial_slot.start_all_reduce(operation.generation)
-        work = all_reduce.Reduction(
+        work = self._build_reduction(operation, following)
+        try:
+            decision, chain = self._transport.reduce(work)
+        except ReknitError:
+            self._uncommitted_buffers += [
+                buffer for buffer in (work.result, work.buffers.open_block) if buffer is not None
+            ]
+            raise
+
+        # The open block is the partial sum of a block of slots that the next worker continues. That
+        # worker has received it, because the result exists.
+        if work.buffers.open_block is not None:
+            driver.pool.give(work.buffers.open_block)
+        if not decision.commits:
+            self._uncommitted_buffers.append(work.result)
+        elif _have_all_owners_computed(operation.owners, used_slots=work.blocks.used):
+            self._confirmed_owners = _ConfirmedOwners(operation.owners, work.previous)
+
+        ticket = following.issued if following is not None else 0
+        return ev.AllReduceFinished(
+            decision, chain, work.result, work.shape, following, ticket, work.buffers.on_device
+        )
+
+    def _build_reduction(
+        self, operation: op.AllReduce, following: Link | None
+    ) -> all_reduce.Reduction:
+        driver = self._driver
+        state = driver.state
+        return all_reduce.Reduction(
             step=operation.step,
             slots=state.config.slots,
             route=_route(operation.ring, operation.owners, driver.worker),
@@ -307,30 +349,6 @@ class RingThread(Network):
             buffers=all_reduce.ReductionBuffers(
                 operation.shape, len(operation.ring), allocate=driver.pool.take
             ),
-        )
-        try:
-            decision, chain = self._transport.reduce(work)
-        except ReknitError:
-            self._uncommitted_buffers += [
-                buffer for buffer in (work.result, work.buffers.open_block) if buffer is not None
-            ]
-            raise
-
-        # The open block is the partial sum of a block of slots that the next worker continues. That
-        # worker has received it, because the result exists.
-        if work.buffers.open_block is not None:
-            driver.pool.give(work.buffers.open_block)
-        # A short step may use only slots 0 to 2 of 8. An owner of slots 4 to 7 then computes
-        # nothing, so it has not shown that it has the state.
-        have_all_owners_computed = operation.owners[-1].first < work.blocks.used
-        if not decision.commits:
-            self._uncommitted_buffers.append(work.result)
-        elif have_all_owners_computed:
-            self._confirmed_owners = _ConfirmedOwners(operation.owners, work.previous)
-
-        ticket = following.issued if following is not None else 0
-        return ev.AllReduceFinished(
-            decision, chain, work.result, work.shape, following, ticket, work.buffers.on_device
         )
 
     def _observe(self) -> ev.Observations:

@@ -61,7 +61,9 @@ class StepTimeline:
     Other steps have almost no overhead.
 
     The training thread calls `on_fetched` and `on_computed` around each micro-batch, and
-    `finish_step` once per step, which also decides whether the next step is traced.
+    `finish_step` once per step, which also decides whether the next step is traced. The step loop
+    and `step.backward` record further phases with `mark`. A worker contributes to a trace only if
+    it has computed a micro-batch of that step.
     """
 
     def __init__(self, record: Callable[[StepTrace], None], optimizers: Iterable[Any] = ()) -> None:
@@ -105,8 +107,8 @@ class StepTimeline:
         """Finish the trace of a step whose result has arrived, and start the next one if due."""
         if self._step == step and any(phase.slot is not None for phase in self._phases):
             self.mark("step.reduce")
-            # Other workers may have applied that result slightly earlier, and no span may precede
-            # the root.
+            # Other workers may have applied the previous step's result slightly earlier, and none
+            # of their spans may precede the root.
             margin = (self._last - self._started) // _MARGIN_DIVISOR
             self._record(
                 StepTrace(

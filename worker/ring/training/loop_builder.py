@@ -59,7 +59,7 @@ from .layout_follower import LayoutFollower
 from .numerics import has_deterministic_kernels
 from .pending_sums import PendingSums
 from .registration import Registration
-from .replica_manager import ReplicaManager, ScriptState
+from .replica_manager import DatasetPosition, ReplicaManager
 from .restore import ReplicaRestorer
 from .script_checks import create_script_checks
 from .slot_audit import SlotAudit
@@ -114,7 +114,7 @@ class LoopBuilder:
 
         # This must be first, because the components below read the tracked objects.
         self._prepare_tracked()
-        self._script_state = ScriptState(batches)
+        self._dataset_position = DatasetPosition(batches)
         self._flat = FlatPacker(
             tracked, slots=batches.schedule.slots, gradient_dtype=context.gradient_dtype
         )
@@ -243,7 +243,7 @@ class LoopBuilder:
             self._tracked,
             self._snapshotter,
             verified_digests,
-            export_script=self._script_state.export,
+            export_script=self._dataset_position.export,
             export_ledger=self._driver.ledger.export,
             event_log=self._event_log,
             terms=lambda: self._registration.terms,
@@ -301,7 +301,7 @@ class LoopBuilder:
             batches=self._batches,
             flat=self._flat,
             digests=self._digests,
-            script_state=self._script_state,
+            dataset_position=self._dataset_position,
             serializability=serializability,
             untracked_optimizers=UntrackedOptimizerCheck(self._tracked, job.print_on_main_process),
             checkpointer=checkpointer,

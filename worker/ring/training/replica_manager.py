@@ -31,8 +31,8 @@ from .restore import ReplicaRestorer
 from .state_digests import StateDigests
 
 
-class ScriptState:
-    """The extra state in a checkpoint: the position in an iterable dataset."""
+class DatasetPosition:
+    """The position in an iterable dataset, which a saved state holds in its ``script`` field."""
 
     def __init__(self, batches: Batches) -> None:
         self._batches = batches
@@ -46,7 +46,8 @@ class ScriptState:
 
     def load(self, data: bytes, step: int) -> None:
         """Restore the dataset position at ``step``."""
-        if self._batches.export() is not None:
+        has_position = self._batches.export() is not None
+        if has_position:
             position = msgpack_codec.unpack(data) if data else None
             self._batches.restore(position, step)
 
@@ -59,9 +60,25 @@ class ReplicaManager:
     ``position`` can jump. After `load_peer_state`, the worker replays the steps that it has missed,
     and takes no in-memory snapshots until it has caught up.
 
-    Attributes:
+    Two rules determine the order of the calls inside these methods:
+
+    * The checkpointer copies the state in the background during a step. Its `wait` must return
+      before a result or a peer's state is written to the tracked objects.
+    * A forward pass changes module buffers, such as BatchNorm statistics, on this worker only.
+      `commit_buffers` records the values that all workers share, so it follows each load.
+      `restore_buffers` returns to those values before a copy that may follow a micro-batch.
+
+    Args:
+        driver: The interface to the ring protocol.
         tracked: The objects that make up the state.
+        batches: Provides the number of samples and micro-batches in each step.
+        flat: Unpacks an all-reduce result into the gradients and module buffers.
         digests: Hashes the state for the comparison between workers.
+        dataset_position: Is loaded together with the tracked objects.
+        serializability: Reports a state that cannot be saved.
+        untracked_optimizers: Detects optimizers that are missing from ``tracked``.
+        checkpointer: Copies the state for checkpoints, snapshots and joining workers.
+        restorer: Loads a checkpoint or snapshot, and commits its module buffers.
     """
 
     def __init__(
@@ -72,14 +89,14 @@ class ReplicaManager:
         batches: Batches,
         flat: FlatPacker,
         digests: StateDigests,
-        script_state: ScriptState,
+        dataset_position: DatasetPosition,
         serializability: SerializabilityCheck,
         untracked_optimizers: UntrackedOptimizerCheck,
         checkpointer: Checkpointer,
         restorer: ReplicaRestorer,
     ) -> None:
         self.tracked = tracked
-        self._script_state = script_state
+        self._dataset_position = dataset_position
         self._checkpointer = checkpointer
         self._restorer = restorer
         self._driver = driver
@@ -111,9 +128,11 @@ class ReplicaManager:
         self._serializability.check()
         is_replaying = self._catch_up.is_replaying
         self._checkpointer.start_checkpoint(step)
+        # A snapshot needs the record of the preceding step, which a newly loaded state lacks.
         previous = self._progress.last_applied
         if previous is not None and step == previous.step + 1 and not is_replaying:
             self._checkpointer.start_snapshot(step, previous)
+        # The script runs next, and could modify the state while these copies are in progress.
         self._checkpointer.guard_copies(step)
 
         self._driver.handle_event(ev.StepStarted(step))
@@ -130,7 +149,7 @@ class ReplicaManager:
         self._flat.commit_buffers()
         self._checkpointer.before_micro_batches(step)
 
-    def apply(self, step: int, result: Result, rounds: GradientSum | None) -> StepSummary:
+    def apply(self, step: int, result: Result, accumulator: GradientSum | None) -> StepSummary:
         """Write an all-reduce result to the gradients and the module buffers.
 
         See :meth:`FlatPacker.apply`.
@@ -150,9 +169,11 @@ class ReplicaManager:
             samples=self._batches.count(step),
             micro_batch=schedule.micro_batch,
             used_slots=schedule.used_slots(step),
-            accumulator=rounds,
+            accumulator=accumulator,
         )
 
+        # The agreed digests verify the copies from `begin_step`. This must precede `schedule`,
+        # which may replace the record of this step's checkpoint with that of the next step.
         decision = result.commit.decision
         self._checkpointer.confirm(step, decision.weights_digest, decision.optimizer_digest)
         self._checkpointer.schedule(result.commit)
@@ -192,7 +213,7 @@ class ReplicaManager:
         """Restore the latest checkpoint or snapshot, because no running worker has the state."""
         restored = self._restorer.restore(self.position, self._driver.ledger)
         self._progress.record_load(restored.step, restored.chain, StateOrigin.RESTORE)
-        self._load_script_state(restored.script)
+        self._load_dataset_position(restored.script)
 
     def load_peer_state(self, copy: StateCopy) -> None:
         """Load the training state and the recent sample ledger records that a peer has sent.
@@ -214,12 +235,13 @@ class ReplicaManager:
             )
 
         self._flat.commit_buffers()
-        self._checkpointer.discard()
+        self._checkpointer.discard()  # Its unverified copies hold the state that was replaced.
         self._driver.ledger.merge(copy.ledger)
         self.start_catching_up()
         self._progress.record_load(copy.step, copy.chain, StateOrigin.PEER)
         self._driver.handle_event(ev.StateLoaded(copy.step))
-        self._load_script_state(copy.script)
+        # This uses the new `position`, and may report to the ring that the data ends there.
+        self._load_dataset_position(copy.script)
 
     def reload_peer_state(self, copy: StateCopy) -> None:
         """Load a peer's state again, to undo the script's changes since :meth:`load_peer_state`.
@@ -239,8 +261,8 @@ class ReplicaManager:
         """
         self._catch_up.start()
 
-    def _load_script_state(self, data: bytes) -> None:
-        self._script_state.load(data, self.position)
+    def _load_dataset_position(self, data: bytes) -> None:
+        self._dataset_position.load(data, self.position)
         if self._batches.is_exhausted():
             self._driver.handle_event(ev.DataExhausted(self.position))
 

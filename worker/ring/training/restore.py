@@ -44,7 +44,7 @@ class RestoredState(NamedTuple):
 
     step: int  # The number of committed steps.
     chain: int  # The rolling hash of their results.
-    script: bytes = b""  # The serialized ``ScriptState``.
+    script: bytes = b""  # The serialized ``DatasetPosition``.
 
 
 class ReplicaRestorer:

@@ -1,6 +1,6 @@
 """Passes one micro-batch to the script, and takes control back afterward.
 
-A *slot* is the index of a micro-batch within its step, and ``index`` is the ring's step number.
+A *slot* is the index of a micro-batch within its step.
 """
 
 from __future__ import annotations
@@ -27,7 +27,8 @@ class SlotLifecycle:
     A caller uses :meth:`run` for each slot, reads the gradients, and then leaves the slot:
 
     * ``SlotRunner.compute`` adds the gradients to the step's sum, and calls :meth:`leave_slot`.
-    * ``SlotRunner.compute_redundantly`` only reports their digests, and calls :meth:`discard_slot`.
+    * ``SlotRunner.compute_redundantly`` only reports their digests, and calls
+      :meth:`drop_gradients_and_leave`.
     * ``further_pass`` runs all slots when the script iterates over a complete step again, as L-BFGS
       does. It calls :meth:`abandon_slot`, because a generator cannot distinguish a ``break`` from
       an exception, whose report must still name the slot.
@@ -63,7 +64,7 @@ class SlotLifecycle:
     def run(
         self,
         step: Step,
-        index: int,
+        step_index: int,
         slot: int,
         *,
         present: Callable[[Any], Generator[Any]],
@@ -76,21 +77,23 @@ class SlotLifecycle:
 
         Args:
             step: The object through which the script reports its losses.
-            index: The step's number.
+            step_index: The step's number.
             slot: The slot.
             present: :meth:`yield_batch`, or a generator that wraps it.
             on_return: Receives whether the script has processed or skipped the micro-batch.
         """
-        batch = self._fetch(step, index, slot)
+        batch = self._fetch(step, step_index, slot)
         yield from present(batch)
         self.check_thread()
         self._drop_gradients_if_skipped(step)
         on_return(self._is_processed(step))
 
         recorder = step.end_slot()
+        # Check the parameters with which the slot has started for in-place changes. Only then
+        # adapt the layout to any newly trained parameters, and report that layout to the ring.
         self._flat.check_unchanged()
         self._flat.update_layout()
-        self._layout.follow(index)
+        self._layout.follow(step_index)
         return recorder
 
     def yield_batch(self, batch: Any) -> Generator[Any]:
@@ -119,7 +122,7 @@ class SlotLifecycle:
         self.current = None
         self.samples = ()
 
-    def discard_slot(self) -> None:
+    def drop_gradients_and_leave(self) -> None:
         """Drop the gradients of the current slot, and leave it."""
         self._flat.drop_gradients()
         self.leave_slot()
@@ -142,22 +145,22 @@ class SlotLifecycle:
                 ),
             )
 
-    def _fetch(self, step: Step, index: int, slot: int) -> Any:
+    def _fetch(self, step: Step, step_index: int, slot: int) -> Any:
         """Reset the gradients and buffers, seed the generators, and return a micro-batch."""
         self._flat.begin_slot()
-        self.samples = self._batches.samples(index, slot)
+        self.samples = self._batches.samples(step_index, slot)
         self.current = slot
 
-        long_seek = self._batches.needs_long_seek(index, slot)
+        long_seek = self._batches.needs_long_seek(step_index, slot)
         if long_seek:  # A worker in this phase is not considered hung.
             self._driver.set_phase("sync")
-        batch = self._batches.fetch(index, slot)
+        batch = self._batches.fetch(step_index, slot)
         if long_seek:
             self._driver.set_phase("compute")
 
         # The samples of a stream are known only now.
-        self.samples = self._batches.samples(index, slot)
-        self._audit.on_fetched(index, slot, batch)
+        self.samples = self._batches.samples(step_index, slot)
+        self._audit.on_fetched(step_index, slot, batch)
         step.begin_slot(self._batches.size, self._batches.size_warning)
         return batch
 
@@ -178,7 +181,7 @@ class SlotLifecycle:
         return any(parameter.grad is not None for _, parameter in self._tracked.trainable())
 
 
-def unprocessed_slot_error(index: int) -> UsageError:
+def unprocessed_slot_error(step_index: int) -> UsageError:
     """Return the error for a micro-batch that the script has neither processed nor skipped.
 
     A script that reads ahead looks like one that leaves out a micro-batch, but its gradients would
@@ -186,8 +189,8 @@ def unprocessed_slot_error(index: int) -> UsageError:
     run's outcome do not include the hint.
     """
     return UsageError(
-        f"the script requested the next micro-batch of step {index}, but an earlier one has no "
-        "gradient; call step.skip() to leave out a micro-batch",
+        f"the script requested the next micro-batch of step {step_index}, but an earlier one has "
+        "no gradient; call step.skip() to leave out a micro-batch",
         hint=(
             "if you did not intend to leave one out, check that the model is tracked, and remove "
             "any code that reads ahead, such as list(step) or a prefetcher; to load data in the "

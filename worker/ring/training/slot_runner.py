@@ -97,7 +97,7 @@ class SlotRunner:
             step, index, slot, present=present, on_return=partial(self._require_processed, index)
         )
         self.audit.on_computed_redundantly(index, slot, recorder)
-        self.lifecycle.discard_slot()
+        self.lifecycle.drop_gradients_and_leave()
 
     def submit_sums(self, *, digest_follows: bool = False) -> None:
         """Wait for the device, and pass the computed sums and their notes to the ring thread.

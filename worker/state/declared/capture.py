@@ -1,4 +1,8 @@
-"""Serializes the items of a ``State`` to tensors and metadata, without affecting training."""
+"""Serializes the items of a ``State`` to tensors and metadata, without affecting training.
+
+An object is *declared* if the script has passed it to ``State``. An item's *stand-in* is the object
+that is saved for it: an adapter for a DeepSpeed engine or its parts, and otherwise the item itself.
+"""
 
 from __future__ import annotations
 
@@ -148,7 +152,7 @@ class _ItemEncoder:
             # Its `state_dict()` would create an iterator, which draws a seed and fixes the order.
             state = self._encode(_torchdata_compat.pending_state(item), name)
             encoded = EncodedItem("unstarted loader", state)
-        elif needs_object(item):
+        elif needs_object(item):  # Its state can be loaded only into an existing object.
             state = self._encode(accessors(item).read(), name)
             encoded = EncodedItem("generator" if is_rng(item) else "object", state)
         else:

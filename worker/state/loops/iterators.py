@@ -29,7 +29,7 @@ from .frames import Frame, OpenLoop
 from .loader_iterator import LoaderIterator, LoaderState
 from .position_transfer import PositionTransfer
 from .resume import LoopResume
-from .saved_iterator import SavedIterator, has_other_batches, select_saved_iterator
+from .saved_iterator import SavedIterator, has_different_batches, select_saved_iterator
 from .worker_loaders import WorkerLoaders
 
 END = object()
@@ -336,6 +336,6 @@ def _check_lengths_on_all_ranks(loop: OpenLoop, resume: LoopResume) -> None:
 def _comparing_skipped_items(loop: OpenLoop, resume: LoopResume) -> AbstractContextManager[None]:
     """Return a context that compares the innermost loop's skipped items with the consumed ones."""
     saved_frame = resume.frames[-1]
-    if has_other_batches(loop, saved_frame, resume.saved):
+    if has_different_batches(loop, saved_frame, resume.saved):
         return nullcontext()
     return loop.order.comparing(resume.values["orders"][-1], saved_frame.started)

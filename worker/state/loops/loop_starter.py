@@ -196,7 +196,7 @@ class LoopStarter:
     def _warn_about_idle_streams(self, resume: LoopResume, not_iterated: Collection[str]) -> None:
         """Warn about declared streams whose positions no loop has converted to the new size."""
         items = {name: resume.items.values.get(name) for name in not_iterated}
-        self._position_transfer.warn_about_items(items)
+        self._position_transfer.warn_about_idle_streams(items)
 
     def _restore_random(self, state: RandomState) -> None:
         # Accelerate opens its source lazily, possibly after the resume. The generators then have

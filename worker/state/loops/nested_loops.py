@@ -238,7 +238,7 @@ class Loops:
             loop: An open loop.
             encloses_loops: Whether an inner loop may start in this iteration.
         """
-        self._position_transfer.before_fetch(loop)
+        self._position_transfer.copy_position(loop)
         item = self._iterators.fetch(loop)
         if item is END:
             loop.is_exhausted = True

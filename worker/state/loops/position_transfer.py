@@ -1,4 +1,16 @@
-"""Saves the position of a loop's iterable, and converts it after a change of the world size."""
+"""Saves the position of a loop's iterable, and converts it after a change of the world size.
+
+A *stream* is an iterable whose items cannot be accessed by index. A *global position* is a
+``state_dict()`` that is equal on all ranks and valid at any world size. Each loop has a
+``TransferMethod``, which determines how it continues after a resize in the middle of an epoch::
+
+    Typical loop                       Method       Effect
+    range(epochs)                      COUNT        The number of iterations is kept.
+    loader with a DistributedSampler   SAMPLES      The remaining samples are redistributed.
+    stream, resizable=True             STATE_DICT   The stream loads its global position.
+    stream, resizable="approximate"    ESTIMATE     Each rank skips the same fraction of its share.
+    stream                             NONE         The resize must wait until the epoch ends.
+"""
 
 from __future__ import annotations
 
@@ -40,13 +52,10 @@ _KEPT_COUNT_WARNING = (
 class PositionTransfer:
     """Transfers the positions of loops to another world size, or keeps the job at its size.
 
-    For example, a job shrinks in the middle of an epoch over a stream that each rank reads
-    separately. If the script has passed ``resizable=True``, the stream loads its saved position.
-    With ``"approximate"``, each rank skips the same fraction of its new share. By default, the job
-    must keep its world size until the epoch ends. Ranks that have started at a different size then
-    *end the attempt*: they report the required size, and the call does not return.
+    If the ranks have started at a size to which a position cannot be transferred, they *end the
+    attempt*: they report the required size, and the call blocks until the agent kills them.
 
-    During training, the loops call :meth:`before_fetch`, :meth:`can_save` and :meth:`save`. A
+    During training, the loops call :meth:`copy_position`, :meth:`can_save` and :meth:`save`. A
     resume makes these calls for each loop, where ``saved_frame`` is the position of ``loop`` in the
     snapshot, and ``loop.frame`` is the live one:
 
@@ -72,7 +81,7 @@ class PositionTransfer:
         self._loops = loops
         self._warn = warn
 
-    def before_fetch(self, loop: OpenLoop) -> None:
+    def copy_position(self, loop: OpenLoop) -> None:
         """Copy the position of a resizable stream before a framework prefetches a batch.
 
         Lightning holds batch 11 when a snapshot follows step 10. A resize discards that batch, so
@@ -104,20 +113,24 @@ class PositionTransfer:
             UsageError: If that position differs between the ranks.
         """
         loop = self._loops[-1]
-        saved = SavedIterable(iterable=None)
+        result = SavedIterable(iterable=None)
         if not skipping.saves_position(loop.iterable):
-            return saved
+            return result
 
-        saved["iterable_names"] = [name for name, item in declared.items() if item is loop.iterable]
+        result["iterable_names"] = [
+            name for name, item in declared.items() if item is loop.iterable
+        ]
         resizes_between_epochs = self._restriction.is_resizing and not loop.frame.started
         if resizes_between_epochs and resizability.is_stateful_stream(loop.iterable):
-            return saved  # The position would be invalid at the new size, where a new epoch starts.
+            return (
+                result  # The position would be invalid at the new size, where a new epoch starts.
+            )
 
-        saved["iterable"] = loop.iterable.state_dict()
-        saved["before_fetch"] = loop.before_fetch
+        result["iterable"] = loop.iterable.state_dict()
+        result["before_fetch"] = loop.before_fetch
         if collective and loop.has_global_position and not loop.frame.ended:
-            self._check_equal(loop, saved["iterable"])
-        return saved
+            self._check_equal(loop, result["iterable"])
+        return result
 
     def require_saved_size(self, loop: OpenLoop, saved_frame: Frame, saved: SavedState) -> None:
         """Restrict the job to the saved world size if any rank cannot transfer this loop.
@@ -142,6 +155,8 @@ class PositionTransfer:
             return
         is_inside_batch = loop.frame.samples_before % loop.frame.samples_per_step != 0
         if is_inside_batch and not loop.accepts_estimate:
+            # `_restriction` is for loops that permit no resize inside an epoch. This loop permits
+            # one, but the saved position does not fit the new batch size.
             restorable_sizes.require(saved.world_size, _INSIDE_WRAPPED_BATCH, self._group)
         if is_inside_batch or loop.wrapped.may_reorder:
             self._warn(loop.iterable, _ESTIMATED_POSITION_WARNING)
@@ -162,7 +177,7 @@ class PositionTransfer:
         transfer = _transfer_method(loop, saved_frame)
         length = skipping.length(loop.iterable)
         if transfer is TransferMethod.COUNT:
-            if self._may_have_other_items(loop, saved_frame, length):
+            if self._may_have_different_items(loop, saved_frame, length):
                 self._warn(loop.iterable, _KEPT_COUNT_WARNING)
             return
 
@@ -206,8 +221,11 @@ class PositionTransfer:
             )
         return position
 
-    def warn_about_items(self, items: Mapping[str, Any]) -> None:
-        """After a resize, warn about declared streams that no open loop iterates over."""
+    def warn_about_idle_streams(self, items: Mapping[str, Any]) -> None:
+        """After a resize, warn about each stream in ``items``, whose position was not converted.
+
+        The caller passes only the items of the ``State`` that no open loop iterates over.
+        """
         for name, item in items.items():
             # A module such as `nn.Sequential` is iterable and has a `state_dict()`, but is no
             # stream. A `GlobalPosition` is valid at any world size.
@@ -231,7 +249,9 @@ class PositionTransfer:
             return ResizeWindow.LATER
         return ResizeWindow.NOW if restricting else ResizeWindow.ALWAYS
 
-    def _may_have_other_items(self, loop: OpenLoop, saved_frame: Frame, length: int | None) -> bool:
+    def _may_have_different_items(
+        self, loop: OpenLoop, saved_frame: Frame, length: int | None
+    ) -> bool:
         """Return false if the iterable is a counter or container that a resize has not changed."""
         # The end of the outermost range may change, because a resume can extend a run.
         is_extensible = loop is self._loops[0] and isinstance(loop.iterable, range)
@@ -273,9 +293,10 @@ class PositionTransfer:
             )
 
 
-def _transfer_method(loop: OpenLoop, saved_frame: Frame) -> TransferMethod:
+def _transfer_method(loop: OpenLoop, source: Frame) -> TransferMethod:
+    """Return how ``loop`` would continue from ``source``, which is its saved or its live frame."""
     may_reorder = loop.wrapped is not None and loop.wrapped.may_reorder
-    has_batch_sizes = loop.frame.is_redistributable and saved_frame.is_redistributable
+    has_batch_sizes = loop.frame.is_redistributable and source.is_redistributable
     return resizability.choose_transfer(
         loop.iterable,
         loop.resizable,

@@ -29,7 +29,10 @@ class SavedIterator:
 def select_saved_iterator(
     loop: OpenLoop, depth: int, resume: LoopResume, transfer: PositionTransfer
 ) -> SavedIterator:
-    """Return the saved state that is valid at the converted position. This is collective."""
+    """Return the saved state that is valid where the loop resumes. This is collective.
+
+    The caller must already have converted ``loop.frame`` to the current world size and batch size.
+    """
     position = None
     if resume.is_innermost(depth):  # Only the innermost loop saves its iterable's position.
         position = transfer.position_to_load(
@@ -42,37 +45,40 @@ def select_saved_iterator(
     )
 
 
-def _has_other_samples(loop: OpenLoop, saved: SavedState) -> bool:
+def _has_different_samples(loop: OpenLoop, saved: SavedState) -> bool:
     return saved.resized or loop.order.has_dataset_length_changed
 
 
-def has_other_batches(loop: OpenLoop, saved_frame: Frame, saved: SavedState) -> bool:
+def has_different_batches(loop: OpenLoop, saved_frame: Frame, saved: SavedState) -> bool:
     """Return whether the batches have changed. Converting the position does not affect this."""
     return (
-        _has_other_samples(loop, saved)
+        _has_different_samples(loop, saved)
         or loop.frame.samples_per_step != saved_frame.samples_per_step
     )
 
 
 def _saved_prefetching(loop: OpenLoop, depth: int, resume: LoopResume) -> PrefetchState | None:
     state: PrefetchState | None = resume.values["prefetching"][depth]
-    if state is not None and _has_other_samples(loop, resume.saved):
+    if state is not None and _has_different_samples(loop, resume.saved):
         # The prefetched batch is now a different one, so no RNG state is restored for it.
         return PrefetchState(epoch=state["epoch"], before_fetch=NO_RNG_STATE, exhausted=False)
     return state
 
 
 def _saved_workers(loop: OpenLoop, depth: int, resume: LoopResume) -> LoaderState | None:
-    """Return the state from which a loader's workers resume, or ``None`` if they must replay."""
+    """Return the state from which a loader's workers resume.
+
+    The result is ``None`` if the loader has no workers, or if they must replay the epoch so far.
+    """
     loader = loop.iterable
     if not skipping.has_workers(loader):
         return None
 
     state: LoaderState | None = resume.values["loaders"][depth]
-    has_other_workers = state is not None and not _matches_workers(state, loader)
+    has_different_workers = state is not None and not _matches_workers(state, loader)
     # If the saved RNG states no longer apply, a replay would not be exact either. Newly seeded
     # workers at least avoid loading the consumed batches.
-    if has_other_workers or has_other_batches(loop, resume.frames[depth], resume.saved):
+    if has_different_workers or has_different_batches(loop, resume.frames[depth], resume.saved):
         return fresh_state(loader, loop.frame.started)
     return state
 

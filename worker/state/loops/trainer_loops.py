@@ -28,14 +28,17 @@ class TrainerLoops:
         for each epoch:
             start_epoch()
             batches = open_batches(loader)
-            optionally: mark_epoch_start(), mark_first_batch()
+            if the loader was opened during the framework's setup: mark_epoch_start()
+            if hooks have run since the loader was opened: mark_first_batch()
             before fetching the batches of a step, if another step has ended: step_completed()
             before training on them: start_step()
             end_epoch()
         finish(), stop_early() or close()
 
     A resume returns to the point where ``step_completed`` or ``finish`` was called. The framework's
-    own counters must be an item of the ``State``.
+    own counters must be an item of the ``State``. They are restored first, by ``restore_counters``
+    or ``start``, so that the framework can select the epoch. ``start_epoch`` then restores the
+    items for the epoch's hooks, and ``open_batches`` completes the restore, including the RNGs.
 
     Args:
         loops: The loops of the process, whose ``start_training`` the caller has already called.
@@ -206,6 +209,7 @@ class TrainerLoops:
         if has_uncounted_step:
             # The loop over the batches is closed, so a resume could not return to this point.
             self._loops.complete_step(irregular=False, resumable=False)
+        # A restart can continue from the final state, without repeating the last step.
         self._loops.save_end(self._epochs, resumable=True)
         self.close()
 
@@ -223,6 +227,7 @@ class TrainerLoops:
         assert self._epochs is not None
         self.end_epoch()
         self._loops.coordinator.finish_saving()
+        # This copies the state, which is saved only if another training starts.
         self._loops.hold_end(self._epochs, on_all_ranks=True)
         self.close()
 
