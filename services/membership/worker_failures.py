@@ -26,6 +26,7 @@ from .state_updates import (
     count_node_failure,
 )
 
+# Limits the size of the state in a long run. Restarts are counted separately.
 _KEPT_FAILURES = 256
 
 
@@ -92,7 +93,10 @@ def record_failure(
     *,
     registered: bool,
 ) -> LogState:
-    """Record a failure, and apply it to the retries, its node's history and the run's progress."""
+    """Record a failure, and apply it to the retries, its node's history and the run's progress.
+
+    `registered` is whether the process had published `worker.registered` before it failed.
+    """
     failure = _make_failure(log_state, process, event, registered=registered)
     if not failure.leased:  # A failure in a leased shard counts against the shard instead.
         if failure.is_script_error:

@@ -98,8 +98,13 @@ class Agent:
     actions to `_perform`. A slow action runs as a task, and dispatches its outcome as a new input.
     All methods run on the event loop's thread, so the state needs no lock.
 
-    `WorkerLauncher` starts the processes, and `NodeRegistration` announces the node. The agent
-    exchanges events and heartbeats only with the event log of its latest registration.
+    This class only connects its components, which the constructor groups by purpose. To add a
+    behavior, put the decision into the reducer and the side effect into a component.
+
+    A broker that has lost its data starts a new event log. The agent exchanges events and
+    heartbeats only with the log of its latest registration. The ranks fence their checkpoint
+    commits with a log's ID, which `Ranks.use_event_log` sets at startup and for each attempt.
+    Running ranks switch to a new log only through `_authorize_commits`.
     """
 
     def __init__(
@@ -304,11 +309,15 @@ class Agent:
     def _on_event(self, received: Received) -> None:
         event = received.event
         assert self._bus is not None
+        # A resubmission of the run registers this node with a new log, so this call must be first.
+        # The next two calls ignore the events of other runs.
         self._registration.on_event(self._bus, received)
         self._track_run(event)
         self._authorize_commits(event)
         if not self._registration.is_registered_with(received.event_log):
             return  # This log has not continued the run, so its events concern other nodes.
+
+        # Update the components first, because the reducer's actions use their state.
         self._network.on_event(event)
         self._saver.on_event(event)
         self._launcher.standbys.on_event(event)
@@ -442,6 +451,8 @@ class Agent:
                 self._workers.running[worker].kill()
             case Watch(worker=worker) if worker in self._workers.running:
                 self._workers.watch(worker, self._workers.running[worker])
+            case RequestExit() | Kill() | Watch():
+                pass  # The worker has no running process.
             case PrintMessage(text=text):
                 self._report(text)
             case End():

@@ -70,6 +70,8 @@ class ProcessFactory:
         assert self.lock.locked()
         # `multiprocessing` would replace a dead forkserver with one that has no orphan guard.
         self._forkserver.check_not_lost()
+        # `after_fork` always closes this process's copies of the child's descriptors. `on_error`
+        # closes the agent's own descriptors, unless the fork succeeds.
         with ExitStack() as after_fork, ExitStack() as on_error:
             loop = asyncio.get_running_loop()
             notice = loop.call_later(_SLOW_LOADING_SECONDS, self._report, "still loading torch …")
@@ -79,6 +81,7 @@ class ProcessFactory:
                 agent_end, child_end = agent_channel.pair()
                 return on_error.enter_context(agent_end), after_fork.enter_context(child_end)
 
+            # One socket pair reports the script's imports. A rank also has a control channel.
             imports, child_imports = connect()
             recorder_channel = child_imports if self._context.preload else None
             channel = None

@@ -1,4 +1,7 @@
-"""Tracks the lease loops of a session, which determine how its worker can leave the job."""
+"""Tracks the lease loops of a session, which determine how its worker can leave the job.
+
+A *lease loop* is a loop of the script over work items (shards) that it leases from the job.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +25,11 @@ class LeaseLoops:
         self._num_running += 1
 
     def close(self, release: Callable[[], None] | None = None) -> None:
-        """Record the end of a loop. ``release`` gives up the shards that it may still hold."""
+        """Record the end of a loop, and defer ``release`` until :meth:`release_shards`.
+
+        ``release`` gives up the loop's unfinished shards. If the loop has raised an exception, the
+        worker must still hold its shard when it reports the failure.
+        """
         self._num_running -= 1
         if release is not None:
             self._releases.append(release)

@@ -8,6 +8,9 @@ of four nodes stops sending heartbeats while the ranks are running:
 * With ``--nnodes 2:4``, if the node holds the only copy of a *snapshot part* (one rank's share of
   the training state in memory), the job waits for ``join_timeout`` before it uses an older state.
 
+``local.missing_since`` is the time since which `describe_shortage` has continuously reported a
+shortage, as in the last two cases. It is ``None`` while the job could restart.
+
 `node_sets` defines live, usable and lost nodes. See docs/design/disturbances.md.
 """
 
@@ -17,7 +20,7 @@ from collections.abc import Collection
 
 from reknit._utils.formatting import format_count, format_names
 from reknit.events import Evidence
-from reknit.events.job import JOIN_TIMEOUT
+from reknit.events.job import JOIN_TIMEOUT as DEFAULT_JOIN_TIMEOUT
 from reknit.job.run import sizes
 from reknit.services.membership.attempts import Attempt
 from reknit.services.membership.evidence import make_evidence
@@ -105,7 +108,7 @@ def is_waiting(log_state: LogState, local: LocalObservations, now: float) -> boo
         return waited < log_state.settings.join_timeout
     # Even without a timeout, the wait for the holders of a snapshot is limited. Any new node can
     # remedy a lack of nodes, but no new node can replace a holder that never returns.
-    return has_too_few_nodes(log_state, local, now) or waited < JOIN_TIMEOUT
+    return has_too_few_nodes(log_state, local, now) or waited < DEFAULT_JOIN_TIMEOUT
 
 
 def has_timed_out(log_state: LogState, local: LocalObservations, now: float) -> bool:
@@ -131,6 +134,7 @@ def evidence_of_losses(
     has_responsive_node = any(not node_is_gone(local, node, now) for node in running)
     may_be_saving = bool(attempt.planned_stop_reason) and has_responsive_node
     if attempt.stopping and not may_be_saving:
+        # The ranks stop anyway, so a false suspicion costs no additional restart.
         timeout = min(timeout, SUSPECT_AFTER)
     return [
         make_evidence("heartbeat", node, "membership", f"no heartbeat for at least {timeout:g} s")
@@ -142,10 +146,10 @@ def evidence_of_losses(
 def _has_missed_timeout(local: LocalObservations, node: str, now: float, timeout: float) -> bool:
     """Return whether a node has been silent for `timeout` seconds, and had time to reconnect.
 
-    An interruption of all heartbeats, such as a broker restart, restarts the timer of
-    `node_is_gone`. Suppose that the timeout is 300 s, a node dies at 0 s, and the broker restarts
-    every 200 s. That timer would never expire. From 300 s on, `_RECONNECT_SECONDS` of silence
-    therefore suffice.
+    `node_is_gone` counts from zero again after an interruption of all heartbeats, such as a broker
+    restart. With a timeout of 300 s and a restart every 200 s, it would never report a dead node.
+    Once the node's last heartbeat is 300 s old, `node_is_gone` therefore only has to count to
+    `_RECONNECT_SECONDS`.
     """
     received_at = last_heartbeat_at(local, node)
     if has_elapsed(received_at, timeout, now):

@@ -66,7 +66,11 @@ def propose(state: MembershipState, now: float) -> Proposal | None:
 def _finish_or_restart(
     state: MembershipState, attempt: Attempt | None, now: float
 ) -> Proposal | None:
-    """Return the next event while no rank runs. `attempt` is ``None`` before the first start."""
+    """Return the next event while no rank runs. `attempt` is ``None`` before the first start.
+
+    A failure of the run takes precedence over a stop request. Otherwise, the result of the attempt
+    is published before the next attempt starts.
+    """
     log_state = state.log_state
     if end := _failure_event(log_state, state.local, now):
         return None if _must_delay_end(state, end, now) else end
@@ -75,7 +79,9 @@ def _finish_or_restart(
         return JobFinished(run=log_state.run, outcome="stopped", reason=reason)
 
     if attempt is not None:
-        if attempt.failure is None and not attempt.planned_stop_reason:
+        # `attempt.failure` is set only after the root cause has been published.
+        is_result_pending = attempt.failure is None and not attempt.planned_stop_reason
+        if is_result_pending:
             return _result_of(log_state, attempt)
         if stop := _stop_unsupervised_ranks(state, attempt, now):
             return stop

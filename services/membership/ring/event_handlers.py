@@ -78,7 +78,10 @@ def _reset_link_history(log_state: LogState) -> LogState:
 
 
 def on_ring_changed(log_state: LogState, world: WorldChanged) -> LogState:
-    """Apply a new membership of the current run."""
+    """Apply a new membership of the current run.
+
+    `log_state.world` is replaced last, so `log_state.members` are the previous members throughout.
+    """
     if log_state.is_inherited(world):
         log_state = _inherit_workers(log_state, world)
     log_state = _update_link_history(log_state, world)
@@ -180,6 +183,7 @@ def _update_link_history(log_state: LogState, event: WorldChanged) -> LogState:
     links = frozen.replace(
         log_state.links,
         rebuilds_without_progress=log_state.links.rebuilds_without_progress + 1,
+        # One break makes the other workers close their links too, so only the first one counts.
         break_counts=break_counts_with(log_state, log_state.breaks[0]),
         history=log_state.links.history.after(log_state.members, log_state.breaks),
     )

@@ -1,23 +1,13 @@
 """Decides which workers of a ring continue after a network partition.
 
 If all workers are alive and reach the broker but not each other, the failure detector never
-intervenes and no step commits. After several attempts, the largest connected group therefore
-continues and the other workers are evicted. They rejoin as soon as they can sync from a member. A
-node that is evicted repeatedly is treated as flapping.
+intervenes and no step commits. After several attempts, the connected group with the most copies of
+the training state therefore continues, and the other workers are evicted. They rejoin as soon as
+they can sync from a member. A node that is evicted repeatedly is treated as flapping.
 
 For example, if only the link between A and B fails in the ring [A, B, C, D], the order [A, C, B, D]
 avoids that link, and no worker is evicted. If D can connect to no other worker, every order fails,
 so A, B and C continue without D.
-
-The number of consecutive failed attempts before an eviction depends on the evidence:
-
-    All failed links involve previously evicted workers.       TRIES_IF_EVICTED_BEFORE
-    No ring order can work, and links fail in both directions. TRIES_IF_SYMMETRIC
-    No ring order can work, and some links fail only one way.  TRIES_IF_NO_ORDER
-    No ring order avoids the failed links; some are untested.  TRIES_BEFORE_EVICTION
-    Some ring order avoids all failed links.                   MAX_TRIES
-
-In the last case, no worker is evicted as long as working links connect all of them.
 """
 
 from __future__ import annotations
@@ -31,6 +21,7 @@ from reknit.services.membership.participants import Worker
 
 from .order import both_directions, exploratory_order, order_without
 
+# Numbers of consecutive failed attempts to connect. `surviving_partition` lists the rules.
 TRIES_IF_EVICTED_BEFORE = 1
 TRIES_IF_SYMMETRIC = 1  # Failures in both directions indicate a partition, and not packet loss.
 TRIES_IF_NO_ORDER = 2
@@ -49,16 +40,22 @@ def surviving_partition(
 ) -> tuple[Member, ...]:
     """Return the members that continue after `tries` failed attempts to connect, in ring order.
 
-    All members are returned until an eviction is due. Then the best connected group survives (see
-    `_partition_priority`), and loses further members until some ring order avoids all failed links.
+    The first rule that applies decides:
+
+    1. Without a failed link and a failed attempt, all members continue.
+    2. Before `_min_tries` attempts, only previously evicted workers can be evicted.
+    3. If some ring order avoids all failed links, all members continue. From `MAX_TRIES` attempts
+       on, this also requires that working links connect all of them.
+    4. The best connected group survives (see `_partition_priority`), and loses further members
+       until some ring order avoids all failed links.
 
     `previously_evicted` holds the workers that were evicted in an earlier partition and have not
-    committed a step since. They are evicted sooner.
+    committed a step since.
     """
     all_members = tuple(members)
     if not link_history.failed_links or tries < TRIES_IF_EVICTED_BEFORE:
         return all_members
-    if tries < _tries_before_eviction(members, link_history):
+    if tries < _min_tries(members, link_history):
         return _exclude_previously_evicted(members, previously_evicted, link_history, workers)
 
     groups = _components(members, link_history)
@@ -91,12 +88,11 @@ def _choose_eviction(
     return max(group, key=priority)
 
 
-def _tries_before_eviction(members: Sequence[Member], link_history: LinkHistory) -> int:
-    """Return how many attempts to connect must fail before unreachable workers are evicted."""
-    if exploratory_order(members, link_history) is not None:
-        return TRIES_BEFORE_EVICTION
-    if order_without(members, link_history.failed_links) is not None:
-        return TRIES_BEFORE_EVICTION
+def _min_tries(members: Sequence[Member], link_history: LinkHistory) -> int:
+    """Return the minimum number of failed attempts before a worker's first eviction."""
+    has_untested_links = exploratory_order(members, link_history) is not None
+    if has_untested_links or order_without(members, link_history.failed_links) is not None:
+        return TRIES_BEFORE_EVICTION  # A different ring order may still work.
     is_symmetric = link_history.failed_links == both_directions(link_history.failed_links)
     return TRIES_IF_SYMMETRIC if is_symmetric else TRIES_IF_NO_ORDER
 

@@ -1,4 +1,8 @@
-"""Rules about lost and joining workers, stalled recoveries and quarantined nodes."""
+"""Rules about lost and joining workers, stalled recoveries and quarantined nodes.
+
+A rule yields a `Finding` whenever its condition is true. The finding becomes an alert after it has
+lasted for `hold` seconds, and the alert is cleared after `release` seconds without the finding.
+"""
 
 from __future__ import annotations
 
@@ -19,11 +23,18 @@ RECOVERY_SECONDS = 10.0
 # longer.
 RECOVERY_STEPS = 3.0
 
+# Seconds for which a job may be paused without an alert, if a worker was lost.
 LEAVING_SECONDS = 5.0
 # Seconds for which a job may wait for nodes without an alert, if no worker was lost.
 WAIT_SECONDS = 60.0
 # Seconds that a joining worker may take to receive the state and catch up.
 SYNC_SECONDS = 120.0
+
+# The shortest quarantine, in seconds, for which a node is reported as flapping. The membership
+# service's `quarantine.backoff_seconds` reaches it at the sixth rejoin in quick succession.
+MIN_FLAPPING_BACKOFF = 20.0
+# Seconds for which that alert remains after a quarantine, because the node may flap again.
+FLAPPING_RELEASE = 60.0
 
 
 def _check_lost_workers(view: View, _now: float) -> Iterable[Finding]:
@@ -36,6 +47,8 @@ def _check_lost_workers(view: View, _now: float) -> Iterable[Finding]:
     for name, reason in view.status.lost.items():
         worker = view.status.workers.get(name)
         node = view.status.nodes.get(worker.node) if worker is not None else None
+        is_node_down = node is not None and not node.up
+        has_resumed_without_node = resumed and is_node_down
         if name in view.status.partitioned:
             where = f"{name} on {worker.node}" if worker is not None else name
             hint = (
@@ -48,7 +61,7 @@ def _check_lost_workers(view: View, _now: float) -> Iterable[Finding]:
                 f"{where} is running but partitioned: {reason}",
                 hint,
             )
-        elif not resumed or node is None or node.up:
+        elif not has_resumed_without_node:
             yield Finding(
                 AlertType.WORKER_LOST,
                 name,
@@ -172,22 +185,13 @@ def _is_recovering(view: View) -> bool:
     return len(status.worlds) > 1 and status.commit_generation < world.generation
 
 
-# ----------------------------------------------------------------------------------- Flapping nodes
-
-
-# Duration in seconds of the quarantine after a node flaps for the sixth time within minutes.
-FLAPPING_QUARANTINE = 20.0
-
-FLAPPING_RELEASE = 60.0
-
-
 def _check_flapping(view: View, now: float) -> Iterable[Finding]:
     """Report nodes that keep leaving and rejoining the job, even after being quarantined for it."""
     for name, node in view.status.nodes.items():
         quarantine = node.quarantines.get("flapping")
         if quarantine is None or not node.up:
             continue
-        if quarantine.seconds < FLAPPING_QUARANTINE or quarantine.until <= view.broker_time(now):
+        if quarantine.seconds < MIN_FLAPPING_BACKOFF or quarantine.until <= view.broker_time(now):
             continue
         reason = f"{name} is flapping: it has joined {quarantine.count} times"
         action = remediation.drain(

@@ -42,7 +42,8 @@ def locate_control_plane(
     """Determine which NATS broker a job uses.
 
     In order of precedence, this is the broker of a rendezvous, the broker given by `--nats`, the
-    job's existing broker, the broker of `reknit up`, or a new broker.
+    job's existing broker, the broker of `reknit up`, or a new broker. `--standalone` skips the
+    broker of `reknit up`.
     """
     standalone = settings.torchrun.standalone
     if rendezvous_role is not None:
@@ -62,15 +63,25 @@ def locate_control_plane(
     embedded = ControlPlaneLocation(
         directory=directory, host=settings.node.host, port=settings.control.port
     )
-    if directory.is_broker_locked and not directory.holder().startswith(
-        broker_lookup.READ_ONLY_HOLDER
-    ):
-        return embedded  # Another launcher on this machine already runs the job's broker.
+    if _is_hosted_by_launcher(directory):
+        return embedded
     shared = home.up.endpoint() if home.up.is_broker_locked else None
-    if standalone or shared is None or broker_lookup.store_directory(home, directory) == directory:
+    if standalone or shared is None or _has_own_event_log(home, directory):
         _warn_of_loopback(settings)
         return embedded
     return ControlPlaneLocation(shared)
+
+
+def _is_hosted_by_launcher(directory: JobDirectory) -> bool:
+    """Return whether a local launcher, and not a read-only command, runs the job's broker."""
+    if not directory.is_broker_locked:
+        return False
+    return not directory.holder().startswith(broker_lookup.READ_ONLY_HOLDER)
+
+
+def _has_own_event_log(home: Home, directory: JobDirectory) -> bool:
+    """Return whether an earlier run has stored the event log in the job's directory."""
+    return broker_lookup.store_directory(home, directory) == directory
 
 
 def _warn_of_loopback(settings: Settings) -> None:

@@ -26,6 +26,9 @@ def take_secret(settings: Settings) -> str:
 def job_secret(settings: Settings, secret: str, directory: JobDirectory, key: Key | None) -> str:
     """Return the secret of a job.
 
+    In order of precedence, its source is the user's secret file, `REKNIT_SECRET`, the job's stored
+    secret, or the credentials `key`. Without any of them, a new secret is generated and stored.
+
     `secret` is the result of `take_secret`, which is empty if the user gave none.
     """
     if secret:

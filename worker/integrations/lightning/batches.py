@@ -1,4 +1,12 @@
-"""Converts a prefetched batch to plain containers, which ``State`` can save, and back."""
+"""Converts a prefetched batch to plain containers, which ``State`` can save, and back.
+
+A constructor may transform its arguments, for example by normalizing images, and must not do so a
+second time. A custom container is therefore restored in one of two ways:
+
+* A named tuple, or a dataclass whose attributes were all saved, is built without its constructor.
+* Any other class is built by its constructor, which can recreate the attributes that were not
+  saved. The restore fails if the constructor changes the saved contents.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +16,7 @@ import functools
 import operator
 import sys
 from collections.abc import Callable, Mapping
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 
@@ -23,36 +31,43 @@ def pack(batch: Any) -> tuple[Any, ...]:
     """Convert containers to ``(module, class name, contents, extras)``, and leaves to ``(leaf,)``.
 
     The containers are mappings, dataclasses, lists and tuples, including named tuples.
-    A ``defaultdict`` loses its factory, because code is not saved. ``extras`` is the state of a
-    dataclass besides its fields. It is None for other containers, or if an attribute of the
-    dataclass or of a nested container is not saved, because the constructor may have set it.
+    A ``defaultdict`` loses its factory, because code is not saved.
+
+    For a dataclass that can be built without its constructor, ``extras`` holds the attributes that
+    are not fields, and the items if the dataclass is also a dict. Otherwise, ``extras`` is None.
     """
-    return _pack(batch, enclosing_ids=frozenset(), incomplete=[])
+    return _pack(batch, enclosing_ids=frozenset()).value
 
 
-def _pack(batch: Any, enclosing_ids: frozenset[int], incomplete: list[Any]) -> tuple[Any, ...]:
-    """Pack ``batch``, and add it to ``incomplete`` if attributes are lost at any depth."""
+class _Packed(NamedTuple):
+    value: tuple[Any, ...]
+    is_complete: bool  # Whether `value` includes all attributes, at every depth.
+
+
+def _pack(batch: Any, enclosing_ids: frozenset[int]) -> _Packed:
     kind = type(batch)
     # An attribute may refer back to its batch. It becomes a leaf, which `_can_save` rejects.
     if not _is_container(kind) or id(batch) in enclosing_ids:
-        return (batch,)
+        return _Packed((batch,), is_complete=True)
 
-    incomplete_children: list[Any] = []
-    pack_child = functools.partial(
-        _pack, enclosing_ids=enclosing_ids | {id(batch)}, incomplete=incomplete_children
-    )
-    contents = _map(pack_child, _contents(batch))
+    pack_child = functools.partial(_pack, enclosing_ids=enclosing_ids | {id(batch)})
+    children = _map(pack_child, _contents(batch))
+    contents = _map(lambda child: child.value, children)
+    packed_children = children.values() if isinstance(children, dict) else children
+    is_complete = all(child.is_complete for child in packed_children)
+
     attributes = getattr(batch, "__dict__", {})
     extras = None
     if dataclasses.is_dataclass(kind):
         non_fields = {name: value for name, value in attributes.items() if name not in contents}
         items = dict(batch) if isinstance(batch, dict) else {}
-        packed = pack_child((non_fields, items))
-        if not incomplete_children and _can_save(packed):
-            extras = packed
-    if incomplete_children or (attributes and extras is None):
-        incomplete.append(batch)
-    return kind.__module__, kind.__qualname__, contents, extras
+        packed_extras = pack_child((non_fields, items))
+        is_complete = is_complete and packed_extras.is_complete
+        if is_complete and _can_save(packed_extras.value):
+            extras = packed_extras.value
+    if attributes and extras is None:
+        is_complete = False
+    return _Packed((kind.__module__, kind.__qualname__, contents, extras), is_complete)
 
 
 def unpack(packed: tuple[Any, ...]) -> Any:

@@ -4,6 +4,8 @@ An internal ``DataLoader`` loads the micro-batches that are assigned to this wor
 assignment changes, micro-batches that are no longer needed are discarded, and the newly assigned
 ones are loaded next. Each micro-batch has its own random seed, so its content does not depend on
 the process that loads it or on the loading order.
+
+A *stream* is an iterable dataset. It is divided into partitions, which are each read sequentially.
 """
 
 from __future__ import annotations
@@ -147,7 +149,7 @@ class LoaderFetch:
             # A DataLoader would only add overhead here.
             return self._fetch(self._make_request(key))
 
-        self._restart_if_changed(key.epoch)
+        self._close_if_outdated(key.epoch)
         self._current_key = key
         for earlier in list(self._prefetched):
             if earlier.epoch != key.epoch or earlier.step < key.step:
@@ -173,6 +175,7 @@ class LoaderFetch:
             self._iterator = self._start_iterator()
             return
         except Exception:
+            # Without loader processes, loading errors arrive here. A retry needs a new request.
             self._requested.discard(needed)
             raise
 
@@ -197,8 +200,8 @@ class LoaderFetch:
         self._requested.clear()
         self._prefetched.clear()
 
-    def _restart_if_changed(self, epoch: int) -> None:
-        """Restart the loader processes if their copies of the dataset are outdated."""
+    def _close_if_outdated(self, epoch: int) -> None:
+        """Stop the loader processes if their copies of the dataset are outdated."""
         if not self._loader.num_workers:
             return
 

@@ -136,6 +136,7 @@ class RingDriver:
         mutex = threading.RLock()
         # Guards the protocol, the buffer pool and the partial slot.
         self.lock = threading.Condition(mutex)
+        # A separate condition lets the ring thread sleep through notifications during a loan.
         self._handoff = OperationHandoff(threading.Condition(mutex))
 
         self._protocol = RingProtocol(

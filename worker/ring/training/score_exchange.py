@@ -68,7 +68,8 @@ def _first_needed(run_events: list[Received], step: int) -> int:
     earlier = [
         received.seq
         for received in run_events
-        if not isinstance(received.event, EvaluationFinished) or received.event.step < step
+        if isinstance(received.event, JobSubmitted)
+        or (isinstance(received.event, EvaluationFinished) and received.event.step < step)
     ]
     # Start two results back, because the first scores of an evaluation can precede the result of
     # the previous one in the log.
@@ -104,7 +105,7 @@ class ScoreExchange:
 
     Attributes:
         hang_timeout: The time in seconds that a micro-batch may take after the last step, or None
-            for no limit.
+            for no limit. The constructor reads it from the run's submission for the caller.
     """
 
     def __init__(

@@ -88,10 +88,11 @@ class Restorer:
     ) -> None:
         """Load the named items.
 
-        Gradients are restored after the objects that hold tensors, because
-        ``set_optimizer_state_dict`` loads no tensors into a new optimizer if gradients exist. They
-        are restored before all other objects, because that function would otherwise initialize an
-        optimizer that had not been used yet.
+        An object may call torch's ``set_optimizer_state_dict``, which initializes the state of a
+        new optimizer only if no gradients exist. This determines when gradients are restored:
+
+        * Objects with saved tensors load before the gradients, because they need that state.
+        * Objects without tensors load after the gradients, so that an unused optimizer stays empty.
 
         The items' own methods may run collectives, so all ranks load them in sorted order. Nothing
         is rolled back: after an error, even an ignored one, items may be partly loaded or empty.
@@ -100,8 +101,8 @@ class Restorer:
         Args:
             names: The items to load, all of which must be in the saved state.
             ignore_errors: Whether to skip the items that cannot be loaded yet, for example because
-                the script adds a parameter group before it reaches its inner loop. Use it only if
-                a final restore follows, which reports the errors that persist.
+                the script adds a parameter group before it reaches its inner loop. It requires a
+                later restore without this flag, which reports the errors that persist.
             is_final: False if the items will be restored again.
             is_true_on_all: A collective that returns whether its argument is true on all ranks. A
                 final restore requires it, and calls it exactly once. A process that restores alone

@@ -91,7 +91,8 @@ class LoaderIterator:
     Args:
         loader: A loader over a map-style dataset, with at least one worker process.
         saved: The state to resume from. Iteration then starts at the batch ``saved["start"]``.
-        observe: Receives the indices of the first epoch, including the skipped ones.
+        observe: Receives the indices of the epoch that the constructor starts or resumes,
+            including the skipped ones.
 
     Attributes:
         position: The index in the epoch of the next batch.
@@ -112,7 +113,7 @@ class LoaderIterator:
         self._worker_states = list(saved["workers"])
         self._states_before_round = list(saved["workers"])
         self._seed_source = saved["seed_source"]
-        self._is_first_epoch = is_first_epoch(saved)
+        self._is_seeded_in_this_epoch = is_first_epoch(saved)
         # This is never cleared, because the unrecorded draws also affect later epochs.
         self._has_failed_batch = False
 
@@ -126,13 +127,13 @@ class LoaderIterator:
             persistent_workers=loader.persistent_workers,
         )
 
-        if not self._is_first_epoch:
+        if not self._is_seeded_in_this_epoch:
             self._start_idle_workers(generator)
         self._sampler.open(
             self._round_start, [_unpack(index) for index in saved["indices"]], observe
         )
         self._batches: Iterator[Any] = iter(self._loader)
-        if self._is_first_epoch:
+        if self._is_seeded_in_this_epoch:
             assert self._sampler.seed_source is not None
             self._seed_source = self._sampler.seed_source
 
@@ -183,7 +184,7 @@ class LoaderIterator:
         self.position = 0
         self._round_start = 0
         self._states_before_round = list(self._worker_states)
-        self._is_first_epoch = False
+        self._is_seeded_in_this_epoch = False
         self._sampler.open(skip=0, saved=[], observe=observe)
         self._batches = iter(self._loader)
 
@@ -222,7 +223,7 @@ class LoaderIterator:
                 break
             indices.append(packed)
 
-        seed_source = _SEEDED_IN_THIS_EPOCH if self._is_first_epoch else self._seed_source
+        seed_source = _SEEDED_IN_THIS_EPOCH if self._is_seeded_in_this_epoch else self._seed_source
         return LoaderState(
             start=self._round_start,
             workers=self._states_before_round,

@@ -130,7 +130,7 @@ class SpanStore:
         end = bisect.bisect_left(self.spans, new.end, key=lambda span: span.first)
         overlapping = self.spans[start:end]
         resolved = []
-        changed = False
+        has_accepted_steps = False
         cuts = {new.first, new.end}
         for old in overlapping:
             self._request_rebuild_if_needed(old, new)
@@ -142,14 +142,14 @@ class SpanStore:
                 if span.first <= first < span.end
             ]
             if len(parts) > 1:
-                span, replaced = self._resolve(*parts)
+                span, is_accepted = self._resolve(*parts)
             else:
                 span = parts[0]
-                replaced = new.first <= first < new.end
+                is_accepted = new.first <= first < new.end
             resolved.append(span)
-            changed |= replaced
+            has_accepted_steps |= is_accepted
         self.spans[start:end] = resolved
-        return changed
+        return has_accepted_steps
 
     def _request_rebuild_if_needed(self, old: StepSpan, new: StepSpan) -> None:
         if not can_compare_all_steps(old, new):
@@ -157,6 +157,9 @@ class SpanStore:
 
     def _resolve(self, old: StepSpan, new: StepSpan) -> tuple[StepSpan, bool]:
         """Choose which of two reports of the same steps to keep, and record any conflict.
+
+        A ring is *later* if it has a higher generation, or has bypassed more failed members within
+        the same generation.
 
         * The same workers and results: the record was published twice, and `old` is kept.
         * Equal hashes from different workers and rings: the steps were recomputed after a
@@ -166,7 +169,6 @@ class SpanStore:
         Returns the chosen report, and whether `new` is accepted as a valid recomputation. A
         conflicting report is never accepted, even if it is kept.
         """
-        self._request_rebuild_if_needed(old, new)
         same = first_difference(old, new) == old.end
         if same and old.owners_index == new.owners_index:
             self.duplicates += old.end - old.first

@@ -11,7 +11,7 @@ from .incident import FAILURES
 
 # The share of the wall time that a cause must have cost to be worth a suggestion.
 MIN_SHARE = 0.02
-# Snapshots take about 1.5 % of the time on purpose.
+# Saving has a higher threshold, because snapshots alone take about 1.5 % of the time by design.
 MIN_SAVING_SHARE = 0.05
 MIN_NODE_FAILURES = 3
 
