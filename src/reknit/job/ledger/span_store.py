@@ -240,10 +240,17 @@ class SpanStore:
         return sum(overlap for overlap in overlaps if overlap > 0) >= end - first
 
     def renumber(self, *, new_end: int) -> None:
-        """Replace the steps of this non-empty store with a single span `[0, new_end)`."""
+        """Replace the steps of this non-empty store with a single span `[0, new_end)`.
+
+        After a change of the batch size, the same samples have different step numbers. Only the
+        last hash remains valid, because the earlier ones belong to the old step boundaries.
+        """
         first_seq = self.spans[0].first_seq
+        last = self.spans[-1]
         self.spans = [
-            dataclasses.replace(self.spans[-1], first=0, end=new_end, first_seq=first_seq)
+            dataclasses.replace(
+                last, first=0, end=new_end, first_seq=first_seq, chains=last.chains[-1:]
+            )
         ]
 
     def _register_owners(self, owners: tuple[SlotOwner, ...]) -> int:
