@@ -122,9 +122,8 @@ class PositionTransfer:
         ]
         resizes_between_epochs = self._restriction.is_resizing and not loop.frame.started
         if resizes_between_epochs and resizability.is_stateful_stream(loop.iterable):
-            return (
-                result  # The position would be invalid at the new size, where a new epoch starts.
-            )
+            # The position would be invalid at the new size, where a new epoch starts.
+            return result
 
         result["iterable"] = loop.iterable.state_dict()
         result["before_fetch"] = loop.before_fetch
