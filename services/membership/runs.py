@@ -95,6 +95,10 @@ def propose(
     In order of priority, the service ends a run on request, continues or refuses a run that agents
     remember from a lost event log, opens a new run, or republishes what agents remember of the
     current run.
+
+    Returns:
+        A `JobFinished` if the caller must end the current run, or else the events to publish. An
+        empty list means that no request is pending.
     """
     if log_state.open and runs.end_request is not None:
         return _end_on_request(runs, log_state, runs.end_request)
@@ -162,6 +166,7 @@ def _continue_or_refuse(
     # Suppose that the remembered run had term 3. A new run in this log then has term 4, and
     # `has_started` shows whether it has trained. If it has term 5, an unknown run has held term 4.
     has_missed_term = spec.term is not None and current_term > spec.term + 1
+    # A continued run may have trained in its earlier log, which `has_started` does not cover.
     is_continuing = current is not None and current.continuation is not None
     if runs.has_started or has_missed_term or is_continuing:
         refusal = RunRefused(

@@ -163,7 +163,8 @@ class LogState:
     leasing_workers: frozenset[WorkerIncarnation] = frozenset()
     # How each process stopped taking part in the job.
     endings: Mapping[WorkerIncarnation, Termination] = dataclasses.field(default_factory=dict)
-    # Run configuration of the first accepted worker, which all others must match.
+    # Run configuration of the first accepted worker, which all others must match. It is unrelated
+    # to `spec.term`, the number that fences the checkpoint directory.
     terms: RunConfiguration | None = None
     compatibility: Compatibility = dataclasses.field(default_factory=Compatibility)
 
@@ -223,7 +224,7 @@ class LogState:
 
     @property
     def settings(self) -> JobSubmitted:
-        """The submission of the current run, for code that is only reached once there is a run."""
+        """The same object as `spec`, for code that is only reached once there is a run."""
         assert self.spec is not None
         return self.spec
 

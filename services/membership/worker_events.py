@@ -69,7 +69,8 @@ def apply_worker_event(log_state: LogState, event: Event, seq: int) -> LogState:
             log_state = on_refused(log_state, event)
         case WorkerDying() if log_state.open:
             log_state = _mark_exiting(log_state, event)
-        # In restart mode, `restart.event_handlers` records the exits.
+        # `restart.event_handlers` records the exits and the root causes of restart mode. A failure
+        # in ring mode is never marked as a root cause.
         case WorkerExited() if log_state.open and log_state.mode != "restart":
             log_state = _on_exited(log_state, event)
         case WorkerFailed() if log_state.open and not event.is_root_cause:
@@ -148,8 +149,8 @@ def _is_older_on_same_node(worker: Worker, event: WorkerStarted) -> bool:
 def _end_previous_agent_workers(log_state: LogState, event: WorkerStarted) -> LogState:
     """Mark the workers of a node's previous agent as dead, since a node has only one agent.
 
-    The new agent's workers may register before its `node.joined` is stored. Their incarnation
-    numbers are higher.
+    The new agent's workers may register before its `node.joined` is stored. They are recognized
+    by their higher incarnation numbers, which derive from the node's clock at the time of the fork.
     """
     node = log_state.nodes.get(event.node)
     if node is None:
@@ -187,7 +188,8 @@ def _ended_incarnation(log_state: LogState, event: WorkerDying | WorkerExited) -
 def _mark_exiting(log_state: LogState, event: WorkerDying) -> LogState:
     """Mark a worker as terminated when its process starts to exit, so that recovery starts early.
 
-    The exit event that follows supplies the cause.
+    `event.others` lists the workers that were killed with it, so that one membership change removes
+    them all. A later `WorkerFailed` or `WorkerExited` records each `Failure`.
     """
     exiting = []
     if worker := live_incarnation(log_state, *_ended_incarnation(log_state, event)):
@@ -213,7 +215,7 @@ def _is_exit_requested(log_state: LogState, worker: Worker) -> bool:
 def _on_exited(log_state: LogState, event: WorkerExited) -> LogState:
     """Record a process's exit status once, and count the exit if it was unexpected.
 
-    An earlier event may already have ended the incarnation. Its cause is kept.
+    If an earlier event has created the `Termination`, only the exit code is added to it.
     """
     process = _ended_incarnation(log_state, event)
     ending = log_state.endings.get(process)
@@ -233,6 +235,11 @@ def _on_exited(log_state: LogState, event: WorkerExited) -> LogState:
 
 
 def _is_graceful_exit(log_state: LogState, process: WorkerIncarnation, event: WorkerExited) -> bool:
+    """Return whether an exit does not count as a failure.
+
+    An earlier `Termination` takes precedence over a drain, so that draining a worker that has
+    already died does not excuse its death.
+    """
     if event.expected or log_state.stop_request is not None:
         return True
     if event.code == 0 and not log_state.is_registered(process):
@@ -289,17 +296,21 @@ def _on_finished(log_state: LogState, worker: Worker, event: WorkerFinished) -> 
 
 
 def _is_last_step(terms: RunConfiguration | None, step: int) -> bool:
-    """Return whether no step is known to follow ``step`` in a run that has a configuration."""
+    """Return whether the run's sample schedule has no steps left after ``step`` steps."""
     if terms is None:
-        return False
+        return False  # No worker has registered, so training has not started.
     schedule = known_schedule(terms)
     if schedule is None:
-        return True  # The length of the run is unknown, so any step may be the last.
+        return True  # The configuration is invalid, so it schedules no steps.
     return step >= schedule.steps
 
 
 def _on_unreachable(log_state: LogState, worker: Worker, event: WorkerUnreachable) -> LogState:
-    """Apply a failed probe. A refusal or a loss ends the worker; a timeout is only evidence."""
+    """Apply a failed probe. A refused connection ends the worker; a timeout is only evidence.
+
+    A worker also ends if it is *lost*: it is not a member, and both it and its agent have stopped
+    sending heartbeats.
+    """
     if event.lost:  # If the worker is alive after all, its agent replaces it.
         evidence = make_evidence("unreachable", event.worker, event.observer, event.error)
         return end_worker(log_state, worker, "died", evidence)

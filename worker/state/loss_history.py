@@ -58,8 +58,8 @@ class LossHistory(msgspec.Struct, frozen=True, kw_only=True):
     scale: float = 0.0  # The median magnitude of the losses during the warmup.
     # The point to roll back to after a spike. The first loss of the warmup sets it.
     last_normal: Loss | None = None
-    # The losses that have not entered the window. Between calls, they are all outliers, which is
-    # the name that existing checkpoints store.
+    # The consecutive outliers that have not entered the window. During `observe`, the new loss is
+    # also here. Checkpoints store this field as "outliers".
     pending: tuple[Loss, ...] = msgspec.field(default=(), name="outliers")
     # The losses that have entered the window since outliers last formed a spike, including those
     # outliers. It is None until this training has a spike, which is then `spikes[-1]`.
@@ -134,14 +134,14 @@ def _classify(history: LossHistory, loss: Loss) -> LossHistory:
     if loss.value <= thresholds.outlier:
         return _extend_window(_mark_recoveries(history, thresholds.mean))
 
-    if not _form_spike(history.pending, extreme_level=thresholds.extreme):
+    if not _are_enough_for_spike(history.pending, extreme_level=thresholds.extreme):
         return history
     if not _is_in_spike(history):
         history = _add_spike(history, recovery_level=thresholds.recovery)
     return _extend_window(replace(history, since_spike=0))
 
 
-def _form_spike(outliers: tuple[Loss, ...], *, extreme_level: float) -> bool:
+def _are_enough_for_spike(outliers: tuple[Loss, ...], *, extreme_level: float) -> bool:
     extreme = [outlier for outlier in outliers if outlier.value > extreme_level]
     return len(outliers) >= _OUTLIERS_PER_SPIKE or len(extreme) >= _EXTREME_OUTLIERS_PER_SPIKE
 

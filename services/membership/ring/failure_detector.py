@@ -1,8 +1,18 @@
 """Detects the failed workers of a ring.
 
-A worker is declared dead after one conclusive observation, such as a process exit, or after two
-independent inconclusive observations. A single inconclusive observation only marks the worker as
-suspected. `failure_batching` decides when dead workers are removed.
+A worker is declared dead after one *certain* observation: its process has ended, or its computation
+has blocked the ring for `--stuck-after`. It is also declared dead after observations from two of
+these independent channels, which `evidence.KINDS` defines:
+
+* The broker: missed heartbeats or a disconnect.
+* A TCP probe that fails.
+* A ring neighbor that has lost its connection.
+* Gossip, in which other nodes report the worker's node as unreachable.
+* The kernel, which shows the process as frozen.
+* The progress of the ring, which waits while the worker's node is unresponsive.
+
+One channel alone makes the worker *suspected*. `failure_batching` decides when dead workers are
+removed.
 
 For example, a worker that misses heartbeats may only be holding the GIL, so it is suspected. If a
 ring neighbor also loses its connection to that worker, the worker is declared dead.
@@ -10,10 +20,10 @@ ring neighbor also loses its connection to that worker, the worker is declared d
 *Phi* rates a sender's silence: at phi = n, a healthy sender would be silent for that long with a
 probability of 10**-n (see `phi_accrual`). The thresholds are, in ascending order:
 
-    above 0           The member is examined.
+    above 0           A heartbeat is overdue, so the member is examined. Until then, phi is 0.
     LATE_PHI          It is *late*, which confirms reports that its node is unreachable.
     SLOW_PHI          It is *slow*. If it is also suspected, it can delay the removal of others.
-    UNRESPONSIVE_PHI  It is *unresponsive*, which is one inconclusive observation.
+    UNRESPONSIVE_PHI  It is *unresponsive*, which is an observation of the broker channel.
 """
 
 from __future__ import annotations
@@ -65,8 +75,8 @@ class Verdict:
         slow: Members that have reached `SLOW_PHI`.
         disputed: Members with late heartbeats on nodes that some observers, but too few, report as
             unreachable.
-        nearly_dead: Members on unreachable nodes whose phi is above 0, while they or their agents
-            are not late yet.
+        nearly_dead: Members with an overdue heartbeat on unreachable nodes. Such a member is dead
+            once both it and its agent are late, so the caller should check again soon.
     """
 
     dead: Mapping[str, tuple[Evidence, ...]]
@@ -134,9 +144,9 @@ def classify_workers(log_state: LogState, local: LocalObservations, now: float) 
         if phi >= SLOW_PHI:
             slow.add(member.worker)
 
-        # Gossip counts only if heartbeats are late from both the worker and its agent.
+        # A node that its peers cannot reach may be alive, so heartbeats must confirm the gossip.
         reporters: tuple[str, ...] = ()
-        if is_late(local, member.worker, now) and is_late(local, node_key(member.node), now):
+        if _are_worker_and_agent_late(local, member, now):
             reporters = reachability.unreachable.get(member.node, ())
             if member.node in reachability.unstable:
                 disputed.add(member.worker)
@@ -161,6 +171,10 @@ def classify_workers(log_state: LogState, local: LocalObservations, now: float) 
         disputed=frozenset(disputed),
         nearly_dead=frozenset(nearly_dead),
     )
+
+
+def _are_worker_and_agent_late(local: LocalObservations, member: Member, now: float) -> bool:
+    return is_late(local, member.worker, now) and is_late(local, node_key(member.node), now)
 
 
 def _is_healthy(log_state: LogState, local: LocalObservations, member: Member, now: float) -> bool:
@@ -223,7 +237,7 @@ def _connection_evidence(
 ) -> Iterator[Evidence]:
     """Yield the evidence from a worker's broker connection and from TCP probes."""
     if is_cut_off(local, now):
-        return
+        return  # This service has lost contact with all workers, so the fault is probably local.
     if worker.worker in local.liveness.disconnected:
         yield make_evidence("disconnect", worker.worker, "broker", "disconnected from the broker")
     if worker.probe_error and has_open_report(log_state, local, "unreachable", worker.worker):

@@ -13,6 +13,13 @@ from reknit.services.monitor.trends import MIN_TREND_SECONDS, Trend, is_exhausti
 from . import remediation
 from .rule import Rule
 
+# Seconds for which a problem must last before its alert is raised.
+HOLD = 10.0
+# Seconds for which a problem must be absent before its alert is cleared.
+RELEASE = 30.0
+
+MIB = 1 << 20
+
 # ------------------------------------------------------------------------------------------- Memory
 
 
@@ -20,15 +27,12 @@ from .rule import Rule
 MEMORY_HORIZON = 600.0
 # Bytes by which a worker must have grown before its trend is extrapolated.
 MIN_MEMORY_GROWTH = 64 << 20
-# Seconds for which a problem must last before its alert is raised.
-HOLD = 10.0
-# Seconds for which a problem must be absent before its alert is cleared.
-RELEASE = 30.0
+# The hold is at most the remaining time divided by this number, so a fast leak is reported in time.
+_HOLD_DIVISOR = 10
 
-MIB = 1 << 20
 # Fraction of the time for which all tasks on the node were stalled on memory (Linux PSI).
 PRESSURE_THRESHOLD = 0.25
-
+# Seconds for which the pressure must last, so that a short burst raises no alert.
 PRESSURE_HOLD = 15.0
 
 
@@ -75,7 +79,7 @@ def _on_node(view: View, node: str, trends: Mapping[str, Trend]) -> Iterable[Fin
             fastest,
             reason,
             **action,
-            hold=min(HOLD, seconds_left / 10),
+            hold=min(HOLD, seconds_left / _HOLD_DIVISOR),
             release=RELEASE,
         )
 
@@ -172,7 +176,7 @@ RULES = (
         (AlertType.STATE_DIRECTORY_FAILING,),
         _state_directory_failing,
         clears_at_end=True,
-        heartbeat_seconds=2.0,
+        heartbeat_seconds=2.0,  # This rule needs no trend, only a recent heartbeat of each node.
     ),
     Rule(
         (AlertType.MEMORY_GROWTH,),

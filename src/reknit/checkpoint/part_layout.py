@@ -126,7 +126,8 @@ def _collect_shards(
     sharded = {
         stored.path: index for index, stored in enumerate(first.tensors) if stored.sharded_like
     }
-    # If the unsharded parameters differ between ranks, rank 0 does not have the whole model.
+    # If a sharded model's plain parameters differ between ranks, as with pipeline parallelism, rank
+    # 0 lacks some of the model. A rank without DTensors is assumed to hold a whole model.
     checksums = {_unsharded_checksums(first)}
     for description in others:
         if description.has_shards:

@@ -36,7 +36,7 @@ from reknit.events import (
 from . import exits, health, membership, ranks, registration, resize, saving, shutdown
 from .actions import Action, Fork, Post, PrintMessage
 from .devices import lease_device
-from .frozen_process import StallState, StuckReport, update_stall
+from .frozen_process import StallReport, StallState, update_stall
 from .inputs import (
     Blocked,
     Dying,
@@ -349,7 +349,7 @@ def _on_tick(state: AgentState, trigger: Ticked) -> AgentDecision:
 
 
 def _report_stuck(
-    node: str, record: WorkerRecord, notice: StuckReport, now: float
+    node: str, record: WorkerRecord, notice: StallReport, now: float
 ) -> tuple[Action, ...]:
     event = ProcessStateChanged(
         worker=record.worker,

@@ -1,4 +1,8 @@
-"""Detects a process that does not run, because it is stopped or blocked in the kernel."""
+"""Detects a process that does not run, because it is stopped or blocked in the kernel.
+
+A process is *stalled* if it has not run between two samples, and is reported as *stuck* once the
+stall has lasted for `STUCK_AFTER`. It is *suspended* if the cause is a signal such as SIGSTOP.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +11,8 @@ from dataclasses import dataclass, replace
 # Seconds that a process must stay stopped, traced or uninterruptible before it is reported as
 # stuck.
 STUCK_AFTER = 0.5
-# Seconds. After a longer gap, the agent itself was probably suspended.
+# The most seconds that one sample adds to `suspended_seconds`, for which a rank can be killed.
+# After a longer gap, the agent itself was probably suspended together with the process.
 MAX_SAMPLE_GAP = 2.0
 
 _STALLED_STATES = {"T": "stopped", "t": "traced", "D": "uninterruptible"}
@@ -41,7 +46,7 @@ class StallState:
 
 
 @dataclass(frozen=True, slots=True)
-class StuckReport:
+class StallReport:
     """A report that a process became stuck or resumed."""
 
     state: str  # The kernel's state letter, followed by its meaning.
@@ -50,27 +55,34 @@ class StuckReport:
 
 def update_stall(
     before: StallState, sample: ProcessSample, now: float
-) -> tuple[StallState, StuckReport | None]:
+) -> tuple[StallState, StallReport | None]:
     """Update the stall state of a process with a new sample of its scheduling state.
 
     Returns the new stall state, and a report if the process has just become stuck or resumed.
     """
-    if not _is_stalled(before.sample, sample):
-        # A single sample in state D only counts if the next sample shows that the process did not
-        # run in between.
-        fresh = StallState()
-        if sample.letter in _STALLED_STATES:
-            fresh = StallState(sample, since=now, sampled_at=now)
-        if before.reported and before.since is not None:
-            return fresh, StuckReport("R running", now - before.since)
-        return fresh, None
+    if _is_stalled(before.sample, sample):
+        return _extend_stall(before, sample, now)
+
+    # The process may have run, which ends any stall. This sample can be the first of a new stall.
+    fresh = StallState()
+    if sample.letter in _STALLED_STATES:
+        fresh = StallState(sample, since=now, sampled_at=now)
+    if before.reported and before.since is not None:
+        return fresh, StallReport("R running", now - before.since)
+    return fresh, None
+
+
+def _extend_stall(
+    before: StallState, sample: ProcessSample, now: float
+) -> tuple[StallState, StallReport | None]:
+    """Add a sample to a stall, and report the stall when it first exceeds `STUCK_AFTER`."""
     since = now if before.since is None else before.since
     suspended = 0.0
     if sample.letter == "T":
         suspended = before.suspended_seconds + min(now - before.sampled_at, MAX_SAMPLE_GAP)
     stall = replace(before, sample=sample, since=since, sampled_at=now, suspended_seconds=suspended)
     if not before.reported and now - since > STUCK_AFTER:
-        report = StuckReport(f"{sample.letter} {_STALLED_STATES[sample.letter]}", now - since)
+        report = StallReport(f"{sample.letter} {_STALLED_STATES[sample.letter]}", now - since)
         return replace(stall, reported=True), report
     return stall, None
 
@@ -79,6 +91,6 @@ def _is_stalled(before: ProcessSample | None, sample: ProcessSample) -> bool:
     """Return whether two consecutive samples show that the process did not run between them."""
     if before is None or before.letter not in _STALLED_STATES:
         return False
-    if sample.letter == "D":
+    if sample.letter == "D":  # A healthy process that does much I/O is often in this state.
         return sample.switches == before.switches
     return sample.letter in _STALLED_STATES

@@ -11,6 +11,12 @@ agent stops all of its ranks and forks new idle processes.
     announced   not `in_attempt`, `has_announced`        a membership lists `announced_members`
     running     `are_ranks_running`                      the agent requests the ranks' exit
     stopping    `in_attempt`, `are_ranks_stopping`       the ranks have exited
+
+Each local rank has a `WorkerRecord`. Its phase is "waiting" until the fork, and "alive" while the
+process is idle or runs the script. It is "ending" after a request to exit, and finally "empty".
+
+An exit is *requested* if the agent has stopped the process without blaming it for a failure. It is
+*expected* if it was requested or has the code 0. Any other exit of a rank fails the attempt.
 """
 
 from __future__ import annotations
@@ -50,7 +56,11 @@ def on_world(state: AgentState, world: WorldChanged, now: float) -> AgentDecisio
         if not world.planned:
             state = state.with_restart(attempt_failed=True)
         return _stop_attempt(state, now)
+    return _start_attempt(state, world)
 
+
+def _start_attempt(state: AgentState, world: WorldChanged) -> AgentDecision:
+    """Start this node's ranks if the membership lists exactly the announced idle processes."""
     ranks = {member: rank for rank, member in enumerate(world.members) if member.node == state.node}
     # Between attempts, this rejects an old membership, whose members are earlier processes.
     if not has_announced(state) or tuple(ranks) != state.restart.announced_members:
@@ -59,14 +69,17 @@ def on_world(state: AgentState, world: WorldChanged, now: float) -> AgentDecisio
         record = state.record(member.worker)
         assert record is not None
         state = state.with_record(replace(record, rank=rank).with_participation(role="active"))
+
+    # The store of torch.distributed is unauthenticated, so it is not served over untrusted links.
     spans_hosts = len({split(member.address)[0] for member in world.members}) > 1
+    has_untrusted_links = spans_hosts and not state.config.allow_remote
     state = state.with_restart(
-        attempt_generation=world.generation, are_ranks_stopping=False, attempt_failed=False
+        attempt_generation=world.generation,
+        are_ranks_stopping=False,
+        attempt_failed=False,
+        has_untrusted_links=has_untrusted_links,
     )
-    state = state.with_restart(has_untrusted_links=spans_hosts and not state.config.allow_remote)
-    return AgentDecision(
-        state, (StartRanks(world, serve_store=not state.restart.has_untrusted_links),)
-    )
+    return AgentDecision(state, (StartRanks(world, serve_store=not has_untrusted_links),))
 
 
 def on_connecting(state: AgentState, connecting: RankConnecting) -> AgentDecision:
@@ -83,7 +96,10 @@ def on_connecting(state: AgentState, connecting: RankConnecting) -> AgentDecisio
 
 
 def on_failure(state: AgentState, failure: WorkerFailed, now: float) -> AgentDecision:
-    """Kill a rank that was reported as hung, since it is unlikely to react to SIGTERM."""
+    """Kill the rank that the membership service blames for a failure, if it is still alive.
+
+    A rank that has failed without exiting hangs, so it is unlikely to react to SIGTERM.
+    """
     if failure.unattributed:
         return AgentDecision(state)
     record = state.living_record(failure.worker)
@@ -157,7 +173,7 @@ def _exit_error(record: WorkerRecord, exited: Exited, *, requested: bool) -> Ran
     if record.rank_error is None:
         return exited.error
     if record.rank_error.fatal:
-        return record.rank_error
+        return record.rank_error  # A stack would not explain an error in the configuration.
     return msgspec.structs.replace(record.rank_error, traceback=exited.stack)
 
 

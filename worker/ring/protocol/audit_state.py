@@ -10,6 +10,8 @@ and all workers with slots compute slot 3 several times to identify the faulty w
 A joining worker is also checked while it catches up. A member provides an attempt as a *reference*,
 and the joining worker recomputes that slot in a *replay*. The worker remains *unproven* until it
 has taken part in a comparison within the ring. ``join_audit`` shows the timeline of a join.
+
+The same reports carry the digest of a custom sampler's order, once per epoch and generation.
 """
 
 from __future__ import annotations
@@ -48,8 +50,8 @@ class StepView(Protocol):
 
     worker: str
     step: int
-    total: int
-    owners: tuple[Range, ...]
+    total: int  # The number of steps in the run.
+    owners: tuple[Range, ...]  # The assignment of the current step's slots to workers.
 
     @property
     def generation(self) -> int:
@@ -64,7 +66,7 @@ class AuditState:
 
     In an audited step, a member computes the slots from `next_slot`, passes their digests to
     `record_attempt`, and sends them with `report`. If the digests differ, `contest` makes it repeat
-    the slot. Otherwise `accept_verdict` and then `advance_schedule` end the step.
+    the slot. Otherwise `accept_verdict` and then `on_committed` end the step.
 
     During a join, the member that provides the state calls `state_copied` and `reference`. The
     joining worker calls `reset_for_sync`, and then `start_replay` and `record_replay`.
@@ -90,19 +92,95 @@ class AuditState:
         self._references = References()
         self._replays = Replays()
 
-    def disable(self) -> None:
-        """Take no further part in the scheduled checks."""
-        self.enabled = False
-
-    def mark_proven(self) -> None:
-        """Stop treating this worker as a joining worker whose slots were never compared."""
-        self.unproven = False
+    # ----------------------------------------------------------------------- Every member: one step
 
     def covers(self, step: int, slot: int) -> bool:
         """Return whether a micro-batch is compared, so that its digests must be reported."""
         if step == self._view.step:
             return slot in self._required_attempts() or slot == self._reference_slot()
+        # Only a replay is compared in a step other than the ring's current one.
         return self._replays.covers(step, slot)
+
+    def next_slot(self) -> int | None:
+        """Return the next slot that this worker must compute for comparison, if any."""
+        required = self._required_attempts()
+        if not required:
+            return None
+        done = collections.Counter(attempt.slot for attempt in self._current_attempts())
+        for slot, times in required.items():
+            if done[slot] < times:
+                return slot
+        return None
+
+    def record_attempt(
+        self, slot: int, batch_digest: int, gradient_digest: int, *, skipped: bool
+    ) -> None:
+        """Store the digests of a slot of the current step, for `report` and for `reference`.
+
+        `skipped` means that the script has skipped the slot after an error that may be specific to
+        this worker, such as running out of memory.
+        """
+        step = self._view.step
+        self._discard_other_steps(step)
+        # After successful replays, the schedule of checks may count from the step of the copy.
+        copy_step = self._replays.checked_since(step, unproven=self.unproven)
+        attempt = AuditAttempt(
+            slot=slot,
+            worker=self._view.worker,
+            batch_digest=batch_digest,
+            gradient=gradient_digest,
+            left_out=skipped,
+            is_unverified=self.unproven,  # The wire format uses a different name.
+            state_copy_step=NO_STEP if copy_step is None else copy_step,
+        )
+        self._attempts.append(attempt)
+        if slot == self._reference_slot():
+            self._references.provide(step, attempt)
+
+    def report(self) -> tuple[AuditAttempt, ...]:
+        """Return the digests of this step's micro-batches, and of the sample order if due."""
+        view = self._view
+        attempts = list(self._current_attempts())
+        digest = self._sample_order.unverified_digest(view.generation, view.step)
+        if digest is not None and view.own_slots():
+            order = redundant_computation.SampleOrder(view.worker, digest, self.unproven)
+            attempts.append(order.encode())
+        return tuple(attempts)
+
+    def contest(self, slot: int) -> None:
+        """Make this worker repeat a micro-batch for which the workers' results differ."""
+        self._discard_other_steps(self._view.step)
+        self._contested_slot = slot
+
+    def accept_verdict(self, step: int, verdict: AuditVerdict) -> None:
+        """Record that a step passed its comparison, which verifies its epoch's sample order."""
+        self._sample_order.mark_verified(self._view.generation, step)
+        self.caught_errors.end_step(was_compared=bool(verdict.num_verified_slots))
+
+    def on_committed(self, committed: Committed) -> None:
+        """End a step: advance the schedule, and mark this worker as proven if it was compared."""
+        step = committed.step
+        self.schedule.advance(committed)
+        has_taken_part = self._step == step and bool(self._attempts)
+        if committed.decision.audit.num_verified_slots and has_taken_part:
+            self.mark_proven()
+        self._discard_other_steps(step + 1)
+
+    # ------------------------------------------------------------------- Every member: the schedule
+
+    def start_schedule_at(self, step: int) -> None:
+        """Count the intervals between checks from `step`."""
+        self.schedule.start_step = step
+
+    def disable(self) -> None:
+        """Take no further part in the scheduled checks."""
+        self.enabled = False
+
+    def last_verified_step(self, workers: Iterable[str], step: int) -> int:
+        """Return the latest step before `step` that was verified or computed without `workers`."""
+        return self.schedule.last_verified_step(workers, step)
+
+    # ----------------------------------------------------------- The member that provides the state
 
     def state_copied(self, step: int) -> None:
         """Start to provide references for a worker that joins with the state before `step`."""
@@ -111,6 +189,17 @@ class AuditState:
     def reference(self) -> AuditAttempt | None:
         """Return the digests that joining workers must reproduce for the current step, if any."""
         return self._references.of_step(self._view.step)
+
+    # --------------------------------------------------------------------------- The joining worker
+
+    def reset_for_sync(self) -> None:
+        """Discard the micro-batch digests, because a sync will replace the weights.
+
+        A contested slot remains, because it is a decision of the whole ring about the step.
+        """
+        self._attempts = []
+        self.unproven = True
+        self._replays = Replays()
 
     def start_replay(self, committed: Committed) -> int | None:
         """Start to replay a result's reference, if that is useful, and return its slot."""
@@ -129,84 +218,15 @@ class AuditState:
         self._replays.start(Reference(step, reference))
         return reference.slot
 
-    def next_slot(self) -> int | None:
-        """Return the next slot that this worker must compute for comparison, if any."""
-        required = self._required_attempts()
-        if not required:
-            return None
-        done = collections.Counter(attempt.slot for attempt in self._current_attempts())
-        for slot, times in required.items():
-            if done[slot] < times:
-                return slot
-        return None
-
-    def record_replay(self, step: int, batch: int, gradient: int) -> None:
+    def record_replay(self, step: int, batch_digest: int, gradient_digest: int) -> None:
         """Compare the digests of a replay with its reference. Ignore those of any other step."""
-        self._replays.record(step, batch, gradient)
+        self._replays.record(step, batch_digest, gradient_digest)
 
-    def record_attempt(self, slot: int, batch: int, gradient: int, *, skipped: bool) -> None:
-        """Store the digests of a slot of the current step, for `report` and for `reference`.
+    def mark_proven(self) -> None:
+        """Stop treating this worker as a joining worker whose slots were never compared."""
+        self.unproven = False
 
-        `skipped` means that the script has caught a suspect error. See `CaughtErrors`.
-        """
-        step = self._view.step
-        self._discard_other_steps(step)
-        since = self._replays.checked_since(step, unproven=self.unproven)
-        attempt = AuditAttempt(
-            slot=slot,
-            worker=self._view.worker,
-            batch_digest=batch,
-            gradient=gradient,
-            left_out=skipped,
-            is_unverified=self.unproven,
-            state_copy_step=NO_STEP if since is None else since,
-        )
-        self._attempts.append(attempt)
-        if slot == self._reference_slot():
-            self._references.provide(step, attempt)
-
-    def contest(self, slot: int) -> None:
-        """Make this worker repeat a micro-batch for which the workers' results differ."""
-        self._discard_other_steps(self._view.step)
-        self._contested_slot = slot
-
-    def report(self) -> tuple[AuditAttempt, ...]:
-        """Return the digests of this step's micro-batches, and of an unverified sample order."""
-        view = self._view
-        attempts = list(self._current_attempts())
-        digest = self._sample_order.unverified_digest(view.generation, view.step)
-        if digest is not None and view.own_slots():
-            order = redundant_computation.SampleOrder(view.worker, digest, self.unproven)
-            attempts.append(order.encode())
-        return tuple(attempts)
-
-    def accept_verdict(self, step: int, verdict: AuditVerdict) -> None:
-        """Record that a step passed its comparison, which verifies its epoch's sample order."""
-        self._sample_order.mark_verified(self._view.generation, step)
-        self.caught_errors.end_step(was_compared=bool(verdict.num_verified_slots))
-
-    def start_schedule_at(self, step: int) -> None:
-        """Count the intervals between checks from `step`."""
-        self.schedule.start_step = step
-
-    def advance_schedule(self, committed: Committed) -> None:
-        """Update the schedule after a committed step. A comparison in it proves this worker."""
-        step = committed.step
-        self.schedule.advance(committed)
-        has_taken_part = self._step == step and bool(self._attempts)
-        if committed.decision.audit.num_verified_slots and has_taken_part:
-            self.unproven = False
-        self._discard_other_steps(step + 1)
-
-    def reset_for_sync(self) -> None:
-        """Discard the micro-batch digests, because a sync will replace the weights."""
-        self._attempts = []
-        self.unproven = True
-        self._replays = Replays()
-
-    def last_verified_step(self, workers: Iterable[str], step: int) -> int:
-        """Return the latest step before `step` that was verified or computed without `workers`."""
-        return self.schedule.last_verified_step(workers, step)
+    # ------------------------------------------------------------------------------------ Internals
 
     def _discard_other_steps(self, step: int) -> None:
         """Discard the digests and the contested slot if they belong to a different step."""

@@ -210,7 +210,7 @@ class Stepping:
 
         self._weights.mark_verified_if_equal(commit.step, decision.weights_digest)
         self._log.append(result)
-        self._audit.advance_schedule(commit)
+        self._audit.on_committed(commit)
         self._output.emit(op.Commit(result, publish))
         if publish and decision.checkpoint:
             # The event log should have the records of all saved steps.

@@ -32,10 +32,23 @@ from .step_api import Step
 class SlotRunner:
     """Yields micro-batches to the script, and passes the sums of their gradients to the ring.
 
-    `SlotLifecycle.run` runs each slot. The two kinds of slots differ in the use of the gradients:
+    `SlotLifecycle.run` runs each slot. There are two kinds of slots:
 
     * `compute` adds the gradients to this worker's sums, which `submit_sums` later passes on.
-    * `compute_redundantly` only reports digests, and discards the gradients.
+    * `compute_redundantly` only reports digests, and discards the gradients. Such a slot is not
+      part of this worker's assignment, so it runs without `hooks` and `overlap`.
+
+    Attributes:
+        driver: The interface to the ring thread, which runs the all-reduce.
+        batches: Provides the size of the current micro-batch.
+        lifecycle: Fetches and yields a micro-batch, and returns a *recorder* with its losses.
+        sums: Holds the sums of the gradients until they are submitted.
+        notes: Creates each slot's *note*, which describes the slot's results to the peers.
+        audit: Reports the digests of the slots that are compared between workers.
+        layout: Informs the ring when the set of trained parameters changes.
+        overlap: Sends gradients during the backward pass of this worker's last slot in a step.
+        timeline: Records when each slot was fetched and computed.
+        hooks: Called before and after the script computes an assigned slot.
     """
 
     driver: RingDriver
@@ -65,14 +78,15 @@ class SlotRunner:
             index,
             slot,
             present=partial(self._yield_with_overlap, index, slot),
-            on_return=partial(self._require_processed, index),
+            on_return=partial(self._on_script_returned, index),
         )
 
+        # The next calls read the slot's gradients, so they precede `sums.add`, which consumes them.
         self.audit.on_computed(index, slot, recorder)
         note = self.notes.create(index, slot, recorder)
-        buffer, copied = self.overlap.end(
-            scaled=recorder.scale != self.batches.schedule.micro_batch
-        )
+        needs_scaling = recorder.scale != self.batches.schedule.micro_batch
+        # `copied` identifies the gradients that the backward pass has already written to `buffer`.
+        buffer, copied = self.overlap.end(scaled=needs_scaling)
         self.sums.add(
             index, recorder, note, samples=self.lifecycle.samples, buffer=buffer, copied=copied
         )
@@ -94,7 +108,7 @@ class SlotRunner:
             yield from self.lifecycle.yield_batch(batch)
 
         recorder = yield from self.lifecycle.run(
-            step, index, slot, present=present, on_return=partial(self._require_processed, index)
+            step, index, slot, present=present, on_return=partial(self._on_script_returned, index)
         )
         self.audit.on_computed_redundantly(index, slot, recorder)
         self.lifecycle.drop_gradients_and_leave()
@@ -125,7 +139,7 @@ class SlotRunner:
         """Yield a micro-batch, whose backward pass may overlap with the all-reduce."""
         self.layout.follow(index)
         is_last = self.overlap.enabled and not self.driver.has_free_slot()
-        if is_last:
+        if is_last:  # The all-reduce may start during this slot, and needs the earlier sums first.
             self.submit_sums()
         self.overlap.begin(
             index, slot, full=self.batches.size == self.batches.schedule.micro_batch, last=is_last
@@ -144,7 +158,8 @@ class SlotRunner:
         for hook in self.hooks:
             hook.after_slot()
 
-    def _require_processed(self, index: int, is_processed: bool) -> None:
+    def _on_script_returned(self, index: int, is_processed: bool) -> None:
+        """Reject a slot that the script has ignored, or else record the end of its computation."""
         if not is_processed:
             raise unprocessed_slot_error(index)
         self.timeline.on_computed()

@@ -1,4 +1,4 @@
-"""Inspects the optimizers of a ``State``, and loads them without changing their saved tensors.
+"""Inspects the optimizers of a ``State``, and loads them with their saved dtypes and devices.
 
 In this module, ``values`` are the items of the ``State`` by name.
 """
@@ -179,7 +179,7 @@ def _correct_entry(
     *,
     keep_on_host: bool,
 ) -> None:
-    """Correct one entry of a parameter's loaded ``state``, if it is a tensor."""
+    """Correct one entry of a parameter's loaded ``state``, and share the result with ``saved``."""
     if isinstance(saved[key], torch.Tensor) and isinstance(state.get(key), torch.Tensor):
         corrected = _corrected(state[key], saved[key], parameter, keep_on_host=keep_on_host)
         state[key] = corrected

@@ -71,8 +71,8 @@ class PositionCapture:
         position = LoopPosition(frames, generators, torch_internals.has_rng_tracker())
         active = [loop.active_loader_iterator for loop in loops]
         loaders = [_state_of(batches) for batches in active]
-        prefetching = [_state_of(loop.accelerate_iterator) for loop in loops]
-        orders = [
+        accelerate_states = [_state_of(loop.accelerate_iterator) for loop in loops]
+        sampler_states = [
             loop.order.state_dict(loop.frame.started, ended=loop.frame.ended) for loop in loops
         ]
 
@@ -86,10 +86,11 @@ class PositionCapture:
             self.coordinator.bucket_orders.rebuild_buckets()
         saved_iterable = self.transfer.save(items.values, collective=collective)
 
+        # `LoopValues` documents these keys, which are part of the checkpoint format.
         values: LoopValues = {
             "loaders": loaders,
-            "prefetching": prefetching,
-            "orders": orders,
+            "prefetching": accelerate_states,
+            "orders": sampler_states,
             "idle_loaders": idle_loaders,
             # A resume repeats the current iteration of every loop except the innermost one.
             "iterations": [loop.iteration_start for loop in loops[:-1]],

@@ -168,7 +168,7 @@ def start_at(
     """
     if isinstance(iterable, range):
         return iter(iterable[index:])
-    if type(iterable) is DataLoader and skips_without_loading(iterable):
+    if is_plain_indexed_loader(iterable) and not iterable.num_workers:
         # A loader's iterator loads each batch that it passes. A copy of the loader therefore gets
         # a sampler that can be advanced directly.
         sampler = _Advanceable(index_sampler(iterable), observe)

@@ -26,7 +26,7 @@ from reknit.worker.state.saved import SavedState
 from reknit.worker.state.snapshots.parts import StepDigests
 
 from . import conditions
-from . import verdict as verification
+from . import verdict as verdicts
 from .resume_test_schedule import ResumeTestSchedule
 from .verdict import Comparison, Condition, Trace
 from .verdict_publisher import VerdictPublisher
@@ -45,15 +45,16 @@ class Conclusion(enum.Enum):
 class _Phase(enum.Enum):
     """What the check does with the current steps.
 
-    All ranks are in the same phase. A restart creates a new process, which starts as ``IDLE``, and
-    whose ``start`` derives the replay phase from the traces that the agent has kept::
+    All ranks are in the same phase. Each restart creates a new process, which starts as ``IDLE``.
+    The agent keeps one trace for each earlier execution of a running test's steps::
 
-        from            calls                                    to
-        IDLE            start, with a saved state                COMPARING
-        IDLE            start_test                               RECORDING_TEST
-        RECORDING_TEST  conclude, restart, start                 FIRST_REPLAY
-        FIRST_REPLAY    conclude (not verified), restart, start  SECOND_REPLAY
-        any test phase  start_test, after a further snapshot     RECORDING_TEST
+        from            call                                     to
+        IDLE            start, with a saved state but no test    COMPARING
+        IDLE            start, with a test that has one trace    FIRST_REPLAY
+        IDLE            start, with a test that has two traces   SECOND_REPLAY
+        IDLE or a test  start_test                               RECORDING_TEST
+        RECORDING_TEST  restart, which passes on one trace       a new process
+        FIRST_REPLAY    restart, which passes on two traces      a new process
         any phase       conclude, if it returns CONTINUE         IDLE
     """
 
@@ -106,8 +107,8 @@ class _ComparedSteps:
     def compare(self) -> Comparison:
         """Compare the original steps with their first replay, and that with the second, if any."""
         if self.first_replay is None:
-            return verification.compare(self.original, self.current)
-        return verification.compare(self.original, self.first_replay, self.current)
+            return verdicts.compare(self.original, self.current)
+        return verdicts.compare(self.original, self.first_replay, self.current)
 
 
 class ResumeCheck:
@@ -126,7 +127,9 @@ class ResumeCheck:
             step_completed()
             conclude(), at last_step or if any rank has_mismatch()
             restart(), if the conclusion is NEEDS_REPLAY
-            start_test(), after a snapshot, if is_test_due()
+            start_test(), after a snapshot, if is_test_due() or is_testing
+        after a training loop:
+            conclude() and restart() as above, if ends_with_loop() or any rank has_mismatch()
 
     The ``note_*`` methods and :meth:`report_difference` are local to a rank, and may be called in
     any phase. They take effect in the next verdict.
@@ -215,7 +218,7 @@ class ResumeCheck:
         if saved is not None:
             self._start_comparison(saved, {} if saved.resized else original)
         if self._has_tests:
-            self._continue_tests()
+            self._continue_tests()  # The replay of a test replaces the ordinary comparison.
 
     def _start_comparison(self, saved: SavedState, original: Trace) -> None:
         (last_recorded,) = self._group.maximum([max(original, default=saved.step)])
@@ -266,7 +269,8 @@ class ResumeCheck:
     def start_test(self, step: int) -> None:
         """Start to record the steps of a resume test.
 
-        The ranks have just taken a snapshot after ``step``.
+        The ranks have just taken a snapshot after ``step``. A running test starts over, because a
+        restart always resumes from the latest snapshot.
         """
         test = self._schedule.create_test(step)
         self._steps = _ComparedSteps(_Phase.RECORDING_TEST, step + TESTED_STEPS, test)
@@ -294,7 +298,7 @@ class ResumeCheck:
             return True
         if self.is_testing or not self._steps.current:
             return False
-        return verification.is_conclusive(
+        return verdicts.is_conclusive(
             self._compare(), deterministic_kernels=self._has_deterministic_kernels()
         )
 
@@ -309,22 +313,26 @@ class ResumeCheck:
         # A test need not allow for nondeterministic kernels, because its second replay detects
         # them.
         is_deterministic = test is not None or self._has_deterministic_kernels()
-        verdict = verification.verdict(
+        verdict = verdicts.verdict(
             comparisons, deterministic_kernels=is_deterministic, resized=self._resumed.is_resized
         )
 
-        # A reported difference is already proof, so it is published without any further replay.
         has_report = any(comparison.reported_difference is not None for comparison in comparisons)
-        if test is not None and not has_report:
-            if not self._steps.current:
-                # The loop has ended directly after the test's snapshot, so no step was recorded.
-                # The test remains in the plan, and the next loop starts it again.
-                self._steps = _ComparedSteps(_Phase.IDLE)
-                return Conclusion.CONTINUE
-            if self._needs_replay(verdict):
-                return Conclusion.NEEDS_REPLAY
-            self._schedule.test_completed(test)
+        if test is None or has_report:
+            # A reported difference needs no replay to confirm it. A test that it interrupts has
+            # not completed, and remains in the plan.
+            self._finish(verdict, comparisons)
+            return Conclusion.CONTINUE
 
+        if not self._steps.current:
+            # The loop has ended directly after the test's snapshot, so no step was recorded. The
+            # test remains in the plan, and the next loop starts it again.
+            self._steps = _ComparedSteps(_Phase.IDLE)
+            return Conclusion.CONTINUE
+        if self._needs_replay(verdict):
+            return Conclusion.NEEDS_REPLAY
+
+        self._schedule.test_completed(test)
         self._finish(verdict, comparisons)
         return Conclusion.CONTINUE
 
@@ -334,27 +342,25 @@ class ResumeCheck:
         Call this only after :meth:`conclude` has returned ``NEEDS_REPLAY``.
         """
         assert self._steps.test is not None
-        # The schedule omits an empty trace. The next attempt therefore receives one trace after
-        # `RECORDING_TEST` and two after `FIRST_REPLAY`, from which `_continue_tests` gets its
-        # phase.
-        self._schedule.restart(self._steps.test, [self._steps.original, self._steps.current])
+        traces: list[Trace] = [self._steps.current]
+        if self._steps.phase is _Phase.FIRST_REPLAY:
+            traces = [self._steps.original, self._steps.current]
+        self._schedule.restart(self._steps.test, traces)
 
-    def _needs_replay(self, verdict: verification.ExplainedVerdict) -> bool:
+    def _needs_replay(self, verdict: verdicts.ExplainedVerdict) -> bool:
         """Return whether the running test must restart the ranks before its verdict is final."""
         if self._steps.phase is _Phase.FIRST_REPLAY:
             return verdict.outcome != "verified"
         return self._steps.phase is _Phase.RECORDING_TEST
 
-    def _finish(
-        self, verdict: verification.ExplainedVerdict, comparisons: list[Comparison]
-    ) -> None:
+    def _finish(self, verdict: verdicts.ExplainedVerdict, comparisons: list[Comparison]) -> None:
         """Return to ``IDLE``, and then publish the verdict, which may raise ``StateError``."""
         self._steps = _ComparedSteps(_Phase.IDLE)
         self._notes.reported_difference = None
         self._has_differed = verdict.outcome == "differs"
         compared_steps = max(comparison.compared for comparison in comparisons)
         self._publisher.publish(
-            verification.with_caveat(verdict, self._notes.caveat),
+            verdicts.with_caveat(verdict, self._notes.caveat),
             resumed_step=self._resumed.step,
             compared_steps=compared_steps,
             test=self._restarted_for,
@@ -363,7 +369,7 @@ class ResumeCheck:
     def _compare(self) -> Comparison:
         """Return this rank's comparison so far, including the notes of other components."""
         comparison = self._steps.compare()
-        changed = verification.changed_conditions(self._resumed.conditions, self.conditions())
+        changed = verdicts.changed_conditions(self._resumed.conditions, self.conditions())
         return msgspec.structs.replace(
             comparison,
             reported_difference=self._notes.reported_difference,

@@ -22,7 +22,7 @@ from reknit._utils.formatting import format_names
 from reknit.events import Stall
 
 # Multiplies the timeout for the first step of a loop, which can include compilation, or skipping
-# the batches before a resume.
+# the batches before a resume. It also applies while NCCL creates a communicator.
 FIRST_STEP_FACTOR = 5.0
 NO_SUSPECT_TEXT = "no node was identified as the cause"
 # The input shapes of these collectives may differ between healthy ranks, so they are not compared.
@@ -183,11 +183,6 @@ def _compare_calls(waiting: dict[int, Stall], size: int) -> tuple[list[int], str
         )
         return list(calls), text
 
-    # The minority is blamed only if all ranks are at the same call number of the same group. A rank
-    # in collective #13 may be healthy, and wait for a majority that is stuck in collective #12.
-    positions = {(stall.group, stall.members, stall.sequence) for stall in waiting.values()}
-    has_unknown_position = any(stall.open_ended or stall.connecting for stall in waiting.values())
-    is_comparable = len(positions) == 1 and not has_unknown_position
     minority = [rank for rank, call in calls.items() if call != common]
     majority = [rank for rank, call in calls.items() if call == common]
     is_tied = any(other_count == count for _, other_count in other_calls)
@@ -200,8 +195,19 @@ def _compare_calls(waiting: dict[int, Stall], size: int) -> tuple[list[int], str
         f"{_format_ranks(minority)} called {calls[minority[0]]} instead of {common}, "
         f"which {_format_ranks(majority)} entered {seconds:.0f} s ago"
     )
-    suspects = minority if is_comparable else minority + majority
+    suspects = minority if _are_at_same_position(waiting) else minority + majority
     return suspects, text
+
+
+def _are_at_same_position(waiting: Mapping[int, Stall]) -> bool:
+    """Return whether all ranks are known to be at the same call number of the same group.
+
+    Only then can a minority be blamed. A rank in collective #13 may be healthy, and wait for a
+    majority that is stuck in collective #12.
+    """
+    positions = {(stall.group, stall.members, stall.sequence) for stall in waiting.values()}
+    has_unknown_position = any(stall.open_ended or stall.connecting for stall in waiting.values())
+    return len(positions) == 1 and not has_unknown_position
 
 
 def _format_ranks(ranks: Sequence[int]) -> str:

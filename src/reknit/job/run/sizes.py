@@ -1,5 +1,12 @@
 """Combines and describes what is known about the usable world sizes of a run.
 
+Two kinds of limits exclude a size:
+
+* A *report* lists the sizes that one source in the script supports, such as its global batch size.
+  It lasts until that source replaces it, or a later attempt reaches its first step without it.
+* A *failed* size is one at which the ranks failed before their first step. It expires at
+  `retry_at`.
+
 All functions are pure.
 """
 
@@ -18,12 +25,12 @@ from reknit.events import (
     WorldChanged,
 )
 
-_MAX_SIZES = 16
+_MAX_SIZES_IN_MESSAGE = 16
 
 
 def describe_unusable(usable: UsableSizes, world_size: int) -> str:
     """Explain why a job cannot run at a world size."""
-    sizes = format_names([str(size) for size in usable.sizes], _MAX_SIZES) or "none"
+    sizes = format_names([str(size) for size in usable.sizes], _MAX_SIZES_IN_MESSAGE) or "none"
     return (
         f"the job cannot run at world size {world_size} (usable: {sizes}), because {usable.reason}"
     )

@@ -13,7 +13,8 @@ from .config import LocalNode, Preset
 from .members import MemberList, MemberState, MemberUpdate
 from .messages import Message, Packet, header_size, size_of
 
-MAX_PACKET: Final = 1400 - 64  # Maximum packet size in bytes, excluding authentication.
+# Maximum packet size in bytes: `codec.MAX_DATAGRAM`, less a reserve for authentication.
+MAX_PACKET: Final = 1400 - 64
 # Rejection sampling is used only with more than this many candidates per requested member.
 _MIN_CANDIDATES_PER_MEMBER: Final = 2
 _MAX_DRAWS_PER_MEMBER: Final = 8
@@ -73,8 +74,8 @@ class PacketOutbox:
         member = self.view.get(name)
         if member is None:
             return
-        if priority_update is None and member.state != MemberState.ALIVE:
-            priority_update = member
+        if priority_update is None:
+            priority_update = self.failure_update_for(name)
         self.send_to_address(member.address, name, messages, priority_update)
 
     def answer(self, name: str, source: Address, message: Message) -> None:

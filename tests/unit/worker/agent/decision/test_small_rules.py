@@ -11,8 +11,8 @@ from reknit.worker.agent.decision.broker_outage import OutageReporter
 from reknit.worker.agent.decision.exits import after_exit, backoff_seconds
 from reknit.worker.agent.decision.frozen_process import (
     ProcessSample,
+    StallReport,
     StallState,
-    StuckReport,
     update_stall,
 )
 from reknit.worker.agent.decision.state import next_incarnation
@@ -132,7 +132,7 @@ def test_restart_policy_after_exit(
     assert (after.verdict, after.delay_seconds) == (verdict, pause)
 
 
-def _notices(samples: list[ProcessSample]) -> list[tuple[int, StuckReport]]:
+def _notices(samples: list[ProcessSample]) -> list[tuple[int, StallReport]]:
     stall, found = StallState(), []
     for i, sample in enumerate(samples):
         stall, notice = update_stall(stall, sample, i * 0.25)
@@ -144,8 +144,8 @@ def _notices(samples: list[ProcessSample]) -> list[tuple[int, StuckReport]]:
 def test_stopped_process_is_reported_once_and_cleared_once() -> None:
     samples = [ProcessSample("S")] * 2 + [ProcessSample("T")] * 8 + [ProcessSample("R")] * 3
     assert _notices(samples) == [
-        (5, StuckReport("T stopped", 0.75)),
-        (10, StuckReport("R running", 2.0)),
+        (5, StallReport("T stopped", 0.75)),
+        (10, StallReport("R running", 2.0)),
     ]
 
 
@@ -156,8 +156,8 @@ def test_process_making_progress_in_disk_wait_is_not_stuck() -> None:
 
 def test_process_blocked_in_kernel_is_stuck() -> None:
     assert _notices([ProcessSample("D", 7)] * 5 + [ProcessSample("S", 8)]) == [
-        (3, StuckReport("D uninterruptible", 0.75)),
-        (5, StuckReport("R running", 1.25)),
+        (3, StallReport("D uninterruptible", 0.75)),
+        (5, StallReport("R running", 1.25)),
     ]
 
 

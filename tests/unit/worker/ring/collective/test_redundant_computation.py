@@ -239,7 +239,7 @@ def test_workers_agree_on_start_of_initial_checks() -> None:
             # After an abrupt membership change, the new worker first appears in the step itself.
             if step == 19:
                 then = here
-            auditing.advance_schedule(
+            auditing.on_committed(
                 Committed(
                     step,
                     1,
@@ -263,7 +263,7 @@ def test_last_verified_step_is_not_before_worker_started() -> None:
     auditing = exchange("a", slots=8, total=2000)._protocol.audit
     assert auditing.last_verified_step(["a"], 1000) == 999
     for step in range(1000, 1005):
-        auditing.advance_schedule(
+        auditing.on_committed(
             Committed(step, 1, owned("a", "b"), StepDecision(owned("a", "b")), 0, 0)
         )
     assert auditing.last_verified_step(["a", "b"], 1005) == 999
@@ -280,7 +280,7 @@ def test_joining_worker_is_unproven_until_its_slot_is_compared() -> None:
         driver._protocol.log.step = step
         if mine:
             auditing.record_attempt(0, 1, 1, skipped=False)
-        auditing.advance_schedule(
+        auditing.on_committed(
             Committed(
                 step,
                 1,
