@@ -346,5 +346,5 @@ def _on_world_changed(log_state: LogState, event: WorldChanged, seq: int) -> Log
     if log_state.is_inherited(event):
         log_state = frozen.replace(log_state, restarts=max(log_state.restarts, event.restarts))
     if event.mode == "restart":
-        return remediation.forget_replacements(log_state)
+        return remediation.drop_replacement_proposals(log_state)
     return on_ring_changed(log_state, event)

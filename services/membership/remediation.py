@@ -1,9 +1,10 @@
-"""Applies the remediations that the monitor's alerts propose, if the run can continue safely.
+"""Tracks the remediations that the monitor's alerts propose, and determines which are due.
 
-This requires `--predict-failures act` or `--autoscale act,...`. Remediations are applied one at a
-time, only while the job is stable, and never leave it without a usable number of nodes. Resolved
-alerts are dropped. If two service instances decide simultaneously, compare-and-set ensures that
-only one decision is stored.
+A *remediation* drains a node, replaces a worker or scales the job. It is pending from `track_alert`
+until its alert is resolved or `mark_requested` is called. It is due if `--predict-failures act` or
+`--autoscale act,...` enables it, and the cooldown after the previous remediation has passed.
+
+`ring.remediation` and `restart.remediation` decide whether a due remediation is safe to request.
 """
 
 from __future__ import annotations
@@ -18,7 +19,8 @@ from .state_updates import find_live_worker, put, without
 
 # Minimum seconds between two remediations.
 COOLDOWN = 5.0
-# Seconds to wait for a replacement worker before the next remediation may start.
+# The cooldown while a worker that is being replaced is still in the job. That worker leaves once
+# its replacement has joined.
 REPLACEMENT_TIMEOUT = 300.0
 
 
@@ -45,7 +47,7 @@ def mark_requested(log_state: LogState, event: DrainRequested | JobScaled) -> Lo
 
 
 def record_replacement(log_state: LogState, name: str) -> LogState:
-    """Record that a worker is being replaced."""
+    """Record that a worker is being replaced, which extends the cooldown until it has left."""
     worker = find_live_worker(log_state, name)
     if worker is None:
         return log_state
@@ -56,7 +58,7 @@ def record_replacement(log_state: LogState, name: str) -> LogState:
     return dataclasses.replace(log_state, remediations=remediations)
 
 
-def forget_replacements(log_state: LogState) -> LogState:
+def drop_replacement_proposals(log_state: LogState) -> LogState:
     """Drop the proposals to replace a rank, because a restart has replaced all ranks."""
     pending = {
         incident: alert
@@ -76,7 +78,9 @@ def due_alerts(log_state: LogState, broker_time: float) -> list[Alert]:
     if broker_time - log_state.remediations.latest_at < cooldown:
         return []
     return [
-        alert for alert in log_state.remediations.pending.values() if _is_enabled(log_state, alert)
+        alert
+        for alert in log_state.remediations.pending.values()
+        if _is_actionable(log_state, alert)
     ]
 
 
@@ -88,7 +92,8 @@ def request_for(alert: Alert) -> DrainRequested | JobScaled:
     return DrainRequested(alert.target, alert.reason, replace=is_replacement, alert=alert.incident)
 
 
-def _is_enabled(log_state: LogState, alert: Alert) -> bool:
+def _is_actionable(log_state: LogState, alert: Alert) -> bool:
+    """Return whether the settings enable a remediation, and a scale target is a worker count."""
     if alert.remedy != "scale":
         return log_state.settings.predict_failures == "act"
     if not alert.target.isdecimal():

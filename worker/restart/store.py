@@ -25,6 +25,7 @@ def serve(listener: socket.socket) -> NoReturn:
     process_title.set_title("reknit store: torch.distributed's rendezvous store")
     host, port = listener.getsockname()[:2]
     distributed = importlib.import_module("torch.distributed")
+    # The server runs only as long as this reference exists.
     _store = distributed.TCPStore(
         host, port, is_master=True, wait_for_workers=False, master_listen_fd=listener.detach()
     )

@@ -49,9 +49,11 @@ from .failure_batching import (
 from .failure_detector import Verdict, classify_workers
 from .run_outcome import count_missing_nodes, outcome, stop_for_missing_nodes
 
-# Seconds after which an unpublished eviction that is based on uncertain evidence is dropped.
+# Seconds after which an unpublished eviction that is based on uncertain evidence is dropped,
+# because the worker may have responded in the meantime.
 EVICTION_TTL = 1.0
 # Seconds after which the peer of a broken link is probed, unless the break has been explained.
+# The delay lets the report of a crash arrive first, and is short because the ring is stalled.
 LINK_PROBE_DELAY = 0.005
 # Seconds until a worker that is about to be declared dead is checked again.
 RECHECK_DELAY = 0.02
@@ -253,6 +255,7 @@ def _next_wakeup(
         due.append(now + RECHECK_DELAY)
     if local.ring.breaks_since is not None and not verdict.dead:
         # No death explains the broken link, so its peer is probed, and then the ring is rebuilt.
+        # Only the first break schedules a wakeup. Later ticks probe the peers of further breaks.
         due += [
             local.ring.breaks_since + LINK_PROBE_DELAY,
             local.ring.breaks_since + ring_rebuild_delay(log_state),

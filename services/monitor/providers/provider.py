@@ -33,7 +33,7 @@ class ProviderRequest:
             flags += ["--threads", str(self.threads)]
         if spec.slots:
             flags += ["--slots", str(spec.slots)]
-        if not spec.script.startswith("/"):
+        if not spec.script.startswith("/"):  # A script has an absolute path, unlike a module.
             flags.append("-m")
         return [*flags, spec.script, *spec.args]
 

@@ -146,7 +146,7 @@ class Bus:
         )
         bus = cls(connection, endpoint, source)
         try:
-            await bus._advisories.elections(bus._reads.interrupt, bus._request_replays)
+            await bus._advisories.subscribe_elections(bus._reads.interrupt, bus._request_replays)
             await bus._ensure_streams(deadline)
         except BaseException:
             await bus.close()
@@ -570,7 +570,7 @@ class Bus:
             False if disconnects cannot be reported, because the NATS system account is missing or
             inaccessible.
         """
-        return await self._advisories.disconnects(self.endpoint, self.source, callback)
+        return await self._advisories.subscribe_disconnects(self.endpoint, self.source, callback)
 
     async def broker_statistics(self, timeout: float) -> list[dict[str, Any]]:
         """Return the NATS statistics, such as `mem`, of the brokers that reply in time.

@@ -39,10 +39,14 @@ class ServerAdvisories:
         if self._system is not None:
             await self._system.close()
 
-    async def disconnects(
-        self, endpoint: Endpoint, source: str, callback: Callable[[int, str], None]
+    async def subscribe_disconnects(
+        self, endpoint: Endpoint, client_name: str, callback: Callable[[int, str], None]
     ) -> bool:
-        """Call `callback` with the ID and name of each client that disconnects from the broker."""
+        """Call `callback` with the ID and name of each client that disconnects from the broker.
+
+        Returns:
+            False if this client cannot connect to the system account, which has these advisories.
+        """
 
         def on_message(message: Msg) -> None:
             try:
@@ -58,8 +62,9 @@ class ServerAdvisories:
                 )
 
         try:
-            if (system := await self._system_connection(endpoint, source)) is None:
+            if (system := await self._system_connection(endpoint, client_name)) is None:
                 return False
+            # On a secured broker, the name of the account is a generated public key.
             account = "*" if endpoint.key else _ACCOUNT
             await system.subscribe(_DISCONNECTED.format(account), on_message)
         except ControlPlaneUnreachable as error:
@@ -68,7 +73,7 @@ class ServerAdvisories:
         return True
 
     async def statistics(
-        self, endpoint: Endpoint, source: str, seconds: float
+        self, endpoint: Endpoint, client_name: str, seconds: float
     ) -> list[dict[str, Any]]:
         """Return the NATS server statistics of every broker that replies in time."""
         statistics: list[dict[str, Any]] = []
@@ -78,7 +83,7 @@ class ServerAdvisories:
                 reply = json.loads(message.data)
                 statistics.append({"name": str(reply["server"]["name"]), **reply["statsz"]})
 
-        if (system := await self._system_connection(endpoint, source)) is None:
+        if (system := await self._system_connection(endpoint, client_name)) is None:
             return []
         inbox = system.new_inbox()
         subscriber = await system.subscribe(inbox, on_message)
@@ -89,7 +94,7 @@ class ServerAdvisories:
             await subscriber.stop()
         return statistics
 
-    async def _system_connection(self, endpoint: Endpoint, source: str) -> Connection | None:
+    async def _system_connection(self, endpoint: Endpoint, client_name: str) -> Connection | None:
         """Return the connection to the system account, or None without credentials for it."""
         if self._system is not None:
             return self._system
@@ -100,13 +105,13 @@ class ServerAdvisories:
                 endpoint.url,
                 endpoint.system_user,
                 endpoint.system_password,
-                name=f"{source}-system",
+                name=f"{client_name}-system",
                 timeout=5.0,
                 login=login,
             )
         return self._system
 
-    async def elections(
+    async def subscribe_elections(
         self, immediately: Callable[[], None], after_delay: Callable[[], None]
     ) -> None:
         """Register callbacks for when the NATS cluster elects a new leader for the event log.

@@ -32,6 +32,10 @@ _EXIT_POLL_SECONDS = 1.0
 # Seconds for the descendants of an exited process to close its pipes. An agent's orphan guard needs
 # this time to kill the workers before the agent restarts.
 _PIPE_CLOSE_TIMEOUT = 30.0
+# Seconds to then forward the output that is still buffered.
+_OUTPUT_DRAIN_TIMEOUT = 1.0
+# Seconds to wait after SIGKILL, which does not end a process in uninterruptible sleep.
+_KILL_TIMEOUT = 5.0
 USER_SIGNALS = (signal.SIGUSR1, signal.SIGUSR2)
 
 
@@ -74,7 +78,7 @@ class Backoff:
     healthy_uptime: float = 10.0  # Uptime in seconds that resets the failure count.
     max_failures: int = 6  # Consecutive failures after which the program is not restarted.
 
-    def pause(self, failures: int) -> float | None:
+    def delay_after(self, failures: int) -> float | None:
         """Return the seconds to wait after consecutive failures, or None to stop restarting."""
         if failures >= self.max_failures:
             return None
@@ -229,8 +233,8 @@ class _Child:
             if stream is not None
         ]
         code = await self._wait_for_exit()
-        # Read the remaining output, with a timeout because a grandchild may hold the pipe open.
-        _, pending = await asyncio.wait(readers, timeout=1.0)
+        # If the pipes are still open after that wait, the readers would never finish.
+        _, pending = await asyncio.wait(readers, timeout=_OUTPUT_DRAIN_TIMEOUT)
         for task in pending:
             task.cancel()
         return code
@@ -360,7 +364,7 @@ class ProcessSupervisor:
         for name, task in self._tasks.items():
             if task in pending and name in self._children:
                 self._children[name].kill()
-        await asyncio.wait(self._tasks.values(), timeout=5.0)
+        await asyncio.wait(self._tasks.values(), timeout=_KILL_TIMEOUT)
 
     def kill(self) -> None:
         """Kill all child processes with SIGKILL and stop restarting them.
@@ -396,7 +400,7 @@ class ProcessSupervisor:
                 if time.monotonic() - started >= self._backoff.healthy_uptime:
                     failures = 0
                 failures += 1
-                pause = self._backoff.pause(failures)
+                pause = self._backoff.delay_after(failures)
                 tail = child.last_logged_line
                 if pause is None:
                     self._on_change(Notice(name, "given up", child.pid, code, tail=tail))

@@ -92,7 +92,13 @@ class Waits(Record, frozen=True):
 
 
 class WorkerHeartbeat(Heartbeat, frozen=True, tag="worker"):
-    """A worker's heartbeat, sent by its NATS client thread at 4 Hz, or less often in large jobs."""
+    """The progress and resource usage of a worker.
+
+    In ring mode, the worker sends it at 4 Hz, or less often in large jobs.
+
+    In restart mode, the agent creates it for `NodeHeartbeat.ranks`. Only `worker`, `incarnation`,
+    `rss`, `in_phase` (the rank's uptime) and the fields marked "Restart mode" then have a meaning.
+    """
 
     worker: str
     incarnation: int
@@ -102,6 +108,7 @@ class WorkerHeartbeat(Heartbeat, frozen=True, tag="worker"):
     # Number of committed steps.
     committed: int
     # The worker's current activity.
+    # * `starting`: not training yet.
     # * `compute`: computing a micro-batch.
     # * `reduce`: running the all-reduce.
     # * `recover`: rebuilding the ring or running the recovery handshake.
@@ -119,21 +126,28 @@ class WorkerHeartbeat(Heartbeat, frozen=True, tag="worker"):
     samples: int = 0
     # Recent throughput of the whole job, in samples per second.
     rate: float = 0.0
+    # Recent mean duration of a step.
     step_seconds: float = 0.0
     # Recent mean compute time per micro-batch, used to detect stragglers.
     compute_seconds: float = 0.0
     # Number of micro-batches per step that are assigned to this worker.
     slots: int = 0
+    # The loss of the latest step, or None if it is unknown or not finite.
     loss: float | None = None
+    # False if that loss was NaN or infinite.
     loss_finite: bool = True
     epoch: int = 0
+    # The number of steps after which the run ends.
     steps_in_all: int = 0
+    # Resident memory of the process, in bytes.
     rss: int = 0
     # Whether the worker's state is up to date. False while it is syncing.
     current: bool = False
     # CPU time that the process has used since it started.
     cpu_seconds: float = 0.0
+    # Restart mode: set while the rank makes no progress.
     stall: Stall | None = None
+    # Restart mode: the rank's recent time in collectives.
     waits: Waits | None = None
     # Restart mode: the total time for which saving has blocked this process.
     saving_seconds: float = 0.0
@@ -187,6 +201,7 @@ class NodeHeartbeat(Heartbeat, frozen=True, tag="node"):
     node: str
     # Maps each worker to its kernel process state, such as `R` or `T`.
     workers: dict[str, str] = {}
+    # The machine's load average over one minute.
     load: float = 0.0
     # Bytes available to the workers, given the machine, cgroup and configured limits.
     memory_free: int = 0

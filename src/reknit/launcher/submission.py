@@ -118,7 +118,7 @@ class Submission:
         node_name_lock: Receives the file lock that reserves this node's name, which outlives
             `enter`.
         screen: Prints notices.
-        broker: The result of `term_lease.broker_key`.
+        broker: A hash of the broker's location, which is equal for all launchers that use it.
         hosts_broker: Whether this launcher runs the broker.
     """
 
@@ -338,17 +338,7 @@ def check_shared_checkpoint_dir(spec: JobSubmitted, job: str) -> str | None:
     try:
         fault = probe_lasting_fault(directory, job)
         if fault is None:
-            has_term = spec.term is not None
-            is_shared = call_within(
-                lambda: RunRecords.of(spec, job).is_marked(spec.run, has_term=has_term), directory
-            )
-            if is_shared:
-                return None
-            return (
-                f"this node does not share the checkpoint directory {directory} with the node "
-                "that submitted the job, so reknit.State cannot save checkpoints; set "
-                "--checkpoint-dir to a directory that all nodes mount, or to an object store"
-            )
+            return _unshared_directory_warning(spec, job, directory)
     except (StoreUnreachable, OSError) as error:
         _log.warning(
             "the checkpoint directory is unavailable; joining without checking it", error=str(error)
@@ -362,3 +352,18 @@ def check_shared_checkpoint_dir(spec: JobSubmitted, job: str) -> str | None:
     if spec.checkpoint_every_steps or spec.checkpoint_every_seconds or spec.keep_best:
         raise UsageError(message, hint="mount the same directory at that path on all nodes")
     return f"{message}; a graceful stop will not save a final checkpoint"
+
+
+def _unshared_directory_warning(spec: JobSubmitted, job: str, directory: str) -> str | None:
+    """Return a warning if this node cannot see the record that the submitting node has written."""
+    has_term = spec.term is not None
+    is_shared = call_within(
+        lambda: RunRecords.of(spec, job).is_marked(spec.run, has_term=has_term), directory
+    )
+    if is_shared:
+        return None
+    return (
+        f"this node does not share the checkpoint directory {directory} with the node "
+        "that submitted the job, so reknit.State cannot save checkpoints; set "
+        "--checkpoint-dir to a directory that all nodes mount, or to an object store"
+    )

@@ -63,7 +63,7 @@ async def test_crash_loop_is_abandoned_and_reports_last_output(tmp_path: Path) -
 
 def test_backoff_grows_until_failure_limit() -> None:
     backoff = Backoff(initial=0.1, maximum=0.5, max_failures=6)
-    assert [backoff.pause(n) for n in range(1, 7)] == pytest.approx(
+    assert [backoff.delay_after(n) for n in range(1, 7)] == pytest.approx(
         [0.1, 0.2, 0.4, 0.5, 0.5, None], nan_ok=True
     )
 

@@ -1,4 +1,8 @@
-"""The standby process, which repeats the recorded imports and waits to become a worker."""
+"""The standby process, which repeats the recorded imports and waits to become a worker.
+
+Any error ends the process, so the context managers in this module undo their changes only on
+success.
+"""
 
 from __future__ import annotations
 
@@ -54,6 +58,7 @@ def stand_by(
 
     Returns:
         The agent's message, and whether the imports may have read the variables of ``plan``.
+        If so, a module may have cached values that differ from those of the actual rank.
     """
     if plan.cpus:
         os.sched_setaffinity(0, plan.cpus)

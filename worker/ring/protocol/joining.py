@@ -1,4 +1,9 @@
-"""How a worker obtains the training state: by a restore, a copy from a peer, or catching up."""
+"""How a worker obtains the training state: by a restore, a copy from a peer, or catching up.
+
+A step's *result* contains its reduced gradients, which the training thread applies to the weights.
+In the *handshake*, the members of a new ring compare their progress to find the outdated workers.
+During a *catch-up*, a worker is outside the ring, and a member streams the results to it.
+"""
 
 from __future__ import annotations
 
@@ -53,12 +58,13 @@ class Joining:
     - Sync: it fetches a peer's copy, and queues the results of the steps that commit meanwhile.
 
     For example, a sync starts at step 100, and the peer copies its state before step 102. The copy
-    arrives when the ring is at step 105. This worker `has_confirmed_state` from then on, but
+    arrives when the ring is at step 105. This worker then `has_confirmed_state`, but
     `awaits_weights` until its training thread has loaded the copy. That thread then applies the
     queued results of steps 102 to 104.
 
     `_validity` describes the state that this worker can reach, and `_sync` describes what its
-    training thread is waiting for. These are all transitions, where "-" means no change:
+    training thread is waiting for. `_received` lets the next handshake skip to a copy that is ahead
+    of the queued results. Only the following methods assign them, where "-" means no change:
 
         method                  _validity                    _sync             _received
         discard_state           MISSING                      empty, if None    -
@@ -72,12 +78,13 @@ class Joining:
 
     A restore (`_restore_requested`) can overlap with a sync in two ways:
 
-    - All sources fail during a sync, and this worker must provide the state. The requested restore
+    - All up-to-date peers fail during a sync, and this worker must provide the state. The restore
       takes precedence, and ends the sync.
-    - The ring ends during a restore, and the next handshake starts a sync. `cancel_restore` cannot
-      interrupt the training thread, so `accept_restored` rejects the state that arrives late.
+    - The ring ends during a restore (`cancel_restore`), and the next handshake starts a sync. The
+      sync takes precedence, so `accept_restored` rejects the state that arrives late.
 
-    `catching_up` is independent: results then arrive from a stream instead of the ring.
+    A sync can also run during a catch-up. Each streamed result then confirms or doubts the state
+    again; see `on_catch_up_result`.
     """
 
     def __init__(
@@ -95,8 +102,8 @@ class Joining:
         self._log = log
         self._weights = weights
         self._audit = audit
-        # The step at which the training thread starts.
-        self._first_step = 0
+        # The step of the latest state that `accept_restored` has accepted.
+        self._restored_step = 0
 
         self._validity = _Validity.MISSING
         self._sync: _Sync | None = None
@@ -155,15 +162,18 @@ class Joining:
         return None
 
     def begin_task(self) -> tasks.Begin | None:
-        """Return the task that starts training, once the state is valid."""
+        """Return the task that starts training after a restore, once the state is valid.
+
+        A sync does not need this task, because `Load` starts training at the step of the copy.
+        """
         if self.awaits_weights or not self.has_confirmed_state:
             return None
-        # The ring may already be past `_first_step`. The training thread then applies the queued
+        # The ring may already be past `_restored_step`. The training thread then applies the queued
         # results.
-        return tasks.Begin(self._first_step)
+        return tasks.Begin(self._restored_step)
 
     def confirm_state(self) -> None:
-        """Record that the handshake has found this worker's state to be the state of the run."""
+        """Record that this worker's state is known to be the state of the run."""
         self._validity = _Validity.UP_TO_DATE
 
     def doubt_state(self) -> None:
@@ -211,7 +221,7 @@ class Joining:
         return False
 
     def cancel_restore(self) -> None:
-        """Withdraw the request for a restore."""
+        """Withdraw the request for a restore. A restore that is already running still completes."""
         self._restore_requested = False
 
     def accept_restored(self, event: ev.StateRestored) -> bool:
@@ -226,7 +236,7 @@ class Joining:
         self._sync = None
         self._received = None
         self._weights.invalidate()
-        self._first_step = event.step
+        self._restored_step = event.step
         self._log.move_to(event.step, event.chain)
         self.confirm_state()
         return True
@@ -296,8 +306,9 @@ class Joining:
         if self.has_state and not self.awaits_weights:
             self.confirm_state()
         else:
-            # A copy that is not loaded yet is confirmed by a later result or by the end of the
-            # stream. Without either, the handshake makes this worker sync again.
+            # This also withdraws the confirmation of a copy that awaits its load. That is safe: a
+            # result after the load, or the end of the stream, confirms the copy again. Without
+            # either, the handshake makes this worker repeat the sync.
             self.doubt_state()
 
     def finish_catching_up(self, *, complete: bool) -> None:

@@ -16,7 +16,8 @@ class WeightsCheck:
 
     Suppose that a bit flips in this worker's weights. The peers outvote its digest, so the weights
     are `corrupted` until a peer's state arrives. That state is not `verified` until its digest has
-    matched the agreed digest of a step.
+    matched the agreed digest of a step. The two mismatch counters are never reset, because they
+    must reveal a worker whose weights keep diverging after each sync.
 
     Other classes only read the attributes. These vary independently, through the following methods:
 

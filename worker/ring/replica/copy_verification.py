@@ -75,6 +75,7 @@ class CopyVerifier:
             return
 
         self._changed_step = step
+        # Only parameters can be torn. The buffers were copied before the script continued.
         common = before.parameters.keys() & current.parameters.keys()
         weights_changed = any(before.parameters[key] != current.parameters[key] for key in common)
         if weights_changed and not self.must_block_script:
@@ -84,8 +85,8 @@ class CopyVerifier:
     def was_changed(self, step: int) -> bool:
         """Return whether the script modified the state after the copy of ``step`` had started.
 
-        The comparisons in this class do not check this. If it is true, the checkpointer's `confirm`
-        replaces the agreed digests with `NO_DIGEST`.
+        If so, the agreed digests do not describe the copy. The caller must then pass `NO_DIGEST`
+        instead of them to `check_memory_snapshot` and `describe_mismatch`.
         """
         return step == self._changed_step
 

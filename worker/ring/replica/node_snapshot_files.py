@@ -94,6 +94,7 @@ class NodeSnapshotFiles:
                 with self.pair.locked_for_reading() as is_locked:
                     yield is_locked
             else:
+                # This worker keeps its file lock even after it has stopped, or it has no files.
                 yield True
 
     def stop_writing(self) -> None:

@@ -39,6 +39,10 @@ class _OpenSlot:
 class PartialSlot:
     """Passes this worker's gradients to the all-reduce chunk by chunk during the backward pass.
 
+    A slot can span several all-reduces, because a failed all-reduce is repeated. `_handed_out` and
+    `invalidated` describe one all-reduce, so `start_all_reduce` resets them. `is_retracted` lasts
+    until the slot ends, so the repeated all-reduce waits for the complete gradients.
+
     Args:
         lock: The driver's lock.
         abort_links: Aborts the links of the generations before the given one.

@@ -46,7 +46,7 @@ from reknit.worker.process.preloading.standby import stand_by
 from reknit.worker.process.script_misuse import print_notice
 from reknit.worker.process.script_runner import WorkerSpec
 
-_REPORT_SECONDS = 3.0
+_PUBLISH_TIMEOUT = 3.0
 _USE_RESTART_MODE = "restart mode runs any torchrun script: start it without --ring"
 _TERMINATED = 128 + signal.SIGTERM
 
@@ -122,10 +122,10 @@ def _finish(error: BaseException | None) -> NoReturn:
     """
     if not current_session.has_joined() and not current_session.was_asked_to_leave():
         error = _explain_missing_join(error)
-    code = _report_exit(error)
+    code = _print_error_and_get_code(error)
     sys.stderr.flush()
     if error is not None and is_script_error(error):
-        _try_to_report(error)
+        _try_to_publish_failure(error)
     _exit_like_interpreter(code)
 
 
@@ -140,7 +140,7 @@ def _explain_missing_join(error: BaseException | None) -> BaseException:
     return error
 
 
-def _report_exit(error: BaseException | None) -> int:
+def _print_error_and_get_code(error: BaseException | None) -> int:
     """Print the script's exception as the interpreter would, and return the exit code."""
     if isinstance(error, Interrupted):
         return 0  # The run was stopped, and the script has nothing left to do.
@@ -156,10 +156,10 @@ def _report_exit(error: BaseException | None) -> int:
     return code
 
 
-def report_failure(error: BaseException) -> None:
+def _publish_failure(error: BaseException) -> None:
     """Publish ``worker.failed`` through the session's connection, or a new one.
 
-    This times out after 3 s.
+    This times out after `_PUBLISH_TIMEOUT` seconds.
     """
     context = from_env(WORKER, WorkerContext)
     session = current_session.current()
@@ -176,17 +176,18 @@ def report_failure(error: BaseException) -> None:
     try:
         bus.post(context.job, event, id=f"failed/{event.worker}/{event.incarnation}")
     finally:
-        bus.close(_REPORT_SECONDS)
+        bus.close(_PUBLISH_TIMEOUT)
 
 
 def _flush(session: current_session.ActiveSession) -> None:
     """Send the session's pending events, because this process skips interpreter finalization."""
     if session.bus is not None:
-        session.bus.close(_REPORT_SECONDS)
+        session.bus.close(_PUBLISH_TIMEOUT)
 
 
 def _use_source_snapshot() -> None:
     """Run the same source files as the other workers, even if they were edited during the run."""
+    # The context is read again, because the activation of a standby replaces it.
     sources = from_env(WORKER, WorkerContext).sources
     if not sources:
         return
@@ -196,15 +197,15 @@ def _use_source_snapshot() -> None:
         )
 
 
-def _try_to_report(error: BaseException) -> None:
-    """Report a failure if possible.
+def _try_to_publish_failure(error: BaseException) -> None:
+    """Publish a failure if possible.
 
     The agent publishes the exit status and the last output in any case.
     """
     try:
-        report_failure(error)
-    except Exception as report_error:  # noqa: BLE001 - It must not hide the script's own error.
-        print_notice(f"the failure could not be reported: {one_line(report_error)}")
+        _publish_failure(error)
+    except Exception as publish_error:  # noqa: BLE001 - It must not hide the script's own error.
+        print_notice(f"the failure could not be reported: {one_line(publish_error)}")
 
 
 def _exit_like_interpreter(code: int) -> NoReturn:

@@ -267,8 +267,10 @@ def _finish_collectives(state: HookState) -> None:
 
 def _sum_and_gather(reduction: _Reduction, group: dist.ProcessGroup) -> None:
     """Add this rank's slices in rank order and start the all-gather, unless that is done."""
-    if reduction.slices is None or not reduction.bucket.numel():
-        return
+    if reduction.slices is None:
+        return  # The all-gather has already started.
+    if not reduction.bucket.numel():
+        return  # A bucket of empty parameters has nothing to add or gather.
     reduction.work.wait()
     total = reduction.slices[0].clone()
     for addend in reduction.slices[1:]:

@@ -75,7 +75,8 @@ class ResumeTestSchedule:
             # If a real failure has interrupted a test, the plan still contains that test.
             self._store_plan(plan)
         else:
-            # Sending the plan would erase the agent's copy of the running test.
+            # The agent keeps only the latest progress message, so `_store_plan` would erase its
+            # copy of the running test.
             self.plan = plan
         return test
 

@@ -8,6 +8,9 @@ that msgpack supports natively are left unchanged:
     {"lr": 0.1, 3: (t, None)}   ->   ["d", "lr", 0.1, 3, ["t", ["T", 0], None]]
 
 Types must match exactly (`type(x) is int`), because a subclass would be restored as its base class.
+The exceptions are tensors, NumPy scalars, enum members and paths.
+
+The caller stores the data of the tensors, and can use `check_tensor` and `size_of` for that.
 """
 
 from __future__ import annotations

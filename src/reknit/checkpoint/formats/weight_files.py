@@ -41,7 +41,7 @@ class WeightFiles:
     def digest(self) -> str:
         """Return a hexadecimal hash of the contents of the weight files.
 
-        It does not depend on the file names.
+        The file names only determine the order in which the files are hashed.
         """
         if self.form == "reknit":
             return xxhash.xxh3_128_hexdigest((self.path / MANIFEST).read_bytes())

@@ -82,6 +82,7 @@ class Incident:
     The startup of a job is represented as an incident of the kind `start`.
     """
 
+    # --- The disruption ---
     kind: Kind
     # The end of the last step. Later events may correct it.
     start: float
@@ -92,17 +93,23 @@ class Incident:
     node: str = ""
     # Ring mode: the first generation after the disruption.
     generation: int = 0
+    # The phases that `enter` has added.
     marks: tuple[Mark, ...] = ()
+
+    # --- The end of the interrupted training ---
     # The number of steps that were complete at `start`.
     last_step: int | None = None
     # Seconds for which saving blocked training since the previous incident.
     saving_before: float = 0.0
     # Seconds for which saving blocked the ranks after `start`.
     saving_after: float = 0.0
+
+    # --- The recovery ---
     # The end of the first step after the disruption.
     first_step_at: float | None = None
     # The duration of a normal step.
     step_seconds: float | None = None
+    # The number of lost steps, or None if it is unknown.
     repeated_steps: int | None = None
     # Set by the last event of the recovery.
     recovered_at: float | None = None
@@ -156,7 +163,10 @@ class Incident:
     ) -> list[PhaseSpan]:
         """Return the consecutive phases of the incident, as far as they lie between two times.
 
-        ``step_seconds`` is used if the incident does not know the duration of a normal step.
+        Args:
+            start: `self.start`, adjusted so that the incident does not overlap the previous one.
+            limit: The start of the next incident, or the end of the report.
+            step_seconds: The duration of a normal step, in case the incident does not know it.
         """
         marks, end = self._marks_and_end(self.step_seconds or step_seconds)
         end = limit if end is None else min(end, limit)
@@ -216,29 +226,23 @@ def abandoned_seconds(
 ) -> float:
     """Return the training time that rollbacks have abandoned.
 
-    The speed is assumed to be constant between two incidents.
+    A *period* lasts from the start of one incident to the start of the next. Its training time is
+    assumed to be divided evenly among its steps.
     """
     # The periods between incidents are visited latest first. `kept_step` is the lowest target of
     # any later rollback, so the steps of a period beyond it were abandoned.
     seconds = 0.0
     kept_step = math.inf
-    last_step = 0
+    end_step = 0
     periods = list(_periods(incidents, until))
     for index in reversed(range(len(incidents) - 1)):
         incident = incidents[index]
         following = incidents[index + 1]
-        # If no rank has reported its last step, the training time ends at the state that the next
-        # attempt has found.
-        found_step = following.reached_step
         if following.abandoned_steps is not None:
             kept_step = min(kept_step, following.abandoned_steps.start)
-            found_step = following.abandoned_steps.stop
-        if following.last_step is not None:
-            last_step = following.last_step
-        elif found_step is not None:
-            last_step = found_step
+        end_step = _step_before(following, next_known_step=end_step)
 
-        if share := _abandoned_share(incident.reached_step, last_step, kept_step):
+        if share := _abandoned_share(incident.reached_step, end_step, kept_step):
             start, limit = periods[index]
             spans = incident.spans(start, limit, step_seconds)
             lost = sum(span.seconds for span in spans) + following.saving_before
@@ -246,14 +250,27 @@ def abandoned_seconds(
     return seconds
 
 
-def _abandoned_share(first_step: int | None, last_step: int, kept_step: float) -> float:
+def _step_before(incident: Incident, *, next_known_step: int) -> int:
+    """Return the number of steps that were complete when an incident interrupted training."""
+    if incident.last_step is not None:
+        return incident.last_step
+    # No rank has reported its last step, so the state that the recovery has found must show it.
+    if incident.abandoned_steps is not None:
+        return incident.abandoned_steps.stop
+    if incident.reached_step is not None:
+        return incident.reached_step
+    # The recovery has restored nothing, so the job was still at this step in the next incident.
+    return next_known_step
+
+
+def _abandoned_share(first_step: int | None, end_step: int, kept_step: float) -> float:
     """Return the fraction of a period's steps that lie beyond the target of a rollback.
 
     If a period trained from step 100 to step 200, a rollback to step 170 abandons 0.3 of it.
     """
-    if first_step is None or last_step <= max(kept_step, first_step):
+    if first_step is None or end_step <= max(kept_step, first_step):
         return 0.0
-    return min(1.0, (last_step - kept_step) / (last_step - first_step))
+    return min(1.0, (end_step - kept_step) / (end_step - first_step))
 
 
 def _periods(incidents: Sequence[Incident], until: float) -> Iterator[tuple[float, float]]:

@@ -1,5 +1,15 @@
 """Describes numerical faults, and derives the checks that follow from them.
 
+A *fault* is a tensor that is non-finite or differs between the replicas. After a fault, the job
+rolls back and *replays* the steps up to the fault, with a check after each step. The ranks report
+these outcomes:
+
+    detected     The attempt ends, and the next one replays the fault.
+    transient    The replay has passed, so training continues.
+    recurred     The replay has the fault too. Non-finite values end the attempt again. If the
+                 replicas differ, training continues without comparing them.
+    ignored      Training continues without a replay.
+
 All functions are pure.
 """
 
@@ -46,24 +56,27 @@ def describe_report(report: NumericalFaultReported) -> str:
             return f"{fault}; the fault was transient, and a rollback has corrected it"
         case "ignored":
             return f"{fault}; training continued without a rollback"
-    if report.is_recurring_non_finite:
-        return f"{fault}; the fault recurred after a rollback"
-    return f"{fault}; this recurred after a rollback, so the replicas are no longer compared"
+        case "recurred":
+            if report.is_recurring_non_finite:
+                return f"{fault}; the fault recurred after a rollback"
+            return (
+                f"{fault}; this recurred after a rollback, so the replicas are no longer compared"
+            )
 
 
 def checks_after(checks: NumericalChecks, report: NumericalFaultReported) -> NumericalChecks:
     """Return the checks that the next attempt must run after a report."""
-    if report.ends_attempt:
+    if report.outcome == "detected" or report.is_recurring_non_finite:
         return replace(checks, replay=report.fault)
     if report.outcome == "transient":
         return replace(checks, replay=None)
-    if report.outcome == "recurred":
+    if report.outcome == "recurred":  # The replicas differ again.
         return without_replica_comparison(checks)
     return checks
 
 
 def without_replica_comparison(checks: NumericalChecks) -> NumericalChecks:
-    """Return checks that accept replicas which differ."""
-    is_unrelated = checks.replay is not None and checks.replay.kind == "non-finite"
-    replay = checks.replay if is_unrelated else None
+    """Return checks that accept differing replicas, but still replay a non-finite fault."""
+    replays_non_finite = checks.replay is not None and checks.replay.kind == "non-finite"
+    replay = checks.replay if replays_non_finite else None
     return NumericalChecks(replay=replay, compare_replicas=False)

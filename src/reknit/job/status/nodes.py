@@ -25,60 +25,69 @@ from .status import GONE, NodeStatus, Status, WorkerStatus
 
 
 def with_node(
-    status: Status,
-    event: AgentJoined | AgentLeft | NodeQuarantined,
-    wall: float = 0.0,
-    seq: int = 0,
+    status: Status, event: AgentJoined | AgentLeft | NodeQuarantined, wall: float, seq: int
 ) -> Status:
     """Apply an event that reports that a node joined, left or was quarantined."""
     node = status.nodes.get(event.node) or NodeStatus(event.node)
     match event:
         case AgentJoined():
-            # The job resumes after all nodes had left, so earlier losses no longer apply.
-            if status.interrupted:
-                status = frozen.replace(status, lost={}, partitioned=frozenset())
-            unhealthy = node.unhealthy if event.is_reregistration else None
-            join_count = max(node.join_count, 1) if event.is_reregistration else node.join_count + 1
-            node = frozen.replace(
-                node,
-                host=event.host,
-                labels=event.labels,
-                capacity=event.capacity,
-                liveness_address=event.liveness_address or None,
-                up=True,
-                leave_reason="",
-                left_at=0.0,
-                lost=False,
-                join_seq=seq,
-                heartbeat=None,
-                last_heartbeat=None,
-                unhealthy=unhealthy,
-                join_count=join_count,
-            )
-            # An agent reregisters after the broker has lost its event log, and its workers keep
-            # running. Any other join is from a new agent, which has none of the old workers.
-            if not event.is_reregistration:
-                status = _mark_workers_dead(status, event.node, "its agent was restarted")
+            return _with_joined_agent(status, node, event, seq)
         case AgentLeft():
-            live = live_workers(status, event.node)
-            if event.lost:
-                # Only a worker that has joined the job refutes the loss. A worker that was still
-                # starting when its node failed would otherwise keep the node up indefinitely.
-                live = [worker for worker in live if _has_joined(status, worker)]
-            if lifecycle.is_stale_leave(event, node.join_seq or None, has_live_process=bool(live)):
-                return status
-            node = frozen.replace(
-                node,
-                up=False,
-                leave_reason=event.reason,
-                left_at=wall,
-                lost=event.lost,
-                heartbeat=None,
-                last_heartbeat=None,
-            )
-            status = _mark_workers_dead(status, event.node, f"its node left: {event.reason}")
+            return _with_departed_agent(status, node, event, wall)
         case NodeQuarantined():
-            node = frozen.replace(node, quarantines={**node.quarantines, event.cause: event})
+            quarantines = {**node.quarantines, event.cause: event}
+            return _with_node_status(status, frozen.replace(node, quarantines=quarantines))
+
+
+def _with_joined_agent(status: Status, node: NodeStatus, event: AgentJoined, seq: int) -> Status:
+    """Mark a node as up. Its quarantines and its count of restarts remain."""
+    # The job resumes after all nodes had left, so earlier losses no longer apply.
+    if status.interrupted:
+        status = frozen.replace(status, lost={}, partitioned=frozenset())
+    unhealthy = node.unhealthy if event.is_reregistration else None
+    join_count = max(node.join_count, 1) if event.is_reregistration else node.join_count + 1
+    node = frozen.replace(
+        node,
+        host=event.host,
+        labels=event.labels,
+        capacity=event.capacity,
+        liveness_address=event.liveness_address or None,
+        up=True,
+        leave_reason="",
+        left_at=0.0,
+        lost=False,
+        join_seq=seq,
+        heartbeat=None,
+        last_heartbeat=None,
+        unhealthy=unhealthy,
+        join_count=join_count,
+    )
+    # An agent reregisters after the broker has lost its event log, and its workers keep
+    # running. Any other join is from a new agent, which has none of the old workers.
+    if not event.is_reregistration:
+        status = _mark_workers_dead(status, event.node, "its agent was restarted")
+    return _with_node_status(status, node)
+
+
+def _with_departed_agent(status: Status, node: NodeStatus, event: AgentLeft, wall: float) -> Status:
+    """Mark a node as down, unless the event is about an earlier agent or a worker refutes it."""
+    live = live_workers(status, event.node)
+    if event.lost:
+        # Only a worker that has joined the job refutes the loss. A worker that was still
+        # starting when its node failed would otherwise keep the node up indefinitely.
+        live = [worker for worker in live if _has_joined(status, worker)]
+    if lifecycle.is_stale_leave(event, node.join_seq or None, has_live_process=bool(live)):
+        return status
+    node = frozen.replace(
+        node,
+        up=False,
+        leave_reason=event.reason,
+        left_at=wall,
+        lost=event.lost,
+        heartbeat=None,
+        last_heartbeat=None,
+    )
+    status = _mark_workers_dead(status, event.node, f"its node left: {event.reason}")
     return _with_node_status(status, node)
 
 
@@ -91,12 +100,14 @@ def with_dead_agent(status: Status, address: str, wall: float) -> Status:
     if node is None:
         return status
     reason = "its agent has died"
+    # The workers are marked first, because the departure would mark some of them as dead instead.
     lost = {
         worker.worker: frozen.replace(worker, state="lost", note=reason, has_current_state=False)
         for worker in live_workers(status, node.node)
     }
     status = frozen.replace(status, workers={**status.workers, **lost})
-    return with_node(status, AgentLeft(node=node.node, reason=reason, lost=True), wall)
+    departure = AgentLeft(node=node.node, reason=reason, lost=True)
+    return _with_departed_agent(status, node, departure, wall)
 
 
 def with_health(status: Status, event: NodeUnhealthy | NodeReady) -> Status:
@@ -160,16 +171,15 @@ def record_last_seen(status: Status, event: Event, wall: float) -> Status:
 
 
 def count_exit(status: Status, worker: WorkerStatus, event: WorkerExited) -> Status:
-    """Count an unexpected worker exit for its node.
+    """Add an unexpected exit to the `restarts` of a node, whether or not a restart follows.
 
-    A script that exits successfully without joining is not counted.
+    `worker` must be the worker's status from before the event.
     """
     node = status.nodes.get(event.node)
-    if node is None or event.expected or worker.exit is not None:
-        return status
-    if worker.state in ("finished", "leaving"):
-        return status
-    if event.code == 0 and worker.state == "starting":
+    is_duplicate = worker.exit is not None
+    is_graceful = event.expected or worker.state in ("finished", "leaving")
+    succeeded_without_joining = event.code == 0 and worker.state == "starting"
+    if node is None or is_duplicate or is_graceful or succeeded_without_joining:
         return status
     return _with_node_status(status, frozen.replace(node, restarts=node.restarts + 1))
 
