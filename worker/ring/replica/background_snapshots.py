@@ -171,7 +171,8 @@ class BackgroundSnapshots:
             with self._files.lock:
                 if self._pending is not pending:
                     return  # The snapshot was discarded in the meantime.
-                if not problem:
+                # The thread of an earlier, canceled snapshot may have failed and freed the files.
+                if not problem and self._files.role is not Role.DISABLED:
                     snapshot_contents.seal(pending.file, snapshot, ledger)
                 # This thread handles only this snapshot. Its CPU time delays training if no CPU is
                 # idle.

@@ -81,7 +81,11 @@ class NodeSnapshotFiles:
             return self.pair.files[self.pair.next_number()]
 
     def recycle(self, file: SnapshotFile, size: int) -> memoryview:
-        """Invalidate a file's snapshot, and return ``size`` bytes of its memory."""
+        """Invalidate a file's snapshot, and return ``size`` bytes of its memory.
+
+        This does not need `lock`. `disable` leaves the memory mapped but erases it, so check the
+        role under the lock before sealing the file.
+        """
         self._check_size(size)  # The state grows when an optimizer takes its first step.
         file.invalidate()
         return file.allocate(size, pin_for=self._pinning_device).data

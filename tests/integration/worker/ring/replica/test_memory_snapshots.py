@@ -108,6 +108,20 @@ def test_another_worker_on_node_restores_identical_state(memory: SnapshotStore) 
     assert (sealed.chain, sealed.script_state, ledger) == (70 + sealed.step, b"script", LEDGER)
 
 
+def test_pending_snapshot_is_not_sealed_after_files_are_freed(memory: SnapshotStore) -> None:
+    worker = Worker(memory, 1)
+    snapshots = worker.snapshots
+    step = worker.train_until_copied()
+    wait_until(lambda: snapshots._pending is None, what="the last snapshot to be sealed")
+    worker.train(step, commits=False)
+    assert snapshots.is_pending(step)
+
+    snapshots._files.disable(OSError("a canceled snapshot has failed"))
+    snapshots.seal_async(step)
+    wait_until(lambda: not snapshots.is_pending(step), what="the snapshot to be dropped")
+    assert memory.latest() is None
+
+
 def test_snapshot_of_uncommitted_step_is_ignored(memory: SnapshotStore) -> None:
     one = Worker(memory, 1)
     step = one.train_until_copied()
