@@ -15,30 +15,51 @@ from typing import Literal, NamedTuple, TypeAlias
 
 from reknit.events import Evidence, EvidenceSource
 
-Channel: TypeAlias = Literal["process", "broker", "dial", "ring", "work", "kernel", "peers"]
+Channel: TypeAlias = Literal[
+    "process",  # The start or the end of a process.
+    "broker",  # The worker's connection to the broker.
+    "dial",  # A TCP probe of the worker's port.
+    "ring",  # The connections between neighboring workers.
+    "work",  # The progress and the results of training.
+    "kernel",  # The process state that the agent reads from the kernel.
+    "peers",  # The gossip protocol among the agents.
+]
 
 
 class EvidenceKind(NamedTuple):
     """How one kind of evidence is observed, and whether it is conclusive by itself."""
 
     channel: Channel  # How the evidence was observed. Only different channels count as independent.
-    certain: bool  # Whether one observation is enough to declare the worker dead.
+    certain: bool  # Whether one observation proves a death, unless `make_evidence` overrides it.
 
 
 KINDS: dict[EvidenceSource, EvidenceKind] = {
+    # The process has exited, or its script has raised an exception.
     "exit": EvidenceKind("process", certain=True),
+    # The process is being terminated.
     "dying": EvidenceKind("process", certain=True),
+    # A TCP probe was refused, so the process no longer listens on its port.
     "refused": EvidenceKind("process", certain=True),
+    # The worker has failed a redundant computation check.
     "verification": EvidenceKind("work", certain=True),
+    # The worker or its agent has announced its departure.
     "leave": EvidenceKind("process", certain=True),
+    # A newer process has joined with the worker's name or address.
     "join": EvidenceKind("process", certain=True),
+    # The connection to the broker has closed.
     "disconnect": EvidenceKind("broker", certain=False),
+    # Heartbeats are overdue.
     "heartbeat": EvidenceKind("broker", certain=False),
+    # A TCP probe has timed out.
     "unreachable": EvidenceKind("dial", certain=False),
+    # A ring connection has broken or could not be established.
     "ring": EvidenceKind("ring", certain=False),
+    # The worker's node does not reply to the probes of other agents.
     "gossip": EvidenceKind("peers", certain=False),
-    # Marked as certain once the worker has been stuck for `stuck_after`.
+    # Other workers are waiting for this worker. After `stuck_after` seconds, the failure detector
+    # overrides the default with `certain=True`.
     "progress": EvidenceKind("work", certain=False),
+    # The process is stopped, for example by SIGSTOP.
     "frozen": EvidenceKind("kernel", certain=False),
 }
 

@@ -23,6 +23,7 @@ def match_hosts(nodes: Mapping[str, Node], hosts: Sequence[ListedHost]) -> dict[
 
 
 def _with_entry(node: Node, entry: ListedHost | None) -> Node:
+    """Set a node's entry. A node without one keeps `listed_as`, the name of its last entry."""
     if entry is None:
         return dataclasses.replace(node, host_entry=None)
     return dataclasses.replace(node, host_entry=entry, listed_as=entry.host)
@@ -42,7 +43,8 @@ def unlisted_nodes(log_state: LogState) -> tuple[Node, ...]:
     if not host_list.unresolved(log_state.hosts, entries):
         return unlisted
 
-    # An unresolved hostname could belong to any node whose own name was not removed from the list.
+    # An unresolved hostname could belong to any of these nodes. A node is therefore drained only if
+    # the name under which it was previously listed has been removed.
     names = {host.host for host in log_state.hosts}
     return tuple(node for node in unlisted if node.listed_as and node.listed_as not in names)
 

@@ -32,7 +32,8 @@ class LinkHistory:
     def after(self, members: Sequence[Member], breaks: Sequence[RingBroken]) -> LinkHistory:
         """Return the history after one more attempt to connect these workers in a ring.
 
-        `breaks` holds the connection failures that the workers reported for that attempt.
+        `breaks` holds the connection failures that the workers reported for that attempt. An
+        attempt in which every link connected leaves the history unchanged.
         """
         failed = frozenset((report.worker, report.peer) for report in breaks if report.unmade)
         if not failed:

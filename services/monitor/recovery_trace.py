@@ -1,4 +1,8 @@
-"""Derives one trace for each recovery in restart mode from the incidents of `reknit report`."""
+"""Derives one trace for each recovery in restart mode from the incidents of `reknit report`.
+
+An *incident* is a period without training progress. Incident 0 is the start of the job. Each
+disruption of the running ranks, such as a crash or a resize, adds an incident.
+"""
 
 from __future__ import annotations
 
@@ -19,24 +23,44 @@ class RecoveryTrace:
 
 
 def count_ended(timeline: Timeline) -> int:
-    """Return the number of incidents, including the job's start, whose phases are final.
+    """Return how many incidents, from incident 0 on, have ended and can no longer change.
 
-    The incident that ends a run can still change, because it continues if the job is submitted
-    again.
+    For example, if the ranks crash twice::
+
+        Event                                       Ended      Open
+        The job trains.                             0
+        A rank crashes.                             0          1
+        A new rank crashes during the recovery.     0          1, 2
+        The ranks are started again.                0, 1       2
+        The job has recovered.                      0, 1, 2
+
+    If the run ends without recovering, its last incident stays open for a resubmitted job.
     """
     if not timeline.incidents or timeline.incident.recovered_at is not None:
         return len(timeline.incidents)
 
-    # If the ranks fail again during a recovery, only their exits show when that recovery ended.
+    open_incidents = 2 if _is_previous_incident_open(timeline) else 1
+    return len(timeline.incidents) - open_incidents
+
+
+def _is_previous_incident_open(timeline: Timeline) -> bool:
+    """Return whether the ranks are stopping before they have recovered from the previous incident.
+
+    Only the ranks' exit reports show how far that recovery has advanced.
+    """
     is_disrupted = timeline.attempt is not None and timeline.attempt.disrupted
-    is_stopping = is_disrupted and timeline.ended is None
-    if is_stopping and timeline.incidents[-2].recovered_at is None:
-        return len(timeline.incidents) - 2
-    return len(timeline.incidents) - 1
+    if not is_disrupted or timeline.ended is not None:
+        return False
+    previous = timeline.incidents[-2]  # At least incident 0 precedes a disruption.
+    return previous.recovered_at is None
 
 
 def traces_of(timeline: Timeline, numbers: range) -> tuple[RecoveryTrace, ...]:
-    """Return the traces of some incidents that have ended."""
+    """Return the traces of the ended incidents with the given indices.
+
+    An incident has no trace if it has no phases or is not a recovery. The latter applies to the
+    job's start, and to a stop without a known cause, such as the exit after the last step.
+    """
     if not numbers:
         return ()
     spans = list(divide(timeline.incidents, timeline.ended or timeline.last_event_at))

@@ -35,20 +35,20 @@ def select_eligible_workers(
     def departing(member: Member) -> bool:
         return key_of(member) in leaving or member.worker in world.leaving
 
-    holders = [member for member in world.members if key_of(member) in synced]
-    staying = [member for member in holders if not departing(member)]
+    synced_members = [member for member in world.members if key_of(member) in synced]
+    staying = [member for member in synced_members if not departing(member)]
     would_lose_quorum = bool(staying) and len({member.node for member in staying}) < min_nodes
-    available = holders if would_lose_quorum else staying
+    available = synced_members if would_lose_quorum else staying
     active = [member for member in available if member.role == "active"]
 
-    best_group = active or available or holders or list(world.members)
+    best_group = active or available or synced_members or list(world.members)
     workers = tuple(member.worker for member in best_group)
 
     chosen = frozenset(workers)
     excluded = [member for member in world.members if member.worker not in chosen]
-    gone = frozenset(key_of(member) for member in excluded if departing(member))
+    departing_keys = frozenset(key_of(member) for member in excluded if departing(member))
     return EligibleWorkers(
-        workers, is_fallback=not active, notes=_describe_excluded(excluded, synced, gone)
+        workers, is_fallback=not active, notes=_describe_excluded(excluded, synced, departing_keys)
     )
 
 

@@ -86,13 +86,13 @@ _ADDRESS = re.compile(rb"0x[0-9a-fA-F]+")
 
 
 class SeenTracebacks:
-    """The set of tracebacks that have been printed, ignoring memory addresses in them."""
+    """The tracebacks and reknit warnings that have been printed, ignoring memory addresses."""
 
     def __init__(self) -> None:
         self._tracebacks: dict[bytes, None] = {}  # An ordered set, with the most recent last.
 
     def note(self, data: bytes) -> bool:
-        """Record a traceback, and return whether it is new."""
+        """Record a traceback or a warning, and return whether it is new."""
         key = _ADDRESS.sub(b"0x", data)
         is_new = key not in self._tracebacks
         self._tracebacks.pop(key, None)
@@ -203,8 +203,9 @@ class OutputPipe:
         self.fd = fd
         self.ended = False
         self.forward: Callable[[bytes], None] | None = None
-        """If set, a callback that receives the worker's output instead of the console, and `b""` at
-        EOF.
+        """If set, a callback that receives the worker's output instead of the console.
+
+        It receives `b""` at EOF, and again in `finish`.
         """
         self._source = source
         self._logs = logs

@@ -111,7 +111,7 @@ class RankGroup:
             process = self.processes.get(worker)
             if process is not None and process.started_at is not None:
                 running.append(process)
-        if running:
+        if running:  # `node_progress` takes the node's step from its first rank only.
             running[0].training.observe_counter(step_counter.read(running[0].step_counter_fd))
         return node_progress([process.training for process in running])
 

@@ -25,6 +25,10 @@ def walk(
 ) -> Iterator[tuple[str, str, Any]]:
     """Yield the root's name, the dotted path and the value of each object, breadth first.
 
+    The walk visits only the first `_MAX_ITEMS` items of a container, and enters a Python module
+    only if that module is a root. Each object is yielded once, but a number, string or None is
+    yielded for each path.
+
     Args:
         roots: The objects to start from, by name.
         max_depth: The maximum number of attributes or items between a root and a value.

@@ -13,8 +13,10 @@ from .hang_detection import FlightRecorder
 
 # Seconds between two observations.
 OBSERVATION_INTERVAL = 0.25
-# gloo retires a collective when it times out, so only an earlier report can show it.
+# A collective counts as timed out this many seconds early. At the actual timeout, gloo marks it as
+# no longer pending, so the next observation would miss it.
 _TIMEOUT_MARGIN = 2 * OBSERVATION_INTERVAL
+# Seconds without progress after which `short_stall` describes the rank's state.
 _SHORT_STALL_SECONDS = 1.0
 
 

@@ -27,6 +27,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 from dataclasses import replace
+from typing import NamedTuple
 
 from reknit.events import (
     AgentJoined,
@@ -44,12 +45,23 @@ from reknit.services.membership.state import LogState
 
 # The highest cost in seconds that counts. It exceeds the default timeouts of torch's collectives.
 MAX_COST = 3600.0
-# Seconds of setup that are assumed until a script with `reknit.State` reports its first step.
+# A script with `reknit.State` reduces the backoff only after it has reported its first step. Until
+# then, the longest setup that counts is assumed. A missing report thus cannot block growth
+# forever.
 _FIRST_STEP_TIMEOUT = MAX_COST
 # Limits the seconds for which a job with slow restarts waits for one more node.
 MAX_ARRIVAL_WINDOW = 30.0
 # Limits `Growth.cost_factor` to 2**12 = 4096, at which a cost of one second exceeds `MAX_COST`.
 _MAX_DOUBLINGS = 12
+
+
+class _EndedAttempt(NamedTuple):
+    """What an attempt that has ended passes on to the next attempt."""
+
+    setup_seconds: float
+    remaining_backoff: float  # Negative for a credit.
+    new_nodes: frozenset[str]
+    is_flapping: bool
 
 
 def apply(before: LogState, after: LogState, event: Event, at: float) -> LogState:
@@ -97,6 +109,7 @@ def _with_event(log_state: LogState, attempt: Attempt, event: Event, at: float) 
         ):
             growth = replace(growth, has_stepped=True, setup_seconds=at - attempt.started_at)
         case AgentJoined(run=log_state.run, is_reregistration=False):
+            # A new agent implies that any previous agent of this node has left.
             growth = _record_departures(growth, attempt, {event.node})
             growth = replace(growth, arrivals=_with_arrival(log_state, at))
         case AgentLeft() if log_state.has_left(event.node):
@@ -119,7 +132,7 @@ def _with_event(log_state: LogState, attempt: Attempt, event: Event, at: float) 
             growth = replace(
                 growth,
                 requested=_spares(log_state, attempt),
-                new_nodes=growth.new_nodes - {event.target},
+                new_nodes=growth.new_nodes - {event.target},  # A requested drain is not flapping.
             )
         case GrowthDeferred(run=log_state.run, generation=attempt.generation):
             growth = replace(growth, announced=event, announcements=growth.announcements + 1)
@@ -152,26 +165,28 @@ def _record_departures(growth: Growth, attempt: Attempt, nodes: Collection[str])
 
 def _restarted(log_state: LogState, previous: Attempt, attempt: Attempt) -> Growth:
     """Return the state for a new attempt, given the log state before its start."""
-    settled = _deduct_training_time(log_state, previous)
+    growth = log_state.growth
+    ended = _summarize_ended(log_state, previous)
     survivors = _survivors(log_state, previous)
     admitted = attempt.nodes - survivors
     has_changed_nodes = bool(admitted) or survivors != previous.nodes
 
-    backoff = max(0.0, settled.backoff) if admitted else settled.backoff
-    stable_spares = settled.stable_spares if settled.backoff > 0 else _spares(log_state, attempt)
+    backoff = max(0.0, ended.remaining_backoff) if admitted else ended.remaining_backoff
+    is_in_backoff = ended.remaining_backoff > 0
+    stable_spares = growth.stable_spares if is_in_backoff else _spares(log_state, attempt)
     # Ranks can reject a size temporarily, and the rejection may expire with the next step. Doubling
     # the cost keeps the job from retrying the same growth at a constant rate.
-    cost_factor = 1 if previous.rejection is None else 2**settled.rejections
+    cost_factor = 1 if previous.rejection is None else 2**growth.rejections
     return Growth(
-        setup_seconds=settled.setup_seconds,
+        setup_seconds=ended.setup_seconds,
         backoff=backoff,
-        rejections=_count_rejections(log_state.growth, previous),
-        new_nodes=(settled.new_nodes & attempt.nodes) | admitted,
+        rejections=_count_rejections(growth, previous),
+        new_nodes=(ended.new_nodes & attempt.nodes) | admitted,
         stable_spares=stable_spares,
-        is_flapping=settled.is_flapping,
-        requested=settled.requested - attempt.nodes,
+        is_flapping=ended.is_flapping,
+        requested=growth.requested - attempt.nodes,
         follows_resize=has_changed_nodes or previous.rejection is not None,
-        downtime=_downtime(settled, attempt, survivors),
+        downtime=_downtime(growth, attempt, survivors),
         cost_factor=cost_factor,
     )
 
@@ -188,9 +203,11 @@ def _downtime(growth: Growth, attempt: Attempt, survivors: Collection[str]) -> f
 
 
 def _count_rejections(growth: Growth, previous: Attempt) -> int:
+    """Count the attempts whose ranks have rejected their world size since the job last grew."""
     if previous.rejection is not None:
         return min(growth.rejections + 1, _MAX_DOUBLINGS)
-    if growth.new_nodes and growth.has_stepped:
+    has_trained_with_new_node = bool(growth.new_nodes) and growth.has_stepped
+    if has_trained_with_new_node:
         return 0
     return growth.rejections
 
@@ -201,8 +218,8 @@ def _survivors(log_state: LogState, attempt: Attempt) -> set[str]:
     return attempt.nodes - log_state.growth.departed - draining
 
 
-def _deduct_training_time(log_state: LogState, attempt: Attempt) -> Growth:
-    """Subtract the training time of an attempt that has ended from the backoff.
+def _summarize_ended(log_state: LogState, attempt: Attempt) -> _EndedAttempt:
+    """Return the backoff and the flapping status that remain after an attempt's training time.
 
     The training time is the attempt's duration minus its setup, which is estimated if the attempt
     has reported no step. Once the backoff has expired, no node counts as new or flapping.
@@ -212,12 +229,14 @@ def _deduct_training_time(log_state: LogState, attempt: Attempt) -> Growth:
     if growth.stopped_at is not None:
         duration = max(0.0, growth.stopped_at - attempt.started_at)
 
-    growth = replace(growth, setup_seconds=_estimate_setup(log_state, attempt, duration))
-    training_seconds = max(0.0, duration - growth.setup_seconds)
-    remaining = total_backoff(log_state, growth) - training_seconds
+    setup_seconds = _estimate_setup(log_state, attempt, duration)
+    training_seconds = max(0.0, duration - setup_seconds)
+    backoff = total_backoff(log_state, replace(growth, setup_seconds=setup_seconds))
+    remaining = backoff - training_seconds
     if remaining <= 0:
-        return replace(growth, backoff=remaining, new_nodes=frozenset(), is_flapping=False)
-    return replace(growth, backoff=remaining, is_flapping=_has_lost_new_node(log_state, attempt))
+        return _EndedAttempt(setup_seconds, remaining, new_nodes=frozenset(), is_flapping=False)
+    is_flapping = _has_lost_new_node(log_state, attempt)
+    return _EndedAttempt(setup_seconds, remaining, growth.new_nodes, is_flapping)
 
 
 def _has_lost_new_node(log_state: LogState, attempt: Attempt) -> bool:
@@ -246,7 +265,11 @@ def _estimate_setup(log_state: LogState, attempt: Attempt, duration: float) -> f
 
 
 def total_backoff(log_state: LogState, growth: Growth) -> float:
-    """Return the seconds that the latest attempt must train before growth; possibly negative."""
+    """Return the seconds that the latest attempt must train before growth; possibly negative.
+
+    `growth.backoff` is the remainder from earlier attempts. This function adds the backoff for the
+    resize that has started the latest attempt.
+    """
     cost = growth.downtime + growth.setup_seconds if growth.follows_resize else 0.0
     return min(
         growth.backoff + log_state.settings.grow_after * cost * growth.cost_factor,
@@ -288,7 +311,7 @@ def withheld_nodes(log_state: LogState) -> set[str]:
     attempt = log_state.attempts.latest
     if attempt is None or attempt.is_running:
         return set()
-    if not _deduct_training_time(log_state, attempt).is_flapping:
+    if not _summarize_ended(log_state, attempt).is_flapping:
         return set()
     trusted = (
         _survivors(log_state, attempt) | log_state.growth.stable_spares | log_state.growth.requested

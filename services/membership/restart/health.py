@@ -1,9 +1,18 @@
 """Tracks which nodes have failed their health check, or still have to pass it.
 
-A node usually announces new processes before the service has named the root cause of a failure. The
-node's agent therefore cannot delay its announcement. Instead, each ``node.ready`` states how recent
-the node's last successful check is, and the agent publishes the event again after the next one. See
-``worker/agent/decision/health.py``.
+A node that may have caused a failure is *blamed*, and must pass a new check before it starts ranks.
+A node that has failed a check is *unhealthy* until its next ``node.ready``.
+
+An agent usually reports that its node is ready before the node is blamed. Each ``node.ready``
+therefore names the attempt (one launch of all ranks) after which the node last passed its check:
+
+1. A rank on node A crashes in the attempt with generation 5.
+2. A's agent publishes ``node.ready`` with ``checked_generation=0``.
+3. The service publishes the root cause, which sets ``blamed["A"] = 5``. A is now `being_checked`.
+4. The agent runs the check. If the check passes, the agent publishes ``node.ready`` again with
+   ``checked_generation=5``, and A may start ranks. Otherwise it publishes ``node.unhealthy``.
+
+``worker/agent/decision/health.py`` implements the agent's side.
 """
 
 from __future__ import annotations
@@ -14,12 +23,14 @@ from reknit.events import AgentJoined, Event, NodeReady, NodeUnhealthy, WorkerFa
 from reknit.services.membership.attempts import Attempts
 from reknit.services.membership.state_updates import without
 
+_NEVER_BLAMED = 0  # Precedes the generation of every attempt.
+
 
 def apply(attempts: Attempts, event: Event, run: str) -> Attempts:
-    """Update the nodes' health with an event that the latest attempt already includes."""
+    """Update the nodes' health. The caller must first apply ``event`` to ``attempts.latest``."""
     attempt = attempts.latest
     match event:
-        # The attempt stores this very event only if it has accepted it as its root cause.
+        # `attempt.failure` is this object only if the event was just accepted as the root cause.
         case WorkerFailed() if attempt is not None and attempt.failure is event:
             suspected = {member.node: attempt.generation for member in attempt.suspects}
             return replace(attempts, blamed={**attempts.blamed, **suspected})
@@ -44,5 +55,5 @@ def being_checked(attempts: Attempts) -> set[str]:
     return {
         node
         for node, report in attempts.ready.items()
-        if report.awaits_health_check(attempts.blamed.get(node, 0))
+        if report.awaits_health_check(attempts.blamed.get(node, _NEVER_BLAMED))
     }

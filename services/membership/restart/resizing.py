@@ -35,6 +35,13 @@ def propose_resize(state: MembershipState, attempt: Attempt, now: float) -> Resi
     A resize has one of two causes. Either waiting nodes allow a larger world size, or running nodes
     have requested to leave or to change their number of ranks (`attempt.plan.requests`). A *layout*
     lists the nodes of the next attempt in rank order, each with its number of ranks.
+
+    The first matching case applies:
+
+    1. A limit on the world size has yet to be announced: return `SizeLimited`.
+    2. No larger size is possible: advance a requested resize, or withdraw any announced layout.
+    3. Growth is deferred: return `GrowthDeferred`, unless that event has already been published.
+    4. Otherwise advance the resize that admits the selected nodes.
     """
     log_state = state.log_state
     broker_time = state.local.broker_time(now)
@@ -54,9 +61,9 @@ def propose_resize(state: MembershipState, attempt: Attempt, now: float) -> Resi
         return limited
 
     selected = node_selection.select(log_state, rank_counts, limits)
-    if sum(selected.values()) <= len(attempt.members):
-        # The job cannot grow. Continue a requested resize, or else withdraw any announced layout,
-        # for example because the joining node has left again.
+    has_larger_size = sum(selected.values()) > len(attempt.members)
+    if not has_larger_size:
+        # An announced layout becomes obsolete if, for example, the joining node has left again.
         layout = _layout_of(attempt, selected) if attempt.plan.requests else _NO_LAYOUT
         return _advance_resize(state, attempt, layout, joining=())
     if deferred is not None:

@@ -32,9 +32,9 @@ MAX_ROLLBACKS_WITHOUT_PROGRESS = 4
 
 
 def apply(attempts: Attempts, report: NumericalFaultReported) -> Attempts:
-    """Apply a report of the ranks.
+    """Record a numerical fault that the ranks of the latest attempt have reported.
 
-    Every agent publishes it, so it may arrive again or after the next start.
+    Every agent publishes the report, so duplicates can arrive, even after the next attempt starts.
     """
     attempt = attempts.latest
     if attempt is None or attempt.generation != report.generation:
@@ -46,8 +46,12 @@ def apply(attempts: Attempts, report: NumericalFaultReported) -> Attempts:
     rollbacks = replace(attempts.rollbacks, checks=checks)
     if report.ends_attempt:
         rollbacks = _count_rollback(rollbacks, report.fault)
+        if report.fault.kind == "replicas-differ" and _is_looping(rollbacks):
+            # The run continues without comparing the replicas, instead of failing.
+            checks = without_replica_comparison(checks)
+            rollbacks = Rollbacks(checks=checks, good_step=0, without_progress=0)
         attempt = replace(attempt, fault_report=report)
-        # The fault may also have made ranks fail, in any order.
+        # Ranks may exit because of the fault before or after this report. That is not a failure.
         attempt = attempt.explained_by(describe_fault(report.fault))
 
     suspected = {
@@ -59,15 +63,13 @@ def apply(attempts: Attempts, report: NumericalFaultReported) -> Attempts:
 
 
 def _count_rollback(rollbacks: Rollbacks, fault: NumericalFault) -> Rollbacks:
-    """Count the consecutive rollbacks that have not returned to a later step.
-
-    If the replicas keep differing, their comparison is disabled, and the run continues.
-    """
+    """Count the consecutive rollbacks that have not returned to a later step."""
     count = 1 if fault.good_step > rollbacks.good_step else rollbacks.without_progress + 1
-    if fault.kind == "replicas-differ" and count > MAX_ROLLBACKS_WITHOUT_PROGRESS:
-        checks = without_replica_comparison(rollbacks.checks)
-        return Rollbacks(checks=checks, good_step=0, without_progress=0)
     return Rollbacks(checks=rollbacks.checks, good_step=fault.good_step, without_progress=count)
+
+
+def _is_looping(rollbacks: Rollbacks) -> bool:
+    return rollbacks.without_progress > MAX_ROLLBACKS_WITHOUT_PROGRESS
 
 
 def cancel_replay(attempts: Attempts) -> Attempts:
@@ -81,6 +83,9 @@ def failure_event(log_state: LogState, local: LocalObservations, now: float) -> 
 
     The run ends if a NaN or Inf has recurred and no unhealthy or lost node explains it. Regardless
     of the nodes, it also ends when it exceeds `MAX_ROLLBACKS_WITHOUT_PROGRESS`.
+
+    The caller must not publish the event while `awaits_health_checks` is true, because a failed
+    check could still explain the fault.
     """
     attempt = log_state.attempts.latest
     if attempt is None or attempt.fault_report is None:
@@ -91,8 +96,7 @@ def failure_event(log_state: LogState, local: LocalObservations, now: float) -> 
     has_lost_node = bool(missing) and log_state.stop_request is None
     has_faulty_node = has_lost_node or attempt.has_unhealthy_node
     is_unexplained = report.is_recurring_non_finite and not has_faulty_node
-    is_looping = log_state.attempts.rollbacks.without_progress > MAX_ROLLBACKS_WITHOUT_PROGRESS
-    if not is_unexplained and not is_looping:
+    if not is_unexplained and not _is_looping(log_state.attempts.rollbacks):
         return None
 
     reason = describe_failure(report.fault)
@@ -113,6 +117,6 @@ def awaits_health_checks(log_state: LogState, local: LocalObservations, now: flo
     nodes = attempt.nodes & live_nodes(log_state, local, now)
     if nodes & health.being_checked(attempts):
         return True  # The agents enforce the timeout of the check.
-    # Only its `node.ready` shows whether a node has a health check.
+    # Wait for each node's next `node.ready`, which shows whether the node has a health check.
     may_return = not has_elapsed(local.restart.idle_since, RETURN_TIMEOUT, now)
     return may_return and not nodes.issubset(attempts.ready)

@@ -1,6 +1,6 @@
 """Checks that a worker has the job's run configuration, numerics, dataset and script.
 
-Each check returns a description of the first difference, or ``None`` if there is none.
+Each ``*_difference`` function describes the first difference, or returns ``None`` if there is none.
 """
 
 from __future__ import annotations
@@ -225,6 +225,7 @@ def dataset_change(log_state: LogState, event: WorkerRegistered) -> str | None:
 
 def script_difference(log_state: LogState, event: WorkerRegistered) -> str | None:
     """Describe the first source file in which a joining worker differs from its peers."""
+    # A worker lists its script first, followed by the imported modules.
     for position, (name, digest) in enumerate(event.terms.source_digests.items()):
         expected = _expected_digests(log_state, event.node, name, is_script=position == 0)
         if expected and digest not in expected:

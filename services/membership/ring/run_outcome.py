@@ -146,7 +146,10 @@ def _has_stopped(
 
 
 def _never_joined(log_state: LogState) -> bool:
-    """Return whether the script succeeded on every node without joining the ring."""
+    """Return whether the script succeeded on every node without joining the ring.
+
+    Unlike `_after_last_node`, this uses the processes' exits, so the agents may still be running.
+    """
     if log_state.workers or len(log_state.nodes) < log_state.settings.min_nodes:
         return False
     if len(log_state.started_processes) < sum(node.nproc for node in log_state.nodes.values()):

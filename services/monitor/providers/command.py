@@ -30,7 +30,8 @@ class Command:
     async def provide(self, request: ProviderRequest) -> tuple[str, ...]:
         """Run the user's scaling command for the requested number of nodes.
 
-        Its background processes keep running.
+        The command's background processes keep running. The result is empty, because this provider
+        selects no surplus nodes for the caller to drain.
         """
         argv = (*self._argv, request.job, str(request.nodes))
         current = " ".join(request.current_nodes)

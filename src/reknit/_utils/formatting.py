@@ -1,4 +1,4 @@
-"""Formats counts, sizes, lists and spelling suggestions for messages."""
+"""Formats counts, sizes, times, lists, spelling suggestions and exceptions for messages."""
 
 from __future__ import annotations
 

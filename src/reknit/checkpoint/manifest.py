@@ -135,7 +135,7 @@ class Manifest(Record, frozen=True):
     # Restart mode: whether this is the final state of a training.
     ends_training: bool = False
     # The number of the period in which one run and one broker owned the job's checkpoints, or None
-    # if the run had none. See `reknit.job.run.terms`.
+    # if the run had none. See `reknit.job.run.terms`. It is unrelated to the field `terms`.
     ownership_term: int | None = msgspec.field(default=None, name="term")
     # Version of the checkpoint format.
     format: int = FORMAT

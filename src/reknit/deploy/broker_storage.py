@@ -144,17 +144,17 @@ class BrokerStorage:
             return
 
         self._release()
-        working = self._find_previous_directory()
-        has_pointer = working is not None
-        if working is None:
+        path = self._find_previous_directory()
+        has_pointer = path is not None
+        if path is None:
             # The new server will store events that the old working directory lacks, so no later
             # broker may return to that directory.
             self._pointer_file.unlink(missing_ok=True)
-            working = self._create_working_directory()
-        if working is None:
+            path = self._create_working_directory()
+        if path is None:
             return
 
-        self._working = _WorkingDirectory(working, self._store, has_pointer=has_pointer)
+        self._working = _WorkingDirectory(path, self._store, has_pointer=has_pointer)
         with contextlib.suppress(OSError):  # The next copy tries again, and reports the error.
             self._working.claim_store()
 
@@ -174,9 +174,9 @@ class BrokerStorage:
 
         Return a warning if that fails.
         """
-        working = self.directory
+        path = self.directory
         works_in_store = self._working is None
-        self._writer.submit(self._reserve_file.delete)
+        self._writer.submit(self._reserve_file.delete)  # This frees space for the last copy.
         self._writer.submit(self._copy_events)
         has_finished = self._writer.flush(_FINAL_COPY_TIMEOUT)
         self._release()
@@ -184,17 +184,17 @@ class BrokerStorage:
             return None
 
         cause = self.copy_error if has_finished else "the file system is not responding"
-        if not has_known_layout(working):
+        if not has_known_layout(path):
             return (
-                f"the event log remains in {working}, because this nats-server uses an unknown "
+                f"the event log remains in {path}, because this nats-server uses an unknown "
                 "file layout"
             )
         if cause is None:
-            shutil.rmtree(working, ignore_errors=True)
+            shutil.rmtree(path, ignore_errors=True)
             return None
         return (
             f"failed to copy the latest events to {self._store}: {cause}; they remain in "
-            f"{working}, and `reknit status` on this machine copies them once the state directory "
+            f"{path}, and `reknit status` on this machine copies them once the state directory "
             "works"
         )
 
@@ -207,19 +207,19 @@ class BrokerStorage:
     def _find_previous_directory(self) -> Path | None:
         """Return the working directory of the store's previous broker, if it still exists."""
         with contextlib.suppress(OSError):
-            working = Path(os.fsdecode(self._pointer_file.read_bytes()))
-            if working.name.startswith(self._prefix) and self._is_complete(working):
-                return own_directory(working)
+            path = Path(os.fsdecode(self._pointer_file.read_bytes()))
+            if path.name.startswith(self._prefix) and self._is_complete(path):
+                return own_directory(path)
         return None
 
-    def _is_complete(self, working: Path) -> bool:
+    def _is_complete(self, path: Path) -> bool:
         """Return False if a cleanup of TMPDIR has deleted a part of the working directory.
 
         The working directory must have every event log file that the store has. The check also
         fails if nats-server itself has deleted a file since the last copy. The next server then
         starts from the store, which loses the uncopied events instead of risking a gap in the log.
         """
-        return working.is_dir() and set(log_files(self._store)) <= set(log_files(working))
+        return path.is_dir() and set(log_files(self._store)) <= set(log_files(path))
 
     def _create_working_directory(self) -> Path | None:
         """Copy the event log to a new directory in TMPDIR.
@@ -230,12 +230,12 @@ class BrokerStorage:
             parent = Path(tempfile.gettempdir())
             if parent.stat().st_dev == self._store.stat().st_dev:
                 return None
-            working = Path(tempfile.mkdtemp(prefix=self._prefix, dir=parent))
-            on_failure.callback(shutil.rmtree, working, ignore_errors=True)
-            LogCopy(self._store, working).update()
-            if shutil.disk_usage(working).free >= _MIN_LOCAL_BYTES and _has_space(working):
+            path = Path(tempfile.mkdtemp(prefix=self._prefix, dir=parent))
+            on_failure.callback(shutil.rmtree, path, ignore_errors=True)
+            LogCopy(self._store, path).update()
+            if shutil.disk_usage(path).free >= _MIN_LOCAL_BYTES and _has_space(path):
                 on_failure.pop_all()
-                return working
+                return path
         return None
 
     def _copy_events(self) -> None:

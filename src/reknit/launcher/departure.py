@@ -86,9 +86,14 @@ class Departure:
     async def determine_outcome(self, code: int, *, has_run_agent: bool) -> tuple[NodeOutcome, str]:
         """Return this node's outcome and the reason for it, given the agent's exit code.
 
-        The run's `job.finished` event has precedence. Without it, the outcome is inferred from the
-        exit code and the other nodes: `drained` means that this node has left a run that may
-        continue, and `stopped` means that no node continues it.
+        The first matching case applies:
+
+        1. The run has published `job.finished`: the outcome of that event.
+        2. The job has timed out while waiting for missing nodes: `failed`.
+        3. Other nodes respond: `failed` after an error on this node, `stopped` if those nodes are
+           stopping too, and otherwise `drained`, which means that the run may continue there.
+        4. No other node responds: the `local_outcome`. Unless that is `failed`, it becomes
+           `drained` if an unresponsive node may still continue the run.
         """
         peers = await self._responding_peers()
         if has_run_agent and not self._stop.fatal_error:
@@ -178,9 +183,12 @@ class Departure:
     async def _are_all_stopping(self, peers: set[str]) -> bool:
         """Return whether the given nodes, which have just responded, are leaving the job too."""
         if self._observer.status.stop_reason:
-            return True
+            return True  # A stop of the whole job was requested.
         if not self._stop.signals:
             return False
+
+        # A scheduler may have signaled all nodes. In restart mode, the workers' states do not show
+        # that, because the ranks of the remaining nodes also exit when one node leaves.
         if self._observer.status.mode == "ring":
             return self._observer.all_leaving(peers)
         staying = await asyncio.gather(*(self._is_staying(node) for node in peers))

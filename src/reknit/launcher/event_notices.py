@@ -20,8 +20,8 @@ from reknit.job.status.status import Status
 from .progress import (
     MODE_LINES,
     WaitingNotices,
+    event_line,
     grace_warning,
-    line_of,
 )
 
 
@@ -79,7 +79,7 @@ class EventNotices:
             if message:
                 self._screen.note(message, "yellow")
 
-        line = line_of(
+        line = event_line(
             event, slots=after.slots, show_wait_reason=show_wait_reason, committed=before.committed
         )
         if line is not None:

@@ -283,7 +283,7 @@ def progress_key(status: Status, *, started: bool = True) -> tuple[object, ...]:
     return status.state, generation, _committed_steps(status), startup, started, tenths
 
 
-def line_of(  # noqa: PLR0911 - one return per event type
+def event_line(  # noqa: PLR0911 - one return per event type
     event: Event, *, slots: int = 0, show_wait_reason: bool = True, committed: int = 0
 ) -> tuple[str, Color] | None:
     """Return the console message for an event and its color, or None if it is not shown.

@@ -20,7 +20,7 @@ from reknit.events import (
 from reknit.job.status.reducer import apply_event
 from reknit.job.status.status import Status
 from reknit.launcher.outcome import Failures
-from reknit.launcher.progress import grace_warning, line_of
+from reknit.launcher.progress import event_line, grace_warning
 from reknit.launcher.summary import RunSummary, checkpoint_warning, final_summary
 
 FULL = "w0 cannot write to /ck: No space left on device"
@@ -110,12 +110,12 @@ def test_request_is_shown_until_a_checkpoint_ends() -> None:
 
 
 def test_failure_is_printed_once_and_its_alert_is_suppressed() -> None:
-    assert line_of(failed("a")) == (f"checkpoint failed: {FULL}", "yellow")
+    assert event_line(failed("a")) == (f"checkpoint failed: {FULL}", "yellow")
     for state in ("raised", "cleared"):
         alert = Alert(
             alert="checkpoint-failed", subject="j", state=state, severity="warning", reason=FULL
         )  # type: ignore[arg-type]
-        assert line_of(alert) is None
+        assert event_line(alert) is None
 
 
 @pytest.mark.parametrize("mode", ["ring", "restart"])

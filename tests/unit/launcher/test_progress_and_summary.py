@@ -36,7 +36,13 @@ from reknit.job.status.reducer import apply_event, apply_heartbeat
 from reknit.job.status.status import Status
 from reknit.job.status.worker_counts import ADD_WORKERS_HINT
 from reknit.launcher.outcome import Failures, LocalOutcome, local_outcome, nodes_that_may_continue
-from reknit.launcher.progress import is_in_progress, line_of, live_line, progress_bar, progress_key
+from reknit.launcher.progress import (
+    event_line,
+    is_in_progress,
+    live_line,
+    progress_bar,
+    progress_key,
+)
 from reknit.launcher.summary import RunSummary, final_summary, next_steps
 
 TERMS = RunConfiguration(slots=4, micro_batch=8, samples=320, epochs=2, seed=0)
@@ -389,14 +395,14 @@ def steps(last: int) -> StepsCommitted:
     ],
 )
 def test_event_lines(event: Event, line: str | None) -> None:
-    printed = line_of(event)
+    printed = event_line(event)
     assert (printed[0] if printed else None) == line
 
 
 def test_steps_lost_without_checkpoint_are_reported() -> None:
     event = CheckpointRestored(run="r", checkpoint="", step=0, worker="w1", generation=1)
     expected = "no checkpoint was written; starting at step 0 and discarding 57 earlier steps"
-    assert line_of(event, committed=57) == (expected, "yellow")
+    assert event_line(event, committed=57) == (expected, "yellow")
 
 
 @pytest.mark.parametrize(

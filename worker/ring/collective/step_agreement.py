@@ -1,12 +1,19 @@
 """The control message that ends each all-reduce, in which the workers agree on the next step.
 
-Each worker that computed micro-batches adds its requests to the message (`merge`). The worker that
-computed the last micro-batch derives a decision from them (`decide`), which is sent to all workers
-with the all-reduce result. No external service or additional round trip is needed.
+An *owner* is a worker that computes micro-batches in a step. Each owner adds its requests to the
+message (`merge`). The last owner derives a decision from them (`decide`), which is sent to all
+workers with the all-reduce result. No external service or additional round trip is needed.
 
 For example, the workers a and b own the micro-batch indices (*slots*) 0-1 and 2-3, and a receives
 SIGTERM. Worker a sends `StepRequests` with itself in `leaving`. Worker b merges its own requests,
 and sends a `StepDecision` whose `owners` assign all four slots of the next step to b.
+
+Workers can end their participation in three ways::
+
+    Cause                        StepRequests   StepDecision                  Step is committed
+    A worker leaves gracefully   leaving        leaving, and possibly stop    yes
+    The job is asked to stop     stopping       stop, once all owners leave   yes
+    A script exits its loop      left_loop      left_loop, possibly ends_run  no
 
 All functions are pure. The encoded field names and the names of the two message classes are part of
 the wire format. So are the defaults, which the encoding omits: a digest of 0 was not computed.
@@ -104,9 +111,12 @@ class SaveStatus(msgspec.Struct, frozen=True, omit_defaults=True):
 
         A new worker that has missed the latest checkpoint cannot make the next one due.
         """
-        taken, is_due = max((self.taken, self.is_due), (other.taken, other.is_due))
+        if self.taken == other.taken:
+            is_due = self.is_due or other.is_due
+        else:
+            is_due = self.is_due if self.taken > other.taken else other.is_due
         return SaveStatus(
-            taken=taken,
+            taken=max(self.taken, other.taken),
             saved=max(self.saved, other.saved),
             awaited=max(self.awaited, other.awaited),
             is_due=is_due,
@@ -115,7 +125,10 @@ class SaveStatus(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class StepRequests(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The requests and digests that the workers add to the control message."""
+    """The requests and digests of the *contributors*: the owners that the message has passed.
+
+    A new field needs a rule in `merge`, which would otherwise reset it to its default.
+    """
 
     # The latest plan that a worker has received.
     plan: SlotPlan | None = None
@@ -130,9 +143,9 @@ class StepRequests(msgspec.Struct, frozen=True, omit_defaults=True):
     weights_digest: int = msgspec.field(default=0, name="weights")
     # In slot order.
     notes: tuple[SlotNote, ...] = ()
-    # The generation of a graceful change that all of these workers have received, or 0.
+    # The generation of a graceful membership change that all contributors have received, or 0.
     switch_generation: int = msgspec.field(default=0, name="switch")
-    # A worker outside the ring is syncing from one of these workers.
+    # A worker outside the ring is syncing from a contributor.
     has_joining_worker: bool = False
     # The job was asked to stop.
     stopping: bool = False
@@ -143,7 +156,7 @@ class StepRequests(msgspec.Struct, frozen=True, omit_defaults=True):
     sent_digest: int = msgspec.field(default=0, name="sent")
     # The results of the redundant computation.
     attempts: tuple[AuditAttempt, ...] = ()
-    # All of these workers expect bitwise identical gradients in `attempts`.
+    # All contributors expect bitwise identical gradients in `attempts`.
     exact_gradients: bool = True
     # The workers whose scripts have left the loop. Their slots are empty.
     left_loop: frozenset[str] = frozenset()
@@ -277,7 +290,7 @@ def decide(
     ring: Sequence[str],
     up_to_date_workers: Collection[str],
     used: int | None = None,  # The number of slots that contain samples. By default all slots do.
-    too_few: Callable[[Collection[str]], bool] = lambda _staying: False,
+    too_few: Callable[[Collection[str]], bool] = lambda _remaining: False,
 ) -> StepDecision:
     """Assign the slots of the next step, and grant or defer the workers' other requests.
 
@@ -292,7 +305,7 @@ def decide(
     # A plan may assign slots to any member, because `up_to_date_workers` omits those that have
     # caught up.
     plan = requests.plan
-    if plan is not None and is_applicable(plan, slots, generation, ring, up_to_date_workers=ring):
+    if plan is not None and is_applicable(plan, slots, generation, ring, eligible_workers=ring):
         ranges = plan.ranges
 
     accumulates = _accumulates(requests.notes, slots)
@@ -357,7 +370,7 @@ def _decide_leaves(
     2. No worker can take the slots, and a syncing worker still needs the state: defer.
     3. No worker can take the slots: stop the run.
     4. Too few workers would remain, and the state is not saved yet: defer.
-    5. Otherwise grant them, and divide the slots among the staying workers.
+    5. Otherwise grant the requests, and divide the slots among the next owners.
 
     Cases 2 and 4 do not apply if the job was asked to stop.
     """
@@ -365,12 +378,12 @@ def _decide_leaves(
     # state is up to date take them.
     remaining = [worker for worker in ring if worker not in requests.leaving]
     busy = busy_workers(ranges)
-    staying = [worker for worker in busy if worker not in requests.leaving]
-    if not staying and not requests.stopping:  # A stopping run needs no successors.
-        staying = [worker for worker in remaining if worker in up_to_date_workers]
+    next_owners = [worker for worker in busy if worker not in requests.leaving]
+    if not next_owners and not requests.stopping:  # A stopping run needs no successors.
+        next_owners = [worker for worker in remaining if worker in up_to_date_workers]
 
     deferred = _Leaves(ranges, are_deferred=True)
-    if not staying:
+    if not next_owners:
         if accumulates:
             return deferred
         is_syncing = any(worker not in up_to_date_workers for worker in remaining)
@@ -382,9 +395,9 @@ def _decide_leaves(
     awaits_save = requests.saving.awaited > requests.saving.saved and not requests.stopping
     if awaits_save and too_few(remaining):
         return deferred
-    if staying == busy:
+    if next_owners == busy:
         return _Leaves(ranges)
-    return _Leaves(micro_batch_assignment.split(slots, staying))
+    return _Leaves(micro_batch_assignment.split(slots, next_owners))
 
 
 def _decide_checkpoint(requests: StepRequests, leaves: _Leaves) -> bool:
@@ -411,7 +424,7 @@ def is_applicable(
     slots: int,
     generation: int,
     ring: Sequence[str],
-    up_to_date_workers: Collection[str],
+    eligible_workers: Collection[str],
 ) -> bool:
     """Return whether an assignment is valid for this generation, its workers and their order."""
     if plan.generation != generation:
@@ -419,9 +432,9 @@ def is_applicable(
     if not micro_batch_assignment.covers(plan.ranges, slots):
         return False
 
-    # Each busy worker must be an up-to-date member, and must occur once and in ring order.
+    # Each busy worker must be an eligible member, and must occur once and in ring order.
     busy = busy_workers(plan.ranges)
-    eligible = set(busy).intersection(up_to_date_workers)
+    eligible = set(busy).intersection(eligible_workers)
     return busy == [worker for worker in ring if worker in eligible]
 
 

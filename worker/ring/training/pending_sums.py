@@ -22,8 +22,9 @@ from reknit.worker.ring.runtime.heartbeat import HeartbeatMeter
 
 from .slot_recorder import SlotRecorder
 
-_WAKE_BYTES = 8 << 20
-"""The gradient size above which the all-reduce starts before the weight digest is complete."""
+# For a gradient above this size, the ring thread starts the all-reduce while the training thread
+# still hashes the weights. For a smaller gradient, the two threads would only contend for the GIL.
+_MIN_OVERLAP_BYTES = 8 << 20
 
 
 class PendingSums:
@@ -38,6 +39,14 @@ class PendingSums:
     * `submit` passes them to the ring protocol, which owns their buffers from then on.
     * `apply_locally` writes their mean to ``.grad``. This worker must have computed all slots.
     * `discard` returns their buffers to the pool.
+
+    Args:
+        driver: The interface to the ring protocol, which runs the all-reduce on the ring thread.
+        batches: Provides the numbers of samples by which the gradients are scaled.
+        flat: Converts between the model's tensors and the flat buffer that is reduced.
+        sums: Adds the gradients in the canonical order, and holds their buffers.
+        downloads: The asynchronous copies from the device. ``sums`` must use the same object.
+        meter: Receives the slots' durations, which the heartbeats report.
     """
 
     def __init__(
@@ -96,7 +105,7 @@ class PendingSums:
         scale = recorder.scale / self._micro_batch
         shape = self._driver.state.slot_shape
         self._sums_step = step
-        # The result of this function is available only after the downloads.
+        # `read_is_finite` may be called only after the downloads have finished.
         read_is_finite = self._sums.add(
             slot, self._blocks(step), shape, scale, into=buffer, copied=copied
         )
@@ -128,6 +137,7 @@ class PendingSums:
 
     def discard(self) -> None:
         """Discard the slots that were added but not submitted."""
+        # This call runs any outstanding callbacks of `add`, so the notes must be cleared after it.
         self._sums.discard()
         self._notes.clear()
         self._slot_seconds.clear()
@@ -141,7 +151,8 @@ class PendingSums:
         """Wait for the device, and pass the computed sums and their notes to the ring thread.
 
         Args:
-            digest_follows: The digest of the weights is reported next, which wakes that thread.
+            digest_follows: Whether the caller hashes the weights next. Reporting that digest wakes
+                the ring thread, so a small gradient does not need to wake it now.
         """
         if not self._sums:
             self.downloads.wait()
@@ -153,18 +164,23 @@ class PendingSums:
         sums, durations = self._take(self._sums_step)
         # Until now, the device may have been computing any of these micro-batches, so each gets an
         # equal share of the wait.
+        waited = time.monotonic() - started
         for seconds in durations:
-            self._meter.record_slot(seconds + (time.monotonic() - started) / len(durations))
+            self._meter.record_slot(seconds + waited / len(durations))
 
-        urgent = shape.nbytes > _WAKE_BYTES or not digest_follows
+        wakes_ring_thread = shape.nbytes > _MIN_OVERLAP_BYTES or not digest_follows
         for partial_sum, notes in sums:
             nonempty = tuple(note for note in notes if not _is_empty(note))
             self._driver.handle_event(
-                ev.SlotsComputed(self._sums_step, partial_sum, nonempty, urgent=urgent)
+                ev.SlotsComputed(self._sums_step, partial_sum, nonempty, urgent=wakes_ring_thread)
             )
 
-    def apply_locally(self, step: int, used: int) -> tuple[StepSummary, list[SlotNote]]:
-        """Write the mean gradient of this worker's slots to ``.grad``, without an all-reduce."""
+    def apply_locally(self, step: int, used_slots: int) -> tuple[StepSummary, list[SlotNote]]:
+        """Write the mean gradient of this worker's slots to ``.grad``, without an all-reduce.
+
+        ``used_slots`` is the number of slots that contain samples. All of those slots must have
+        been added, so that they form a single sum.
+        """
         sums, _durations = self._take(step)
         ((total, notes),) = sums
         samples = self._batches.count(step)
@@ -173,7 +189,7 @@ class PendingSums:
             total.on_device,
             samples=samples,
             micro_batch=self._micro_batch,
-            used_slots=used,
+            used_slots=used_slots,
         )
         self._driver.pool.give(total.buffer)
         return summary, notes

@@ -1,4 +1,7 @@
-"""Anti-entropy: two nodes compare hashes of their member lists and exchange the differences."""
+"""Anti-entropy: two nodes compare digests of their member lists and exchange the differences.
+
+A member list is divided into `BUCKETS` buckets, and `Sync.sums` holds the digest of each bucket.
+"""
 
 from __future__ import annotations
 
@@ -18,11 +21,13 @@ from .outbox import PacketOutbox
 MAX_BATCHES: Final = 64
 
 
-def differing_buckets(local_sums: tuple[int, ...], peer_sums: tuple[int, ...]) -> frozenset[int]:
+def differing_buckets(
+    local_digests: tuple[int, ...], peer_digests: tuple[int, ...]
+) -> frozenset[int]:
     """Return the buckets in which two member lists differ, or none if the peer's is malformed."""
-    if len(peer_sums) != BUCKETS:
+    if len(peer_digests) != BUCKETS:
         return frozenset()
-    return frozenset(i for i in range(BUCKETS) if local_sums[i] != peer_sums[i])
+    return frozenset(i for i in range(BUCKETS) if local_digests[i] != peer_digests[i])
 
 
 def split_into_batches(
@@ -74,7 +79,7 @@ class AntiEntropy:
                 self._contact(address)
 
     def sync_if_different(self, name: str, digest: int, now: float) -> None:
-        """Start synchronizing with a peer if the hash of its member list differs.
+        """Start synchronizing with a peer if the digest of its member list differs.
 
         Nothing is sent while recent updates, which may still be spreading, could explain the
         difference.
@@ -92,12 +97,15 @@ class AntiEntropy:
         self._synced_at = now
         self._outbox.send_to_member(name, (Sync(self._view.bucket_digests()),), handler.own_update)
 
-    def answer(self, name: str, source: Address, sync: Sync) -> None:
-        """Reply to a sync request with the parts of the member list that differ."""
-        local_sums = self._view.bucket_digests()
-        buckets = differing_buckets(local_sums, sync.sums)
+    def handle_sync(self, name: str, source: Address, sync: Sync) -> None:
+        """Send a peer the members of each bucket whose digest differs.
+
+        Unless `sync` is itself a reply, also send the local digests, so the peer does the same.
+        """
+        local_digests = self._view.bucket_digests()
+        buckets = differing_buckets(local_digests, sync.sums)
         if not sync.answer:
-            self._outbox.answer(name, source, Sync(local_sums, answer=True))
+            self._outbox.answer(name, source, Sync(local_digests, answer=True))
         updates = self._view.updates_in_buckets(buckets) if buckets else ()
         for batch in split_into_batches(updates, self._outbox.budget(name), self._outbox.rng):
             self._outbox.post_updates(source, name, batch)

@@ -178,7 +178,7 @@ class Gossip:
             elif isinstance(message, Nack):
                 self._prober.nack(message.seq)
             else:
-                self._anti_entropy.answer(packet.sender, source, message)
+                self._anti_entropy.handle_sync(packet.sender, source, message)
 
     def on_timer(self, now: float) -> None:
         """Run the periodic work that is due, such as sending pings and checking timeouts.

@@ -22,7 +22,7 @@ from reknit.job.status import requests
 from reknit.job.status.json_report import report
 from reknit.job.status.reducer import apply_event, apply_heartbeat
 from reknit.job.status.status import Status
-from reknit.launcher.progress import line_of
+from reknit.launcher.progress import event_line
 from reknit.services.membership.decide import decide
 from reknit.services.membership.state import MembershipState
 from reknit.services.monitor.dashboard.snapshot import snapshot
@@ -117,7 +117,7 @@ def test_server_is_unaffected_by_the_process_that_it_replaced() -> None:
 
 def test_launcher_prints_choice() -> None:
     without = ReductionSelected(run="r1", shares={}, bandwidth={}, reason="no server is left")
-    assert line_of(without) == ("gradients are added by the workers: no server is left", "")
+    assert event_line(without) == ("gradients are added by the workers: no server is left", "")
 
 
 def test_membership_service_ignores_servers() -> None:
