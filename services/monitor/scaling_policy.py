@@ -226,7 +226,9 @@ def choose(
         case "efficiency":
             choice = _choose_by_efficiency(goal.efficiency, speed, candidates, current)
         case "deadline":
-            choice = _meet_deadline(goal.seconds_left(now), speed, candidates, current, steps_left)
+            choice = _choose_by_deadline(
+                goal.seconds_left(now), speed, candidates, current, steps_left
+            )
         case _:
             choice = _choose_by_cost(speed, candidates, current, bounds.per_node)
     if choice is None and current != bounds.current:
@@ -241,38 +243,54 @@ def choose(
 
 
 def _choose_by_efficiency(
-    share: float, speed: SpeedModel, candidates: list[int], current: int
+    target: float, speed: SpeedModel, candidates: list[int], current: int
 ) -> Choice | None:
-    """Choose the largest worker count whose parallel efficiency is at least `share`."""
+    """Choose a worker count whose parallel efficiency is about `target` or better.
+
+    With a target of 80% and an `EFFICIENCY_TOLERANCE` of 5%, the first of these rules applies:
+
+    1. Grow to the largest count that reaches 82.5%.
+    2. Keep the current count if it reaches 75%.
+    3. Choose the largest count that reaches 80%, or the smallest candidate if none does.
+    """
     larger = [
         count
         for count in candidates
-        if count > current and speed.efficiency(count) >= share + EFFICIENCY_TOLERANCE / 2
+        if count > current and speed.efficiency(count) >= target + EFFICIENCY_TOLERANCE / 2
     ]
     if larger:
         count = max(larger)
         faster = speed.step_seconds(current) / speed.step_seconds(count)
         reason = f"{count} workers would be {faster:.1f} times as fast"
         return Choice(count, f"{reason}, at {speed.efficiency(count):.0%} efficiency")
-    if speed.efficiency(current) >= share - EFFICIENCY_TOLERANCE:
+    if speed.efficiency(current) >= target - EFFICIENCY_TOLERANCE:
         return None
-    efficient = [count for count in candidates if speed.efficiency(count) >= share]
+    efficient = [count for count in candidates if speed.efficiency(count) >= target]
     count = max(efficient, default=candidates[0])
+    return Choice(count, _compare_efficiency(speed, current, count))
+
+
+def _compare_efficiency(speed: SpeedModel, current: int, count: int) -> str:
+    """Describe the effect of scaling to `count` workers. Speeds within 5% are called the same."""
     slower = speed.step_seconds(count) / speed.step_seconds(current)
     efficiency = speed.efficiency(current)
     other = speed.efficiency(count)
     summary = f"{current} workers have {efficiency:.0%} efficiency; {count} would have {other:.0%}"
     if slower > 1.05:
-        return Choice(count, f"{summary} and take {slower:.1f} times as long")
+        return f"{summary} and take {slower:.1f} times as long"
     if slower < 0.95:
-        return Choice(count, f"{summary} and be {1 / slower:.1f} times as fast")
-    return Choice(count, f"{summary} at the same speed")
+        return f"{summary} and be {1 / slower:.1f} times as fast"
+    return f"{summary} at the same speed"
 
 
-def _meet_deadline(
+def _choose_by_deadline(
     seconds: float, speed: SpeedModel, candidates: list[int], current: int, steps_left: int
 ) -> Choice | None:
-    """Choose the smallest worker count that completes the remaining steps within `seconds`."""
+    """Choose the smallest worker count that completes the remaining steps within `seconds`.
+
+    A job that would miss the deadline changes only to a faster count, and to the fastest one if no
+    count suffices. A job that is on time only shrinks, with `SCALE_DOWN_SAFETY_FACTOR` as a margin.
+    """
     if steps_left <= 0:
         return None
     durations = {count: steps_left * speed.step_seconds(count) for count in {*candidates, current}}
@@ -300,7 +318,10 @@ def _meet_deadline(
 def _choose_by_cost(
     speed: SpeedModel, candidates: list[int], current: int, per_node: int
 ) -> Choice | None:
-    """Choose the worker count with the lowest node time per step, or the largest in a tie."""
+    """Choose the worker count with the lowest node time per step, or the largest in a tie.
+
+    Returns None if that count costs more than `COST_THRESHOLD` times the current cost.
+    """
     cost = {}
     for count in {*candidates, current}:
         nodes = math.ceil(count / per_node)
@@ -309,11 +330,11 @@ def _choose_by_cost(
     count = min(candidates, key=lambda count: (cost[count], -count))
     if count == current or cost[count] > COST_THRESHOLD * cost[current]:
         return None
-    share = cost[count] / cost[current]
+    cost_ratio = cost[count] / cost[current]
     return Choice(
         count,
-        f"with {count} workers, a step would use {share:.0%} of the node time that it uses with "
-        f"{current}",
+        f"with {count} workers, a step would use {cost_ratio:.0%} of the node time that it uses "
+        f"with {current}",
     )
 
 

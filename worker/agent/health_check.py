@@ -30,11 +30,12 @@ class HealthCheck:
         Its process group is killed afterward.
         """
         if self._process is not None and self._process.returncode is None:
+            # The process of the previous check has survived SIGKILL.
             return HealthChecked(
                 time.monotonic(), f"timed out, and its process {self._process.pid} cannot be killed"
             )
         try:
-            # A background process of the command could keep a pipe open.
+            # The output goes to a file, because a background process could keep a pipe open.
             with os.fdopen(memfd.create("reknit-health-check"), "w+b") as file:
                 error = await self._execute(file.fileno())
                 size = file.seek(0, os.SEEK_END)

@@ -37,13 +37,14 @@ class StopPhase(enum.Enum):
 class RankStop:
     """Chooses a rank's stop signal, and defers it while the rank saves its state.
 
-    Only `request` and `send_deferred_signal` send anything. The other methods record what the rank
-    has reported. The usual sequences are:
+    Only `request` and `send_deferred_signal` send anything. The other methods only record
+    state. The usual sequences are:
 
     - Graceful stop: `request` sends a message. When the rank has saved, the agent calls
-      `mark_saved`, `observe_loop` and `send_deferred_signal`. The rank then counts as outside its
-      loop, so no SIGKILL follows the signal.
+      `mark_saved`, `RankProcess.end_loop` and `send_deferred_signal`. `end_loop` makes the rank
+      count as outside its loop, so that no SIGKILL follows the signal.
     - Forced stop: `request` sends the signal immediately.
+    - Kill: after `use_sigkill`, every stop is forced, even with `graceful`, and sends SIGKILL.
     - External SIGTERM: a scheduler signals the rank directly, and `reknit.State` defers the signal.
       If the script leaves its loop with that signal pending, `observe_loop` records it, and
       `send_deferred_signal` sends it again. The phase remains `NOT_REQUESTED`.
@@ -70,20 +71,20 @@ class RankStop:
 
     def request(
         self,
-        running: WorkerProcess,
-        number: int,
+        process: WorkerProcess,
+        signum: int,
         message: agent_channel.StopRequested,
         *,
         graceful: bool,
     ) -> None:
-        """Send the rank `message` if it can save, and otherwise the signal `number`."""
+        """Send the rank `message` if it can save, and otherwise the signal `signum`."""
         self._phase = StopPhase.DEFERRED
-        self._deferred_signal = number
+        self._deferred_signal = signum
         if graceful and self.is_looping and not self._uses_sigkill:
             with suppress(ConnectionError):
                 agent_channel.send(self._channel, message)
         else:
-            self.send_deferred_signal(running)
+            self.send_deferred_signal(process)
 
     def observe_loop(self, message: agent_channel.Looping) -> None:
         """Record that the script has entered or left its loop."""
@@ -99,32 +100,33 @@ class RankStop:
         """Replace the stop signal with SIGKILL, so that the script's handler cannot save."""
         self._uses_sigkill = True
 
-    def send_deferred_signal(self, running: WorkerProcess) -> None:
+    def send_deferred_signal(self, process: WorkerProcess) -> None:
         """Send the deferred signal, if any, to the rank's process group.
 
         If the script has no SIGTERM handler, it should exit immediately, as under torchrun. Inside
         its loop, however, `reknit.State` installs a handler (`replaces_sigterm`), which cannot run
         while the rank is blocked in a collective. SIGKILL therefore follows SIGTERM in that case.
         """
-        number = self._deferred_signal
+        signum = self._deferred_signal
         self._deferred_signal = None
-        if number is None:
+        if signum is None:
             return
         if self._phase is StopPhase.DEFERRED:
             self._phase = StopPhase.SIGNALED
 
         if self._uses_sigkill:
-            number = signal.SIGKILL
+            signum = signal.SIGKILL
         else:
+            # Without this message, `state.loop()` would defer the signal like an external one.
             with suppress(OSError):
                 agent_channel.send(self._channel, agent_channel.Terminating())
         try:
-            os.killpg(running.handle.pid, number)
+            os.killpg(process.handle.pid, signum)
         except ProcessLookupError:  # The process has not created its group yet, or has exited.
-            running.signal(number)
-        if number == signal.SIGTERM and self._loop.replaces_sigterm:
-            running.signal(signal.SIGKILL)
-        if self._has_saved:
+            process.signal(signum)
+        if signum == signal.SIGTERM and self._loop.replaces_sigterm:
+            process.signal(signal.SIGKILL)
+        if self._has_saved:  # The rank is waiting for this confirmation.
             with suppress(ConnectionError):
                 agent_channel.send(self._channel, agent_channel.SignalSent())
 
@@ -263,15 +265,15 @@ class RankProcess:
 
     def request_stop(
         self,
-        running: WorkerProcess,
-        number: int,
+        process: WorkerProcess,
+        signum: int,
         message: agent_channel.StopRequested,
         *,
         graceful: bool,
     ) -> None:
         """Record where the rank is stalled, and then stop it. See `RankStop.request`."""
         self.final_stall.freeze(time.monotonic())
-        self.stop.request(running, number, message, graceful=graceful)
+        self.stop.request(process, signum, message, graceful=graceful)
 
     def record_exit(self, exited: Exited, counter: step_counter.CounterReading) -> Exited:
         """Record the final `counter`, and return `exited` with the rank's error and progress."""

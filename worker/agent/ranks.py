@@ -30,7 +30,7 @@ from reknit.events import (
 from reknit.worker.process import agent_channel, step_counter
 from reknit.worker.restart import numa_binding
 from reknit.worker.restart.environment import (
-    lasting_environment,
+    layout_environment,
     rank_environment,
     uses_agent_store,
 )
@@ -120,7 +120,7 @@ class Ranks:
         limit = self._context.max_restarts
         roles = {}
         for local_rank, (worker, rank) in enumerate(zip(workers, ranks, strict=False)):
-            environment = lasting_environment(
+            environment = layout_environment(
                 nodes, rank, self._options, max_restarts=limit, inherited=os.environ
             )
             roles[worker] = StandbyRole(
@@ -195,7 +195,7 @@ class Ranks:
 
     def store_socket(self, world: WorldChanged) -> socket.socket | None:
         """Return a duplicate of the TCPStore's listening socket, if this node hosts the store."""
-        if self._options.tf_config or not uses_agent_store(world):
+        if self._options.tf_config or not uses_agent_store(len(world.members)):
             return None
         master = self._group.processes.get(world.members[0].worker)
         if master is None:
@@ -232,7 +232,7 @@ class Ranks:
         if not keep_ports:
             for worker in attempt.local_workers:
                 self._group.processes[worker].reserved_socket.close()
-            if not uses_agent_store(world):
+            if not uses_agent_store(len(world.members)):
                 self.ports.release_master_port()
         for local_rank, rank in enumerate(ranks):
             self._start_rank(world, rank, local_rank)

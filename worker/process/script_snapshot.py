@@ -70,7 +70,8 @@ def read_loaded_sources() -> dict[str, bytes]:
 def digests(sources: Mapping[str, bytes]) -> dict[str, str]:
     """Return a digest for each source file.
 
-    Paths are relative to the script, whose location can differ by node.
+    Paths are relative to the script, whose location can differ by node. The script must be the
+    first entry of `sources`.
 
     Only line endings are ignored, because a checkout may convert them. Other white space can change
     what code means.

@@ -47,13 +47,13 @@ def rank_environment(
             {"cluster": cluster, "task": {"type": "worker", "index": rank}}
         )
     nodes = [member.node for member in members]
-    lasting = lasting_environment(
+    layout = layout_environment(
         nodes, rank, options, max_restarts=max_restarts, inherited=inherited
     )
-    return lasting | {name: str(value) for name, value in values.items()}
+    return layout | {name: str(value) for name, value in values.items()}
 
 
-def lasting_environment(
+def layout_environment(
     nodes: Sequence[str],
     rank: int,
     options: RankOptions,
@@ -80,7 +80,7 @@ def lasting_environment(
         "ROLE_WORLD_SIZE": len(nodes),
         "TORCHELASTIC_MAX_RESTARTS": max_restarts,
         "TORCHELASTIC_RUN_ID": options.run_id,
-        "TORCHELASTIC_USE_AGENT_STORE": len(nodes) > 1,  # See `uses_agent_store`.
+        "TORCHELASTIC_USE_AGENT_STORE": uses_agent_store(len(nodes)),
         "TORCH_NCCL_ASYNC_ERROR_HANDLING": inherited.get("TORCH_NCCL_ASYNC_ERROR_HANDLING", 1),
     }
     if options.virtual_local_rank:
@@ -91,7 +91,7 @@ def lasting_environment(
     return {name: str(value) for name, value in values.items()}
 
 
-def uses_agent_store(world: WorldChanged) -> bool:
+def uses_agent_store(world_size: int) -> bool:
     """Return whether the agent hosts the ``TCPStore`` for the ranks.
 
     Otherwise the script's rank 0 hosts it.
@@ -100,7 +100,7 @@ def uses_agent_store(world: WorldChanged) -> bool:
     spawn its own ranks and choose its own port. Those ranks would wait indefinitely for the agent
     to listen on that port.
     """
-    return len(world.members) > 1
+    return world_size > 1
 
 
 def _device(local_rank: int, visible: str | None) -> str:

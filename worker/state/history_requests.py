@@ -228,9 +228,10 @@ class HistoryRequests:
         return RecordedChange(event=event, runs=tuple(sorted(runs)), target_number=target_number)
 
     def _latest_saved_step(self, manifests: Iterable[Manifest | None]) -> int:
-        """Return the step of the latest snapshot or finite checkpoint, or 0 if there is neither.
+        """Return the step of the latest snapshot or checkpoint, or 0 if there is neither.
 
         ``manifests`` starts with the latest checkpoint, and has ``None`` for an unreadable one.
+        A checkpoint whose weights contain NaN or Inf does not count.
         """
         snapshot_step = max(self._snapshot_steps(), default=0)
         for manifest in manifests:

@@ -40,6 +40,7 @@ def _is_stable(log_state: LogState, attempt: Attempt) -> bool:
 def _is_safe(
     log_state: LogState, local: LocalObservations, attempt: Attempt, alert: Alert, now: float
 ) -> bool:
+    """Return whether the job can apply an alert's remedy to its target now."""
     broker_time = local.broker_time(now)
     if alert.remedy == "scale":
         if int(alert.target) <= len(attempt.members):
@@ -49,6 +50,7 @@ def _is_safe(
     if alert.remedy == "replace":
         return any(member.worker == alert.target for member in attempt.members)
 
+    # The remedy drains a node, so the remaining nodes must allow a usable world size.
     if alert.target not in log_state.staying_nodes:
         return False
     remaining = attempt.nodes.union(available_nodes(log_state, local, now)) - {alert.target}

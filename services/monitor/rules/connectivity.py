@@ -1,4 +1,8 @@
-"""Rules about missed heartbeats, unreachable nodes and links that break repeatedly."""
+"""Rules about missed heartbeats, unreachable nodes and links that break repeatedly.
+
+A problem must last for its *hold* time to raise an alert, and be absent for its *release* time to
+clear the alert.
+"""
 
 from __future__ import annotations
 
@@ -195,6 +199,7 @@ def _link_errors(view: View, now: float) -> Iterable[Finding]:
             involved.update(nodes)
     others = sorted(involved - {worst})
     hint = f"check the network between {worst} and {', '.join(others[:3])}"
+    # The message spells out `LINK_FAILURE_WINDOW`.
     reason = (
         f"connections from {worst} to {', '.join(others)} broke {count} times in ten minutes, "
         "although no worker failed"

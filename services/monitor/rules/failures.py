@@ -34,12 +34,14 @@ def _failed_rank(view: View, now: float) -> Iterable[Finding]:
     world = status.world
     if failure is None or world is None or status.state in ("completed", "stopped"):
         return
+    # `recovery_generation` is the first generation that has started ranks after the failure.
     if status.restart.recovery_generation is not None:
         is_recent = (
             world.generation == status.restart.recovery_generation
             and now - status.running_since < RECOVERED_AFTER
         )
-        if not is_recent or failure.worker not in world.removed:
+        replaces_failed_rank = failure.worker in world.removed
+        if not (is_recent and replaces_failed_rank):
             return
 
     subject = view.job if failure.unattributed else failure.worker

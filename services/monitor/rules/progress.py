@@ -1,7 +1,15 @@
 """Alert rules for stopped processes, workers that block the others, and jobs that commit no steps.
 
-The limit is the job's `--stuck-after` setting. The first step may take five times as long, to allow
-for compilation and cold caches.
+In ring mode, the *limit* is the job's `--stuck-after` setting. `no_progress` reports:
+
+    situation                                  after                      alert
+    a worker blocks its peers, in any step     just under the limit       NO_PROGRESS
+    the first step is not committed            limit * USER_CODE_FACTOR   NO_PROGRESS
+    all workers run user code between steps    limit * USER_CODE_FACTOR   SLOW_USER_CODE
+    any other step is not committed            the limit                  NO_PROGRESS
+    an evaluation batch does not end           limit * USER_CODE_FACTOR   SLOW_USER_CODE
+
+The first situation suppresses the remaining ones. In restart mode, `hung_rank` applies instead.
 """
 
 from __future__ import annotations
@@ -16,15 +24,15 @@ from reknit.services.monitor.state import View
 
 from .rule import CLEAR_ALERTS, KEEP_ALERTS, Rule
 
-STUCK_AFTER = 120.0
+# The limit in seconds while the monitor does not know the job's settings.
+_FALLBACK_LIMIT = 120.0
 # The monitor must have received heartbeats for this long.
 MIN_OBSERVATION_SECONDS = 10.0
 # The alert is raised this many seconds before the membership service evicts the worker.
 EARLY_WARNING = 1.0
 # With a short limit, the warning is early by at most this fraction of it.
 _MAX_EARLY_FRACTION = 0.125
-# Multiplies the limit for the first step, for user code between two steps, and for an evaluation
-# batch.
+# Extends the limit to allow for compilation, cold caches, evaluations and saves.
 USER_CODE_FACTOR = 5.0
 
 
@@ -73,8 +81,8 @@ def _blocking_workers(heartbeats: list[WorkerHeartbeat], limit: float) -> Iterab
 
     threshold = limit - min(EARLY_WARNING, _MAX_EARLY_FRACTION * limit)
     phases = {"compute", "user"}
-    # A long evaluation batch is normal. It counts only once another worker has waited for the whole
-    # limit.
+    # A long evaluation batch is normal. It counts only once another worker has waited for longer
+    # than the threshold.
     if any(heartbeat.in_phase > threshold for heartbeat in waiting):
         phases.add("evaluate")
 
@@ -100,33 +108,6 @@ def _slow_evaluations(heartbeats: Iterable[WorkerHeartbeat], limit: float) -> It
             )
             hint = "inspect it with py-spy dump; the other workers continue without it"
             yield Finding(AlertType.SLOW_USER_CODE, heartbeat.worker, reason, hint)
-
-
-def hung_rank(view: View, now: float) -> Iterable[Finding]:
-    """Report that ranks have waited in a collective for longer than `--hang-alert-after`."""
-    status = view.status
-    if status.spec is None or status.world is None or status.world.mode != "restart":
-        return ()
-    stalls = {
-        (heartbeat.worker, heartbeat.incarnation): heartbeat.stall
-        for heartbeat in view.recent_heartbeats(now)
-    }
-    members = status.world.members
-    nodes = [member.node for member in members]
-    hang = find_hang(
-        [stalls.get((member.worker, member.incarnation)) for member in members],
-        nodes,
-        status.spec.hang_alert_after,
-    )
-    if hang is None:
-        return ()
-    if limit := status.spec.stuck_after:
-        remedy = f"the ranks restart when they have waited for {limit:g} s (--stuck-after)"
-    else:
-        remedy = "to restart hung jobs automatically, set --stuck-after"
-    suggestion = f"a long evaluation or save looks the same; {remedy}"
-    subject = view.job if hang.rank is None else members[hang.rank].worker
-    return [Finding(AlertType.RANK_HUNG, subject, hang.description, suggestion, details=hang.stack)]
 
 
 def _suggestion(phase: str) -> str:
@@ -176,7 +157,34 @@ def _job_stalled(view: View, now: float, limit: float, *, between_steps: bool) -
 def _limit(view: View) -> float:
     if view.status.spec is not None:
         return view.status.spec.ring_stuck_after
-    return STUCK_AFTER
+    return _FALLBACK_LIMIT
+
+
+def hung_rank(view: View, now: float) -> Iterable[Finding]:
+    """Report that ranks have waited in a collective for longer than `--hang-alert-after`."""
+    status = view.status
+    if status.spec is None or status.world is None or status.world.mode != "restart":
+        return ()
+    stalls = {
+        (heartbeat.worker, heartbeat.incarnation): heartbeat.stall
+        for heartbeat in view.recent_heartbeats(now)
+    }
+    members = status.world.members
+    nodes = [member.node for member in members]
+    hang = find_hang(
+        [stalls.get((member.worker, member.incarnation)) for member in members],
+        nodes,
+        status.spec.hang_alert_after,
+    )
+    if hang is None:
+        return ()
+    if limit := status.spec.stuck_after:
+        remedy = f"the ranks restart when they have waited for {limit:g} s (--stuck-after)"
+    else:
+        remedy = "to restart hung jobs automatically, set --stuck-after"
+    suggestion = f"a long evaluation or save looks the same; {remedy}"
+    subject = view.job if hang.rank is None else members[hang.rank].worker
+    return [Finding(AlertType.RANK_HUNG, subject, hang.description, suggestion, details=hang.stack)]
 
 
 RULES = (

@@ -37,9 +37,9 @@ class Rule:
     def evaluate(self, view: View, now: float) -> Iterable[Finding] | None:
         """Return the problems that the rule finds in a job, or None if it lacks data."""
         if self.clears_at_end and view.status.finished is not None:
-            return ()
+            return CLEAR_ALERTS
         if self._lacks_heartbeats(view, now):
-            return None
+            return KEEP_ALERTS
         return self.check(view, now)
 
     def _lacks_heartbeats(self, view: View, now: float) -> bool:

@@ -2,6 +2,9 @@
 
 All functions are pure. `retention` uses the ranking to decide which checkpoints to delete.
 
+A checkpoint is *finite* if its weights contain no NaN or Inf. It is *regular*, and counts toward
+`--keep`, if it is finite and was not saved after a failure.
+
 The value of `--keep-best`, called `goal` here, has the form `min:val_loss` or `max:accuracy`. It
 names a metric of `ring.evaluate`, optionally prefixed with the name of the evaluation: `val_loss`
 is the metric `loss` of the evaluation `val`. In restart mode, it names a metric of `reknit.log`.
@@ -88,7 +91,7 @@ def value_of(goal: str, evaluation: str, means: Mapping[str, float]) -> float | 
 def best(goal: str, manifests: Iterable[Manifest]) -> str | None:
     """Return the ID of the checkpoint with the best `--keep-best` metric, if any has that metric.
 
-    In case of a tie, the earliest checkpoint is selected.
+    The earliest checkpoint wins a tie. The caller must pass only finite checkpoints.
     """
     metric = metric_of(goal)
     evaluated = [manifest for manifest in manifests if metric in manifest.measured]

@@ -6,6 +6,9 @@ up/            the shared broker and services of `reknit up`
 jobs/<job>/    endpoint.json, secret      the broker's address and credentials (mode 0600)
                run.json                   the processes of each node that runs on this machine
                control.lock               held by the process that runs the broker in `broker/`
+               run.lock                   held during an update of `run.json`
+               name.lock                  reserves the job's name for a single-node run
+               nodes/<node>.lock          held by the launcher of that node
                broker/  logs/  traces/  checkpoints/
 ```
 
@@ -158,7 +161,8 @@ class ControlDirectory:
         """Acquire the file lock that a process must hold to run a broker in this directory.
 
         The context manager yields False if another process holds the lock. The kernel releases the
-        lock when the process exits, even after a crash.
+        lock when the process exits, even after a crash. Pass a positive `wait`, in seconds, if
+        another process may be reading `is_broker_locked`.
         """
         with _open_lock_file(self.path / "control.lock") as fd:
             acquired = lock(fd, wait)
@@ -170,7 +174,7 @@ class ControlDirectory:
     def is_broker_locked(self) -> bool:
         """Whether a process holds this directory's lock, so that its broker is running.
 
-        This briefly takes a free lock, so callers of `lock_broker` must pass a positive `wait`.
+        This briefly takes a free lock, so a concurrent `lock_broker` without `wait` may fail.
         """
         if not (self.path / "control.lock").is_file():
             return False

@@ -34,10 +34,15 @@ from .wrapping import wrapped
 
 
 class _Phase(enum.Enum):
-    """The progress of a ``fit``.
+    """The progress of a ``fit``, which starts in ``SETTING_UP``.
 
-    A new run:      SETTING_UP -> STARTING -> BEFORE_FIRST_EPOCH -> TRAINING -> ENDED
-    A resumed run:  SETTING_UP -> RESUMING -> TRAINING -> ENDED
+    run       phase                entered in
+    new       STARTING             _start_loops_once
+              BEFORE_FIRST_EPOCH   _open_loader
+              TRAINING             _start_epoch
+    resumed   RESUMING             _start_loops_once
+              TRAINING             _start_batches, or _start_resumed_training if the fit had ended
+    both      ENDED                _end_training
     """
 
     # The loops of `State` do not exist yet.
@@ -109,7 +114,7 @@ class Fit:
         self._declared_world_size = declared_world_size
         self._files = CheckpointFiles(trainer)
         self._logs = CsvLogs(trainer, lambda: self._phase is _Phase.RESUMING)
-        # Set by `_setup_environment`, because the setup needs it before `_loops` exists.
+        # Predicts the phase `RESUMING` for the wrappers that run before `_loops` exists.
         self._has_saved_state = False
         # The sampler's epoch when the loader was opened. See `prefetched_sampler`.
         self._sampler_epoch: int | None = None
@@ -122,8 +127,8 @@ class Fit:
         # Lightning's data fetcher, or `None` before the first epoch.
         self._fetcher: Any = None
         self._samples_per_batch = 0
-        # False until this `fit` has run a batch. A step is counted only when the next one starts.
-        self._has_uncounted_batch = False
+        # A step is counted only when the next one starts, so one is uncounted once this is True.
+        self._has_run_batch = False
 
     @contextmanager
     def installed(self) -> Iterator[None]:
@@ -166,13 +171,6 @@ class Fit:
     def _is_in_epochs(self) -> bool:
         """Whether a state that is saved now must resume in the middle of an epoch."""
         return self._has_started_batches and self._phase is not _Phase.ENDED
-
-    @property
-    def _reuses_setup_iterator(self) -> bool:
-        """Whether the epoch that is starting keeps the iterator that ``_setup_data`` created."""
-        if self._has_started_batches:
-            return False
-        return self._trainer.current_epoch == 0 or self._trainer.ckpt_path is not None
 
     def _start_loops_once(self) -> None:
         """Search for a saved state, and enter the phase ``RESUMING`` if there is one.
@@ -339,7 +337,12 @@ class Fit:
             )
         self._settings.check_accumulation()
 
-        reuses_iterator = self._reuses_setup_iterator
+        # Lightning keeps the iterator of `_setup_data` only for the first epoch of this `fit`, and
+        # only if that is epoch 0 or continues from `ckpt_path`.
+        is_first_epoch = self._fetcher is None
+        reuses_iterator = is_first_epoch and (
+            self._trainer.current_epoch == 0 or self._trainer.ckpt_path is not None
+        )
         self._fetcher = fetcher
         [loader] = _compat.training_loaders(self._trainer)
         with intercepting(self._trainer, loader, self._open_loader):
@@ -361,7 +364,7 @@ class Fit:
 
         started = _compat.started_batches(trainer)
         starts_step = started % trainer.accumulate_grad_batches == 0
-        if starts_step and self._has_uncounted_batch:
+        if starts_step and self._has_run_batch:
             self._reject_replaced_optimizers()
             # The end of an epoch, with its hooks and validation, makes a step unusually long.
             has_ended_epoch = started == 0
@@ -369,7 +372,7 @@ class Fit:
                 irregular=has_ended_epoch, remaining_steps=self._remaining_steps(started)
             )
 
-        self._has_uncounted_batch = True
+        self._has_run_batch = True
         self._loops.start_step()
         original(fetcher)
 
@@ -407,7 +410,7 @@ class Fit:
             )
         self._phase = _Phase.ENDED
         self._metrics.report_new()
-        self._loops.finish(has_uncounted_step=self._has_uncounted_batch)
+        self._loops.finish(has_uncounted_step=self._has_run_batch)
         original()
 
     def _open_loader(self, loader: Any) -> Iterator[Any]:

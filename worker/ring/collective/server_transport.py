@@ -6,6 +6,13 @@ server therefore never breaks the ring: the workers add its chunks again in the 
 Without servers, this transport adds no messages to those of the ring. A worker whose connections to
 servers have changed sets a flag in the control message, and all workers then agree on a new plan in
 the next step.
+
+A *term* is the sum of the gradients of a range of slots (micro-batches). Neighbors on one node can
+combine their terms and share one download, as each worker's `TransferRole` specifies. For example,
+with workers A and B on one node:
+
+    _upload     A (outgoing) -> B (incoming, uploads) -> servers
+    _download   servers -> A (downloads, forwards) -> B
 """
 
 from __future__ import annotations
@@ -86,12 +93,12 @@ class ServerTransport:
         interrupted: Callable[[], bool],
         ring: Transport | None = None,
     ) -> None:
-        self._ring = ring or TcpTransport()
+        self._fallback = ring or TcpTransport()
         self._exchange = exchange
         self._interrupted = interrupted
         self._peers: _RingPeers | None = None
-        # The next step's assignment, or empty if it is unknown. It is taken from the control
-        # messages on the current links, so it is the same on all workers.
+        # The next step's assignment of slots to workers, or empty if it is unknown. It is taken
+        # from the control messages on the current links, so it is the same on all workers.
         self._owners: tuple[Range, ...] = ()
         # Whether the next all-reduce starts by agreeing on the servers. The control messages also
         # determine this.
@@ -100,7 +107,7 @@ class ServerTransport:
     @property
     def needs_complete_slots(self) -> bool:
         """Whether this ring's next all-reduce has to wait for all of this worker's slots."""
-        return self._ring.needs_complete_slots and not self._may_use_servers
+        return self._fallback.needs_complete_slots and not self._may_use_servers
 
     @property
     def _may_use_servers(self) -> bool:
@@ -115,18 +122,18 @@ class ServerTransport:
         requests = functools.partial(self._flag_changed_servers, work.control.requests)
         work.control = work.control._replace(requests=requests)
 
-        is_complete = False
+        summed_on_servers = False
         try:
             if self._may_use_servers:
-                is_complete = self._reduce_gradients(work)
+                summed_on_servers = self._reduce_gradients(work)
         except BaseException:
             self._exchange.cancel()
             raise
 
-        if is_complete:
+        if summed_on_servers:
             decision, chain = self._conclude_server_step(work)
         else:
-            decision, chain = self._ring.reduce(work)
+            decision, chain = self._fallback.reduce(work)
         self._update_agreement(decision)
         return decision, chain
 
@@ -146,9 +153,10 @@ class ServerTransport:
         """Hash the servers' sums, and exchange the trailer and the control message."""
         # An idle shared memory transport could keep a dead worker's buffers mapped. It maps
         # the buffers again when it is next used.
-        self._ring.close()
+        self._fallback.close()
         digest = xxhash.xxh3_64(work.chain.to_bytes(8, "little"))
         digest.update(work.result[: work.shape.gradient_bytes].data)
+        # This transport keeps no checksums of the partial sums that it has sent and received.
         return work.conclude(digest, sent=b"", received=b"")
 
     def _flag_changed_servers(self, requests: Callable[[], StepRequests]) -> StepRequests:
@@ -169,7 +177,7 @@ class ServerTransport:
     def close(self) -> None:
         """Close the connections to the servers."""
         self._exchange.close()
-        self._ring.close()
+        self._fallback.close()
 
     @np.errstate(invalid="ignore", over="ignore")  # Nonfinite values are reduced like others.
     def _reduce_gradients(self, work: Reduction) -> bool:
@@ -189,15 +197,16 @@ class ServerTransport:
 
         assert exchange.slots == slots
         missing = exchange.split(work.shape)
-        failed = frozenset[str]()
+        failed_for_any_worker = frozenset[str]()
         while missing and exchange.has_selected_servers:
             transfer = exchange.start(missing, work.blocks, work.result)
             _upload(work, transfer)
             _download(work, transfer)
             if exchange.confirm(transfer.failed, workload):
                 return True
-            failed = exchange.agree(slots, workload, failed | transfer.failed)
-            missing = transfer.chunks_of(failed)
+            known_failures = failed_for_any_worker | transfer.failed
+            failed_for_any_worker = exchange.agree(slots, workload, known_failures)
+            missing = transfer.chunks_of(failed_for_any_worker)
         return not missing
 
 
@@ -228,17 +237,17 @@ def _sum(
     def add_terms(left: Buffer, right: Buffer, _target: object) -> Buffer:
         return add(chunk.dtype, left, right, np.empty_like(left))
 
-    selected = [(term, values) for term, values in terms if term.start in slots]
+    selected = [(term_slots, values) for term_slots, values in terms if term_slots.start in slots]
     return work.blocks.sum(selected, add_terms)
 
 
 def _download(work: Reduction, transfer: ServerTransfer) -> None:
     """Receive the sums from the servers or the previous worker.
 
-    An empty frame stands for a sum that is missing.
+    An empty frame stands for a sum that a failed server has not delivered.
     """
     if transfer.role.downloads and not transfer.role.forwards:
-        # In this order, the thread wakes up only once for each server.
+        # Waiting for the last chunks first wakes the thread only once for each server.
         for chunk in reversed(transfer.chunks):
             transfer.wait(chunk)
         return

@@ -140,7 +140,7 @@ class TransportChoice:
     def buffer_shape(self, shape: Shape) -> Shape:
         """Return the layout to allocate gradient buffers with.
 
-        They are pinned if gradients are downloaded.
+        The buffers are pinned if gradients are copied from an accelerator to the host.
         """
         if self.on_device or self._device == HOST:
             return shape

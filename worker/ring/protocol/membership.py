@@ -39,7 +39,8 @@ class Membership:
         self.world: WorldChanged | None = None
         # A graceful change that waits for a step boundary.
         self.pending_world: WorldChanged | None = None
-        # The members of `world` that agents have reported as failed.
+        # The members of `world` that agents have reported as failed. It is empty if bypassing them
+        # would leave fewer than `min_nodes` nodes.
         self.dead: tuple[str, ...] = ()
         # The generation of the current ring, or 0 before the first one.
         self.generation = 0
@@ -53,7 +54,7 @@ class Membership:
         self.nodes: dict[str, str] = {}
         # A generation has excluded this worker, and it has not registered again yet.
         self.evicted = False
-        # The latest generation in which this worker was found to have no part.
+        # The latest generation that was passed to `skip_generation`.
         self.last_skipped_generation = 0
 
         self.closed = False

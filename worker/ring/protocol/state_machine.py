@@ -192,7 +192,7 @@ class RingProtocol:
     def next_task(self, now: float) -> tasks.Task | None:
         """Assign the training thread's next task.
 
-        Returns None if the thread must wait, or must raise the error.
+        Returns None if the thread must wait, or must raise `output.error`.
         """
         output = self.output
         output.now = now
@@ -212,6 +212,7 @@ class RingProtocol:
         The reply to the previous operation must have been handled.
         """
         self.output.now = now
+        # If a handler only changes the stage, the new stage's handler runs immediately.
         while True:
             stage = self.stages.current
             operation = self._operations[stage]()
@@ -346,13 +347,13 @@ class RingProtocol:
 
     def _react_to_generation(self, world: WorldChanged) -> op.StartCatchUp | None:
         """Exit, start a recovery, or stay outside the ring of a generation."""
-        is_new = world.generation > self.membership.last_skipped_generation
-        has_finished = is_new and world.status == "finished"
+        was_skipped = world.generation <= self.membership.last_skipped_generation
+        has_finished = not was_skipped and world.status == "finished"
         if has_finished or self.leaving.may_exit(world):
             self.leaving.exit(world.reason or "the run has ended")
             self.stages.enter(RingStage.STOPPED)
             return None
-        if not is_new:
+        if was_skipped:
             return None
 
         is_member = self.membership.member_of(world) is not None

@@ -1,4 +1,14 @@
-"""Selects the training thread's tasks within a step."""
+"""Selects the training thread's tasks within a step.
+
+    Copy      Copy the state for a joining worker.
+    Verify    Hash the weights, so that the workers can compare their digests.
+    Apply     Apply the all-reduce result of a committed step.
+    Compute   Compute one of this worker's slots (micro-batches).
+    Audit     Compute a slot redundantly, to detect silent data corruption.
+
+The argument `step` is always the training thread's step. It is lower than `StepLog.step`, the first
+uncommitted step, while the thread has results left to apply.
+"""
 
 from __future__ import annotations
 
@@ -58,7 +68,10 @@ class TrainingTasks:
         return self._start_slot_task(step)
 
     def _start_result_task(self, step: int, result: Result) -> tasks.Audit | tasks.Apply | None:
-        """Return the task that replays or applies a result, or None if the weights are wrong."""
+        """Return the task that applies a result, or None if the weights are wrong.
+
+        A joining worker may first have to audit a slot of that step, to reproduce a peer's digests.
+        """
         if not self._divergence.verify_weights_or_recover(step, result):
             return None
         slot = self._audit.start_replay(result.commit)
@@ -67,13 +80,13 @@ class TrainingTasks:
         return tasks.Apply(step, result)
 
     def _start_slot_task(self, step: int) -> tasks.Compute | tasks.Audit | None:
-        """Start one of this worker's slots, or else a redundant one, unless a digest is awaited."""
+        """Start one of this worker's slots, or else an audit, unless a handshake needs a digest."""
         is_in_progress = step == self._log.step and step < self._log.total
         if not is_in_progress or self._weights.requested:
             return None
 
         if (slot := self._log.next_free_slot()) is not None:
-            self._weights.invalidate()
+            self._weights.invalidate()  # The script could change the weights during the slot.
             return self._log.start_slot(slot)
         if (slot := self._audit.next_slot()) is not None:
             return tasks.Audit(step, slot)
@@ -83,14 +96,16 @@ class TrainingTasks:
         """Return whether the weights must be hashed for a result, a handshake or this step."""
         weights = self._weights
         log = self._log
-        if not weights.enabled or weights.step == step:
+        is_already_hashed = weights.step == step
+        if not weights.enabled or is_already_hashed:
             return False
         if result is not None:
+            # A committed step needs a digest only if there is an agreed one to compare it with.
             return result.commit.decision.weights_digest != NO_DIGEST
         if step != log.step:
-            return False
+            return False  # The workers vote only on the step in progress.
         if weights.requested:
-            return True
-        # The digest follows the last slot, so that it also detects a change of the weights between
-        # two slots.
+            return True  # The recovery handshake is waiting for the digest.
+        # The regular digest follows the last slot, so that it also detects a change of the weights
+        # between two slots.
         return log.next_free_slot() is None and self._audit.next_slot() is None

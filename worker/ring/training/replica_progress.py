@@ -50,7 +50,8 @@ class ReplicaProgress:
     def record_load(self, position: int, chain: int, origin: StateOrigin) -> None:
         """Record that the state was replaced."""
         is_same_state = (position, chain) == (self.position, self.chain)
-        if is_same_state and self._origin not in (StateOrigin.SCRIPT, StateOrigin.PEER):
+        is_own_state = self.last_applied is not None or self._origin is StateOrigin.RESTORE
+        if is_same_state and is_own_state:
             # This worker has reloaded a state that it had computed or restored itself. The origin
             # is kept, because `final_step` would otherwise leave this worker's files to its peers.
             return

@@ -29,7 +29,8 @@ class Part(StoredPart, frozen=True, kw_only=True):
     """The header of one rank's part of a snapshot. A snapshot of ring mode has a single part.
 
     Checkpoints store these fields by name and omit defaults, so neither a name nor a default may
-    change. Three flags encode why the snapshot was taken. Only these combinations are valid::
+    change. Three flags encode why the snapshot was taken (``snapshot_procedure.SnapshotKind``).
+    Only these combinations are valid::
 
         kind                       planned   is_result   loop_ended
         PERIODIC                   no        no          no
@@ -45,7 +46,7 @@ class Part(StoredPart, frozen=True, kw_only=True):
         shard_table_size: The bytes of the table that follows the description; see `shard_table.py`.
         shard_table_digest: A hash of those bytes.
         shard_paths_digest: A hash of the tensor paths in that table. Older checkpoints lack it.
-        first_shard_digest: A hash of the sharded parameters, if this rank has their first shards.
+        first_shard_digest: A hash of the sharded parameters, if this rank has shard 0 of each.
         previous: The snapshot that the ranks had last written or resumed from, if any.
         seconds_since_previous: Estimates the time that repeating the steps since then would take.
         inside_accumulation: A rank had gradients that its optimizer had not applied yet.
@@ -140,7 +141,8 @@ class PartCopy(msgspec.Struct, frozen=True, kw_only=True):
         name: The name under which the node's agent holds the file.
         address: Where that agent serves the file.
         last_step: The last step that the rank completed while this was its latest snapshot.
-        has_digests: Whether its journal has digests, which are too large to send to all ranks.
+        has_digests: Whether the file has ``StepDigests`` for steps after the snapshot. The digests
+            themselves are too large to send to all ranks.
     """
 
     part: Part
@@ -210,8 +212,9 @@ def choose(
 
     * The latest snapshot was taken after the loop ended. The last iteration must run again, because
       the code after the loop may use its variables.
-    * No weight hashes were recorded after the latest snapshot, so the resumed run could not be
-      verified, and the steps between the two snapshots are cheap to repeat.
+    * No ``StepDigests`` were recorded after the latest snapshot, so a resume from it could not be
+      verified. Both snapshots must belong to the same training, and be either one step or at most
+      ``_MAX_SECONDS_TO_VERIFY`` apart.
 
     Neither case applies if the latest snapshot was ``planned``, or if one of the two snapshots was
     taken at another world size than the current one.
@@ -237,9 +240,9 @@ def choose(
         return previous.snapshot
 
     is_verifiable = any(copy.has_digests for copy in latest)
-    if is_verifiable or is_rollback or previous.training != part.training:
-        return part.snapshot
+    needs_verification = not is_verifiable and not is_rollback
     is_brief = not fixed_interval and part.seconds_since_previous <= _MAX_SECONDS_TO_VERIFY
-    if is_brief or part.step - previous.step == 1:
+    is_cheap_to_repeat = is_brief or part.step - previous.step == 1
+    if needs_verification and previous.training == part.training and is_cheap_to_repeat:
         return previous.snapshot
     return part.snapshot
