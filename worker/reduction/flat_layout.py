@@ -214,10 +214,15 @@ def schema_difference(local_schema: bytes, peer_schema: bytes) -> str:
             return f"{_describe_role(peer[name])} by the other workers but not by this one"
         if name not in peer:
             return f"{_describe_role(local[name])} by this worker but not by the other workers"
-        if local[name] != peer[name]:
+        if local[name].description != peer[name].description:
             return (
                 f"{name} is {local[name].description} on this worker, but "
                 f"{peer[name].description} on the peer"
+            )
+        if local[name].role != peer[name].role:
+            return (
+                f"{name} is reduced as {local[name].role!r} on this worker, but as "
+                f"{peer[name].role!r} on the peer"
             )
     return "the order of the tensors differs"
 
