@@ -202,7 +202,8 @@ def mark_abridged(view: View) -> View:
 def with_history(view: View, complete: View) -> View:
     """Return `view` with the history and totals of `complete`, a replay of the whole log.
 
-    All other fields remain those of `view`, which has the live heartbeats and the alert timers.
+    That includes the timeline and the cumulative fields of `status`, such as each node's restarts.
+    The rest remains as in `view`, which has the live heartbeats and the alert timers.
     """
     past = complete.status
     nodes = {

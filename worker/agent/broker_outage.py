@@ -117,7 +117,9 @@ class DeathNotices:
     def _notify(self, member: Member, generation: int, deaths: tuple[ConfirmedExit, ...]) -> bool:
         """Send the deaths to one survivor, and return whether it has acknowledged them."""
         context = self._context
-        hello = Hello(context.job, PURPOSE, generation, context.node, 0, member.worker)
+        hello = Hello(
+            context.job, PURPOSE, generation, context.node, incarnation=0, to=member.worker
+        )
         with (
             contextlib.suppress(OSError, ReknitError),
             peer_connection.connect(

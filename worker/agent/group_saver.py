@@ -46,7 +46,7 @@ class _Lead(msgspec.Struct, frozen=True, tag=True):
     """Request that the leader start a saver on each node, unless it has already done so."""
 
     addresses: dict[str, str]  # By node.
-    after_failure: bool
+    after_failure: bool  # Whether a rank has made the run fail.
 
 
 class _Join(msgspec.Struct, frozen=True, tag=True):
@@ -115,6 +115,7 @@ class GroupSaver(Saver):
         addresses = {node: peers.addresses[node] for node in generations}
         leader = min(addresses)
         request = _Lead(addresses, after_failure)
+        # The leader itself waits `_REPLY_TIMEOUT` for its followers, so this timeout is longer.
         if not await self._request_all({leader: addresses[leader]}, request, IDLE_TIMEOUT):
             return f"node {leader} failed to start the save on all nodes"
         if self._running_save is None and self._snapshots.is_unsaved(after_failure=after_failure):

@@ -32,7 +32,7 @@ class SnapshotMetrics(TypedDict):
 
     copied: int  # The step of the latest complete snapshot, or `_NO_SNAPSHOT`.
     copied_bytes: int
-    snapshot_parts: tuple[tuple[int, int], ...]
+    snapshot_parts: tuple[tuple[int, int], ...]  # The generation and the rank of each held part.
     snapshot_address: str | None
 
 
@@ -123,7 +123,10 @@ class SnapshotStore:
         return {name: part for name, part in headers.items() if part is not None}
 
     def mark_saved(self, snapshot: SnapshotId | None, *, after_failure: bool = False) -> None:
-        """Record the latest snapshot that needs no further checkpoint, if there is one."""
+        """Record the latest snapshot that needs no further checkpoint, if there is one.
+
+        ``after_failure`` is whether the snapshot was saved because a rank had made the run fail.
+        """
         self._saved = snapshot
         self._saved_after_failure = after_failure
 

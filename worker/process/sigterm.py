@@ -5,6 +5,8 @@ The script's own handler also runs.
 Scripts and libraries often install a SIGTERM handler to save and exit, which replaces reknit's
 handler. Before each step, reknit therefore reinstalls its handler and chains it to the script's
 handler.
+
+`ignore_in_parent` is independent of that handler, and applies to the forkservers.
 """
 
 from __future__ import annotations
@@ -51,6 +53,7 @@ def install_handler(leave: Callable[[], None]) -> None:
     os.register_at_fork(
         before=block, after_in_parent=unblock, after_in_child=_restore_script_handler
     )
+    # Child hooks run in registration order, so a pending signal reaches the restored handler.
     os.register_at_fork(after_in_child=unblock)
 
 
@@ -65,7 +68,7 @@ def reinstall_handler() -> None:
     handler = signal.getsignal(signal.SIGTERM)
     if handler is None:  # Native code installed the handler, so it cannot be chained.
         return
-    with suppress(ValueError):
+    with suppress(ValueError):  # Only the main thread may install a handler.
         signal.signal(signal.SIGTERM, _handle)
         _script_handler = handler
 

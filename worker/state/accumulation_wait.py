@@ -42,6 +42,12 @@ class AccumulationWait:
 
     For example, if the optimizer steps at 8, 16 and so on, a save that is due at step 10 is taken
     at step 16. If the gradients are never applied, the wait expires at step 10 + ``MIN_STEPS``.
+
+    The first of these limits ends the wait:
+
+    * `_step_limit`, so that a script that never applies its gradients is still saved.
+    * ``TIMEOUT``, which bounds the unsaved work if steps are slow. `_needs_boundary` disables it.
+    * The deadline of a pending stop, so that the save fits into the grace period.
     """
 
     def __init__(self) -> None:

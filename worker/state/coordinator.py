@@ -58,12 +58,15 @@ class Coordinator:
     One instance serves all trainings of a process. For each training, the loops call:
 
     1. :meth:`start_training`, which returns the state to restore, and then :meth:`restored`.
+       A Trainer may call :meth:`prepare_trainer` first.
     2. :meth:`iteration_starts` and :meth:`step_completed` around each step. Between epochs,
        :meth:`outer_iteration_completed`, :meth:`offer_resize` and :meth:`inner_loop_starts` can add
        coordination points.
     3. :meth:`loop_ended` to write the final checkpoint, or :meth:`hold_final_state` if the training
-       ends without one.
+       ends without one. A Trainer calls :meth:`finish_saving` before :meth:`hold_final_state`.
     4. :meth:`end_training`.
+
+    The outermost loop also calls :meth:`set_looping` when it opens and when it closes.
 
     Several methods take ``locate`` and ``resumable``, which :meth:`step_completed` describes.
 
@@ -173,7 +176,7 @@ class Coordinator:
         self._components.checks.losses.start_training(self.step)
 
     def _reset_for_training(self, items: Items, options: Options) -> None:
-        """Reset the per-training state. The search for a saved state depends on the result."""
+        """Reset the per-training state. This must precede the search for a saved state."""
         self._trainings.labels.start(label_candidates(items))
         self.guard.start_training(items)
         self._components.storage.snapshotter.start_training(options.snapshot_every)
@@ -250,7 +253,7 @@ class Coordinator:
 
     def set_looping(self, *, looping: bool) -> None:
         """Notify the agent whether the script is in ``state.loop()``, where it can save."""
-        if looping and self._phase is not _Phase.STOPPED:
+        if looping and not self._stop_handshake.has_stopped:
             self._stop_handshake.enter_loop()
             return
         # Polling raises RuntimeError after a device failure. This code also runs while Python
@@ -289,7 +292,7 @@ class Coordinator:
 
         Collective.
         """
-        if self._phase is _Phase.STOPPED or not self.epoch_restriction.is_active:
+        if self._stop_handshake.has_stopped or not self.epoch_restriction.is_active:
             return
         # Preparing for a snapshot has side effects, so first check whether the resize can happen.
         measured = self._collector.poll_and_measure(postpone=not resumable)
@@ -297,11 +300,14 @@ class Coordinator:
             self._coordinate(locate, resumable=resumable)
 
     def inner_loop_starts(self, locate: Locate, *, resumable: bool) -> None:
-        """Perform a waiting save before an epoch, since an accumulation may end with an epoch.
+        """Run a coordination point before an epoch if a save is waiting for an optimizer step.
+
+        The optimizer may have stepped in or after the previous epoch's last batch, where no
+        snapshot is taken.
 
         Collective.
         """
-        if self._points.awaits_optimizer_step and self._phase is not _Phase.STOPPED:
+        if self._points.awaits_optimizer_step and not self._stop_handshake.has_stopped:
             self._coordinate(locate, resumable=resumable)
 
     def _coordinate(self, locate: Locate, *, resumable: bool) -> None:
@@ -341,15 +347,18 @@ class Coordinator:
         if self._stop_handshake.has_stopped:
             return
 
-        step = self._count_step(irregular=irregular)
+        step = self._advance_step(irregular=irregular)
         # The resume check compares the digests, so they are recorded first.
         digests = self._step_recorder.record_step(step)
         self._verify_step(step, is_later_epoch=is_later_epoch)
         # Saving is last, because the verification can schedule a resume test or restart the ranks.
         self._coordinate_if_due(locate, step, digests, irregular=irregular, resumable=resumable)
 
-    def _count_step(self, *, irregular: bool) -> int:
-        """Advance the step counter, and return the number of the launched step."""
+    def _advance_step(self, *, irregular: bool) -> int:
+        """Advance the step counter, and return the number of the launched step.
+
+        After an ``irregular`` step, this also waits until the device has completed the step.
+        """
         self._final_save.record_step()
         if irregular:
             self._steps.use_device(self._components.items.device())
@@ -412,7 +421,7 @@ class Coordinator:
 
         The arguments are those of :meth:`step_completed`.
         """
-        if self._phase is _Phase.STOPPED or not resumable or not self._keep_best.metric:
+        if self._stop_handshake.has_stopped or not resumable or not self._keep_best.metric:
             return
         if self.group.is_true_on_any(self._keep_best.is_pending):
             self._coordinate(locate, resumable=True)
@@ -437,7 +446,7 @@ class Coordinator:
 
         Collective.
         """
-        if self._phase is _Phase.STOPPED:
+        if self._stop_handshake.has_stopped:
             return
         if self._resume_check.awaits_verdict:
             self._points.conclude_resume_check()
@@ -449,7 +458,7 @@ class Coordinator:
             self._components.storage.checkpoints.wait_before_exit(exit_code)
             return
 
-        if self._phase is not _Phase.STOPPED:
+        if not self._stop_handshake.has_stopped:
             self.guard.end_replay()
         self._report_unfinished_work()
         self._components.storage.checkpoints.wait_before_exit(exit_code)

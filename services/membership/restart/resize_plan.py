@@ -1,5 +1,8 @@
 """Lets nodes prepare their standbys for a planned resize while the ranks still train.
 
+An *attempt* is one start of all ranks. Its *layout* lists its nodes with their numbers of ranks, as
+in ``(("a", 8), ("b", 4))``. A *standby* is a process that imports a future rank's packages early.
+
 1. A node joins, or an agent publishes ``node.resizing`` instead of stopping its ranks for a drain
    or a new target.
 2. ``world.planned`` announces the next layout.
@@ -40,7 +43,7 @@ def apply(attempt: Attempt, event: ResizePlanned | NodePrepared | NodeResizing) 
             ready=event.ready,
             announcements=plan.announcements + 1,
         )
-    elif event.layout == plan.layout:
+    elif event.layout == plan.layout:  # A `NodePrepared` counts only for the announced layout.
         plan = replace(plan, prepared=plan.prepared | {event.node})
     return replace(attempt, plan=plan)
 
@@ -53,15 +56,22 @@ def candidates(
     planned = {node: ranks for node, ranks in attempt.plan.layout if node in live}
     running = collections.Counter(member.node for member in attempt.members)
     joining = {report.node: len(report.members) for report in waiting}
+    # Later entries take precedence. For example, a running node that has requested 0 ranks leaves.
     counts = {**planned, **joining, **running, **attempt.plan.requests}
     return {node: ranks for node, ranks in counts.items() if ranks}
 
 
 def propose(attempt: Attempt, layout: Layout, run: str) -> ResizePlanned | None:
-    """Return the event that announces ``layout`` or its readiness, unless it was published."""
+    """Return the event that announces ``layout`` or its readiness, unless it was published.
+
+    An empty ``layout`` withdraws the announced layout, for example after a joining node has left.
+    """
     plan = attempt.plan
-    is_prepared = layout == plan.layout and plan.prepared >= {node for node, _ in layout}
-    ready = is_prepared if layout else bool(plan.requests)
+    if layout:
+        ready = layout == plan.layout and plan.prepared >= {node for node, _ in layout}
+    else:
+        # There is nothing to prepare, so any agents that have requested a resize may proceed.
+        ready = bool(plan.requests)
     if (layout, ready) == (plan.layout, plan.ready):
         return None
     return ResizePlanned(run=run, generation=attempt.generation, layout=layout, ready=ready)

@@ -62,7 +62,7 @@ class Kubernetes:
             self._server = f"https://{host}:{port}"
 
     async def provide(self, request: ProviderRequest) -> tuple[str, ...]:
-        """Set the number of pods.
+        """Set the number of pods, and return no nodes for the caller to drain.
 
         When scaling down, Kubernetes terminates the pods with the highest indexes.
         """

@@ -9,7 +9,8 @@ The exit codes are:
 * 2: invalid usage or input.
 * 69 (`EX_UNAVAILABLE`): nodes were missing for `join_timeout` seconds, so the job should be
   requeued.
-* 75 (`EX_TEMPFAIL`): the control plane or the object store is unreachable, so a retry may help.
+* 75 (`EX_TEMPFAIL`): a retry may help, because the control plane or the object store is
+  unreachable, or the job continues without this process.
 * 77 (`EX_NOPERM`): the credentials or the job's secret were rejected.
 * 130 and 143: interrupted by SIGINT or terminated by SIGTERM.
 """
@@ -87,10 +88,10 @@ class LogReplaced(ControlPlaneUnreachable):
 
 
 EXTERNAL_EXIT_CODES = frozenset({ControlPlaneUnreachable.exit_code, 128 + signal.SIGTERM})
-"""The exit codes of a ring worker that could not reach the broker, must resume, or received SIGTERM
-before registering.
+"""The exit codes of a ring worker whose script is not at fault, so that a restart may succeed.
 
-None of these is an error of the script, so a restart may succeed.
+* 75: the worker has raised `ControlPlaneUnreachable` or `StaleGeneration`.
+* 143: the worker has received SIGTERM before registering.
 """
 
 
@@ -101,7 +102,11 @@ class RendezvousTimeout(ControlPlaneUnreachable):
 
 
 class Unauthorized(ControlPlaneUnreachable):
-    """The broker or the job rejected the credentials. This error is never retried."""
+    """The broker or the job rejected the credentials.
+
+    Unlike an outage, this error persists until the credentials change. Code that retries
+    `ControlPlaneUnreachable` also catches this subclass, and should handle it separately.
+    """
 
     exit_code = 77
 
@@ -111,13 +116,16 @@ class WireError(ReknitError):
 
 
 class StaleGeneration(ReknitError):
-    """An operation was rejected because the job's membership has changed since it was issued."""
+    """A ring worker must restart, because it has stopped training while its peers continued."""
 
     exit_code = 75
 
 
 class StaleWorld(ReknitError):
-    """A compare-and-set publish to the event log failed because another client published first."""
+    """A compare-and-set publish to the event log failed because another client published first.
+
+    This applies to any kind of event, not only to a membership change.
+    """
 
 
 class RefusedByJob(ReknitError):

@@ -14,6 +14,8 @@ term may commit and delete checkpoints. `reknit.job.run.terms` has the rules.
 Suppose that run B claims term 2 while run A commits a checkpoint in term 1. B creates its record
 and then lists the checkpoints. A writes its manifest and then reads the records. However long
 either run is delayed, B finds the committed checkpoint, or A finds term 2 and raises `Fenced`.
+If B finds the checkpoint without a manifest, it lists the checkpoint in `00000001.end`. Readers
+can then recognize that A has written the manifest too late.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Determines a run's outcome and the root cause of a failure.
+"""Determines a run's outcome and the root cause of a failure, and verifies its sample ledger.
 
 A broken all-reduce connection is never reported as the root cause, because it only results from a
 neighbor's exit.
@@ -284,7 +284,8 @@ def nodes_that_may_continue(status: Status, end: LocalOutcome, node: str) -> lis
     """Return the other nodes that may continue the run, so that `end` applies only to `node`.
 
     A node that misses a ping may only be busy or reconnecting, so it counts until the event log
-    shows that it has left.
+    shows that it has left. The result is empty if `end` is reported for the whole run: after a
+    stop, or after the completion of work that all nodes share (ring steps or leased work items).
     """
     has_shared_work = status.terms is not None or bool(status.leases.current_leases)
     is_work_done = end.outcome == "completed" and has_shared_work

@@ -76,6 +76,8 @@ def kill(
 ) -> AgentDecision:
     """Kill a worker's process. If `respawn` is set, a new process replaces it.
 
+    A `waiting` worker has no process, so its start is canceled regardless of `respawn`.
+
     During a fork, this only records the reason. The handler of `Forked` kills the new process if
     `skip_grace` is set, and requests its exit if it should no longer run.
     """
@@ -166,6 +168,7 @@ def finish(state: AgentState, event: JobFinished, now: float) -> AgentDecision:
 
 
 def _has_training_ended(state: AgentState) -> bool:
+    """Return whether a local worker has finished training, and no local member still trains."""
     if not any(record.participation.finished for record in state.records):
         return False
     members = [
@@ -227,18 +230,18 @@ def exit_if_idle(state: AgentState, now: float) -> AgentDecision:
 
 def _exit_after_outcome(state: AgentState, now: float) -> AgentDecision:
     """Wait for the run's outcome in an agent without workers, and exit after a timeout."""
-    has_failed = any(record.result == "failed" for record in state.wanted_records)
+    has_failed_worker = any(record.result == "failed" for record in state.wanted_records)
     has_registered = any(record.ever_registered for record in state.wanted_records)
-    if not has_failed and not has_registered:
+    if not has_failed_worker and not has_registered:
         # The scripts exited without ever joining the ring, so there is no training to wait for.
         return _end(replace(state, exit_reason="its scripts exited"), gave_up=state.has_failed)
 
     if state.linger_until is None:
-        timeout = GIVE_UP_SECONDS if has_failed else LINGER_SECONDS
+        timeout = GIVE_UP_SECONDS if has_failed_worker else LINGER_SECONDS
         return AgentDecision(replace(state, linger_until=now + timeout))
     if now < state.linger_until:
         return AgentDecision(state)
-    if has_failed:
+    if has_failed_worker:
         return _end(
             replace(state, exit_reason="no worker on this node can continue", exit_code=1),
             gave_up=True,

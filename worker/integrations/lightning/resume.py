@@ -88,6 +88,8 @@ class FitResume:
         rest = itertools.chain(map(batches.unpack, prefetched), open_batches(loader))
         with intercepting(self._trainer, loader, lambda _: rest):
             iter(fetcher)
+        # `iter` has reset the fetcher's count. The restored counters provide the number of batches
+        # that precede `rest`, so they must be loaded before that count is corrected.
         self._restore_trainer(counters)
         _compat.skip_fetched(fetcher, _compat.started_batches(self._trainer))
 

@@ -177,7 +177,7 @@ class _InfiniteEpochs:
     """Divides an infinite sampler into epochs of about the dataset's size.
 
     The sampler is consumed continuously, and is replayed from its start if an epoch is skipped or
-    repeated.
+    repeated. Its own generators keep their seeds, because their state continues across epochs.
     """
 
     def __init__(self, sampling: _Sampling, nominal_batch_size: int) -> None:
@@ -409,7 +409,8 @@ def _summarize_order(batches: list[Batch]) -> EpochOrder:
 def _copy_sampler(sampler: Any) -> Any:
     """Copy a sampler so that iterating over it leaves the original unchanged.
 
-    The copy shares the dataset.
+    The copy shares the dataset. If a deep copy fails, the result is a shallow copy, which also
+    shares nested state. The workers compare their sample orders, which detects any divergence.
     """
     if type(sampler) is DistributedSampler:  # It holds only numbers and the dataset.
         return copy.copy(sampler)

@@ -60,7 +60,7 @@ class BackgroundSnapshots:
     2. `wait` blocks until the copy is complete.
     3. `seal_async` starts a thread that verifies the copy and *seals* it, which makes it valid.
 
-    Both `invalidate` methods cancel the pending snapshot. An error disables snapshots permanently.
+    `invalidate` cancels the pending snapshot. An error disables snapshots permanently.
 
     Args:
         context: This worker's configuration.
@@ -163,6 +163,7 @@ class BackgroundSnapshots:
         lower_thread_priority()
         try:
             snapshot = pending.copy.result()
+            # An invalid snapshot stays unsealed, but its cost still schedules the next snapshot.
             if problem := check(snapshot):
                 _log.debug("skipped an in-memory snapshot", step=snapshot.step, reason=problem)
             snapshot.script_state = pending.script

@@ -23,8 +23,9 @@ from reknit.worker.ring.collective.step_agreement import Committed
 
 from .event_sink import EventSink
 
+# A flush is due after this many seconds or queued records. The queue itself is unbounded.
 _FLUSH_INTERVAL = 1.0
-_MAX_RECORDS = 500
+_FLUSH_RECORDS = 500
 # Keeps an event far below the broker's message limit, which is 1 MiB by default. The broker would
 # never accept a larger event, and all later records would wait for it.
 _MAX_STEPS_PER_EVENT = 1000
@@ -43,11 +44,15 @@ class QueuedCommit(msgspec.Struct, frozen=True):
 
 
 class LedgerQueue:
-    """A thread-safe queue of the ledger records that the event log has not acknowledged yet.
+    """A queue of the ledger records that the event log has not acknowledged yet.
 
     Two step numbers divide the records: those up to `last_stored_step` are discarded, those up to
     `_last_sent_step` await their acknowledgment, and later ones await a `flush`. Both are -1 before
     the first step.
+
+    An acknowledgment covers all earlier steps, so the sink must receive the records in order.
+    Callers therefore serialize `add` and `flush` with the ring driver's lock. The remaining methods
+    are thread-safe.
 
     Args:
         on_stored: Called on any thread after the broker has stored some records.
@@ -69,7 +74,7 @@ class LedgerQueue:
         # The latest step whose record was published.
         self._last_sent_step = -1
         # Whether any record did not cover each slot exactly once, even if it is stored by now.
-        self._invalid = False
+        self._has_seen_invalid_record = False
         # Counts the calls of `rewind`, after which a step number can denote a different record.
         self._rewinds = 0
 
@@ -88,9 +93,9 @@ class LedgerQueue:
         with self._lock:
             self._records.append(record)
             if coverage_fault(record.commit.owners, self._slots):
-                self._invalid = True
+                self._has_seen_invalid_record = True
 
-        is_due = now - self._last_flush >= _FLUSH_INTERVAL or len(self._records) >= _MAX_RECORDS
+        is_due = now - self._last_flush >= _FLUSH_INTERVAL or len(self._records) >= _FLUSH_RECORDS
         if publish and is_due:
             self.flush()
 
@@ -148,7 +153,10 @@ class LedgerQueue:
             return msgpack_codec.pack([self.last_stored_step, records, *orders])
 
     def merge(self, exported: bytes) -> None:
-        """Add step records that another worker serialized with `export` to this queue."""
+        """Add step records that another worker serialized with `export` to this queue.
+
+        They replace all local records up to the last received step.
+        """
         stored, records, *orders = msgpack_codec.unpack(exported)
         received = [
             QueuedCommit(msgpack_codec.decode(commit, Committed), loss) for commit, loss in records
@@ -198,9 +206,12 @@ class LedgerQueue:
             return not self._records
 
     def covers(self, first: int, end: int) -> bool:
-        """Return whether each step in `[first, end)` is stored or has a valid queued record."""
+        """Return whether each step in `[first, end)` is stored or has a valid queued record.
+
+        Once `add` has received an invalid record, the result is False for every range.
+        """
         with self._lock:
-            if self._invalid:
+            if self._has_seen_invalid_record:
                 return False
             valid = {
                 record.commit.step
@@ -219,6 +230,8 @@ class LedgerQueue:
         commits = [record.commit for record in batch]
         age = 0.0 if last.at is None else time.monotonic() - last.at
         step_metrics = dict(itertools.islice(last.commit.decision.metrics.items(), _MAX_METRICS))
+        # This consumes the values of `reknit.log`, so each of them appears in only one event.
+        logged_metrics = recorder.take_new()
         event = StepsCommitted(
             run=self._run,
             first=batch[0].commit.step,
@@ -235,7 +248,7 @@ class LedgerQueue:
             times=step_time_histogram.count(times),
             seconds=sum(times),
             age=age,
-            metrics=recorder.take_new() | step_metrics,
+            metrics=logged_metrics | step_metrics,
             orders=tuple(orders[commit.step] for commit in commits if commit.step in orders),
         )
 

@@ -25,7 +25,7 @@ from .hooks import StepHook
 from .lost_gradients import LostGradientCheck, first_nonzero_gradient, parameters_of
 from .step_api import Step
 
-_SCHEDULER_SEARCH_DEPTH = 4
+_SCHEDULER_SEARCH_DEPTH = 4  # The levels of attributes that are searched for a wrapped scheduler.
 
 
 class _GradientVersion(NamedTuple):
@@ -223,7 +223,8 @@ class GradientUseCheck(StepHook):
         # Whether no micro-batch of the applied step produced a gradient, a loss or a metric.
         self._no_contribution = False
         self._is_step_nonfinite = False
-        # The parameters' version counters from before the optimizer step, if they were recorded.
+        # The parameters' version counters from before the optimizer step. They reveal manual
+        # updates, and are recorded only in the early steps and in steps without a contribution.
         self._versions_before_update: list[int] | None = None
 
     def close(self) -> None:

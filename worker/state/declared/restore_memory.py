@@ -98,7 +98,7 @@ class RestoreMemory:
         """
         offers = self._reader.offers
         if self._needs_device_memory(copied_objects):
-            offers.clear()
+            offers.clear()  # No released tensors remain, so the next call allows no reuse.
         offers.allow_reuse(self._live_tensors.unshared_indices(offers.released()))
 
     def decode_for(self, name: str, item: Any, encoded: Any) -> Any:

@@ -217,7 +217,7 @@ def _local_broker(home: Home, job: str) -> Endpoint | None:
 
 
 def _wait_until_accepted(home: Home, name: str) -> None:
-    """Wait until every broker on this machine accepts the named credentials."""
+    """Wait until every local broker accepts the named credentials, or warn after a timeout."""
 
     async def try_connect(url: str) -> None:
         endpoint = Endpoint(url=url, key=str(key_path(home.secure, name)))

@@ -42,7 +42,7 @@ def owners_of(ranges: tuple[Range, ...]) -> tuple[SlotOwner, ...]:
 def coverage_fault(ranges: tuple[Range, ...], slots: int) -> str | None:
     """Describe any micro-batch of a step that is not assigned to exactly one worker.
 
-    Returns None if the ranges cover `[0, slots)` exactly once.
+    Returns None if the ranges cover `[0, slots)` exactly once, in ascending order.
     """
     covered = 0
     previous_worker = ""

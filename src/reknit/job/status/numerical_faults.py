@@ -1,5 +1,9 @@
 """Tracks the numerical faults of a run in restart mode, and summarizes them.
 
+A fault is a non-finite value or a difference between replicas. The outcome `detected` ends the
+attempt: the ranks restart from an earlier state and *replay* the suspect steps. The replay reports
+`transient` or `recurred`. After an `ignored` fault, training continues without a replay.
+
 All functions are pure.
 """
 
@@ -17,7 +21,7 @@ class NumericalFaults:
     """The findings of the numerical checks in one run."""
 
     latest: Mapping[FaultKind, NumericalFaultReported] = dataclasses.field(default_factory=dict)
-    rollbacks: int = 0
+    rollbacks: int = 0  # One for each `detected` fault. An operator's rollbacks do not count.
     ended_attempt: int | None = None  # The generation of the latest attempt that a fault has ended.
 
     def after(self, event: Event, run: str) -> NumericalFaults:
@@ -52,9 +56,13 @@ class NumericalFaults:
 
 
 def _still_applies(report: NumericalFaultReported, rollback_to: int | None) -> bool:
-    """Return whether a report outlasts an operator's rollback or skip, which cancels a replay."""
+    """Return whether a report remains in the status after an operator's rollback or skip.
+
+    `rollback_to` is None if the operator only skips steps.
+    """
     if report.ends_attempt:
-        return False
-    if report.outcome != "ignored" or rollback_to is None:
-        return True
-    return report.fault.step <= rollback_to
+        return False  # The operator's request replaces the automatic recovery.
+    if report.outcome != "ignored":
+        return True  # The result of a completed replay remains valid.
+    # An ignored fault stays in the training state, unless the rollback undoes its step.
+    return rollback_to is None or report.fault.step <= rollback_to
