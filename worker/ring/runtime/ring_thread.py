@@ -140,7 +140,8 @@ class RingThread(Network):
         ledger = self._driver.ledger
         if (following := self.links.following) is not None:
             following.drain(timeout)
-        ledger.flush()
+        with self._driver.lock:  # A flush of the ring thread must not overtake these records.
+            ledger.flush()
         self._driver.wait_until(lambda: ledger.empty, deadline - time.monotonic())
 
     def close(self) -> None:
@@ -404,8 +405,8 @@ class RingThread(Network):
         """Publish the remaining records, and wait until they are stored or the wait times out."""
         driver = self._driver
         start = time.monotonic()
-        driver.ledger.flush()
         with driver.lock:  # No notification may be lost between a check and the wait.
+            driver.ledger.flush()
             while not driver.ledger.empty:
                 if time.monotonic() - start >= self._ledger_timeout():
                     return

@@ -1,6 +1,7 @@
 """Tests for the queue of sample ledger records that the event log has not stored yet."""
 
 import random
+import threading
 from types import SimpleNamespace
 
 from nats.aio.client import DEFAULT_MAX_PAYLOAD_SIZE
@@ -10,6 +11,7 @@ from reknit.bus.envelope import encode_event
 from reknit.events import OrderDrawn, Range, StepsCommitted
 from reknit.worker.ring.collective.step_agreement import Committed, StepDecision
 from reknit.worker.ring.runtime.ledger_queue import LedgerQueue, QueuedCommit
+from reknit.worker.ring.runtime.ring_thread import RingThread
 
 
 def test_joining_worker_publishes_unstored_orders() -> None:
@@ -130,3 +132,20 @@ def test_backlog_of_a_long_outage_fits_the_message_limit() -> None:
     messages = [encode_event("j", event, source="a", id=None, trace="") for event in events]
     assert max(len(message.data) for message in messages) < DEFAULT_MAX_PAYLOAD_SIZE
     assert [step for event in events for step in range(event.first, event.last + 1)] == list(steps)
+
+
+def test_flush_before_exit_holds_the_driver_lock() -> None:
+    """Otherwise a later record can overtake it, whose acknowledgment covers unstored steps."""
+    lock = threading.Lock()
+    was_locked: list[bool] = []
+    sink = SimpleNamespace(publish_record=lambda *_: was_locked.append(lock.locked()))
+    queue = LedgerQueue("r", 1, sink)
+    owners = (Range(worker="a", first=0, end=1),)
+    commit = Committed(0, 1, owners, StepDecision(owners=owners), 0, 0)
+    queue.add(QueuedCommit(commit, None), publish=False)
+    driver = SimpleNamespace(ledger=queue, lock=lock, wait_until=lambda *_: None)
+    thread = SimpleNamespace(_driver=driver, links=SimpleNamespace(following=None))
+
+    RingThread.hand_over(thread, timeout=0.0)
+
+    assert was_locked == [True]
