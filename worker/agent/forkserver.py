@@ -152,10 +152,10 @@ class Forkserver:
 
         Args:
             spec: What the process runs.
-            channel: The process's end of the channel of a rank.
+            channel: In restart mode, the rank's end of its channel to the agent.
             imports: The process's end of the channel for imports.
             shared: The modules that the process inherits from a shared forkserver.
-            no_python: Whether the script is a program to execute directly.
+            no_python: In restart mode, whether the script is a program to execute directly.
 
         Raises:
             EOFError: If the forkserver has exited.
@@ -207,11 +207,11 @@ class Forkserver:
         """Start the forkserver for ``modules`` if necessary. Raises the same errors as ``fork``."""
         self._shared.ensure_running(modules)
 
-    def is_running(self, modules: tuple[str, ...]) -> bool:
+    def is_shared_running(self, modules: tuple[str, ...]) -> bool:
         """Return whether a forkserver for ``modules`` runs. It may still be importing them."""
         return self._shared.is_running(modules)
 
-    def is_ready(self, modules: tuple[str, ...]) -> bool:
+    def is_shared_ready(self, modules: tuple[str, ...]) -> bool:
         """Return whether a forkserver for ``modules`` runs and has imported them."""
         return self._shared.is_ready(modules)
 
@@ -229,8 +229,10 @@ class Forkserver:
         if not self._lost:
             return
         if self._shared.has_dead_server() and self._shared.is_base_alive():
+            # Only shared forkservers have died, and they start again on demand.
             self._shared.forget_dead_servers()
         else:
+            # A new base forkserver can start only after the previous orphan guard has exited.
             await asyncio.to_thread(self._wait_for_guard_exit, _GUARD_EXIT_TIMEOUT)
             self._restart_base()
         self._lost = False

@@ -133,7 +133,7 @@ class ProcessFactory:
         self._store_start.add_done_callback(lambda _: listener.close())
 
     async def _fork_store(self, listener: socket.socket, on_error: Callable[[str], None]) -> None:
-        if not self._forkserver.is_running(TORCH):
+        if not self._forkserver.is_shared_running(TORCH):
             # A script that never connects should not pay for an import of torch.
             await readable(listener)
         async with self.lock:

@@ -100,7 +100,7 @@ class StandbyDriver:
         """
         shared = self._standbys.shared_modules
         is_outdated = any(process.shared != shared for process in self._workers.forked.values())
-        return is_outdated and self._forkserver.is_ready(shared)
+        return is_outdated and self._forkserver.is_shared_ready(shared)
 
     def dispatch_status(self) -> None:
         """In restart mode, report to the reducer whether the standbys are ready."""

@@ -102,7 +102,7 @@ class WorkerLauncher:
         callbacks = AgentCallbacks(
             fork=self._fork_standby,
             start_forkserver=self._start_shared_forkserver,
-            is_forkserver_ready=forkserver.is_ready,
+            is_forkserver_ready=forkserver.is_shared_ready,
             publish=self._publish_imports,
             report=self._agent.report,
         )
@@ -219,5 +219,5 @@ class WorkerLauncher:
 
     def _start_shared_forkserver(self, modules: tuple[str, ...]) -> None:
         """Start the forkserver for some modules in the background, unless it exists."""
-        if self._context.mode != "ring" and not self._forkserver.is_running(modules):
+        if self._context.mode != "ring" and not self._forkserver.is_shared_running(modules):
             self._agent.tasks.start(self._factory.share(modules))

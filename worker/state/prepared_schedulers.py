@@ -5,8 +5,8 @@ lengths in its schedule by ``num_processes``. A warmup of 1,000 steps then ends 
 with four processes, and at 2,000 with two. If a job shrinks from four to two after 500 steps, the
 restored position of 2,000 would end the warmup, so this module moves the scheduler to 1,000.
 
-If a scheduler cannot be converted, the ranks *end the attempt*: they report that the job needs its
-previous world size, and the call does not return. See docs/design/resizing.md.
+If a scheduler cannot be converted, the ranks *end the attempt*: ``restorable_sizes.require``
+reports that the job needs its previous size, and does not return. See docs/design/resizing.md.
 """
 
 from __future__ import annotations
@@ -53,17 +53,17 @@ def restrict_world_size(items: Items, saved: SavedState | None, group: Group) ->
         restorable_sizes.require(world_size, _DEPENDS_ON_SIZE, group, source="scheduler")
 
 
-def resize(items: Items, saved: SavedState, group: Group, *, has_same_iterations: bool) -> None:
+def resize(items: Items, saved: SavedState, group: Group, *, has_same_batch_size: bool) -> None:
     """Convert the restored schedulers, or end the attempt if that would change a learning rate.
 
     Call this once on each rank, after ``saved`` has been restored at a different world size.
-    ``has_same_iterations`` is true if an iteration has as many samples across all ranks as before
+    ``has_same_batch_size`` is true if an iteration has as many samples across all ranks as before
     the resize.
     """
     schedulers = _schedulers(items)
     if not schedulers:
         return
-    keeps_global_batch = has_same_iterations or _adapts_accumulation(items, saved)
+    keeps_global_batch = has_same_batch_size or _adapts_accumulation(items, saved)
     if not keeps_global_batch:
         # The batch follows the world size, so the schedulers still advance in proportion to the
         # samples.

@@ -1,13 +1,17 @@
 """Decides whether a failed attempt is retried, quarantines a node, or ends the run.
 
-The run's `stop_on_repeat` selects one of two policies:
+An *attempt* is one launch of all ranks. The *series* consists of the script's failures since the
+job last made progress. `event_handlers` records any progress before it calls `handle_failure`.
+Progress resets `series`, `last_signature` and `restarts_without_progress`. There are two policies:
 
-* If it is false, `max_restarts` limits the total number of restarts, as in torchrun.
-* If it is true, `max_restarts` limits the restarts since the job last made progress. The run also
-  ends when the script has kept failing for too long (see `FailureSeries`).
+* With `--max-restarts`, `stop_on_repeat` is false, and `max_restarts` limits the total `restarts`,
+  as in torchrun.
+* Without that option, `stop_on_repeat` is true, and `max_restarts` limits
+  `restarts_without_progress`. The run also ends when the series outlasts the *retry period*, which
+  grows with the time that the run has trained (see `FailureSeries`).
 
-An *attempt* is one launch of all ranks. Suppose that under the second policy, three attempts raise
-the same exception without progress, and that the job can run without node a:
+Suppose that under the second policy, three attempts raise the same exception without progress, and
+that the job can run without node a:
 
 1. A rank on node a fails. The ranks restart immediately.
 2. A rank on node a fails again. The node may be faulty, so it is quarantined, and the ranks restart
@@ -17,6 +21,7 @@ the same exception without progress, and that the job can run without node a:
 
 from __future__ import annotations
 
+import enum
 from dataclasses import replace
 
 from reknit._utils.formatting import format_count
@@ -28,6 +33,14 @@ from reknit.services.membership.state import LogState
 
 from . import node_selection, world_sizes
 from .progress import steps_reached
+
+
+class _Blame(enum.Enum):
+    """What the repetition of a failure indicates about its cause."""
+
+    UNKNOWN = enum.auto()  # The failure is external, or differs from the previous failure.
+    NODE = enum.auto()  # It has repeated on a single node, which the job can run without.
+    SCRIPT = enum.auto()  # It has repeated, and a quarantine is impossible or would not help.
 
 
 def handle_failure(log_state: LogState, attempt: Attempt, failure: WorkerFailed) -> LogState:
@@ -51,16 +64,18 @@ def _count_failure(log_state: LogState, attempt: Attempt, failure: WorkerFailed)
     external failure, such as the loss of a node, has none. It counts as a restart, but causes
     neither a pause nor a quarantine.
     """
+    # The decisions below need a series that includes this failure.
     log_state = _extend_series(log_state, attempt, failure)
     node = attempt.members[failure.rank].node
-    is_repeated = _is_repeated(log_state, failure)
-    blames_script = is_repeated and not _may_be_faulty(log_state, node, failure)
-    if reason := _reason_to_give_up(log_state, failure, blames_script=blames_script):
+    blame = _assign_blame(log_state, node, failure)
+    if reason := _reason_to_give_up(log_state, failure, blame):
         log_state = _give_up(log_state, failure, reason)
     else:
         if failure.is_script_failure:
-            log_state = _count_against_node(log_state, node, failure, is_repeated=is_repeated)
+            log_state = _count_against_node(log_state, node, failure, blame)
         log_state = _permit_restart(log_state, attempt, failure)
+    # This must be last, because the decisions above compare with the previous `last_signature`
+    # and `restarts_without_progress`.
     return _remember_failure(log_state, attempt, failure)
 
 
@@ -87,19 +102,16 @@ def _remember_failure(log_state: LogState, attempt: Attempt, failure: WorkerFail
     return replace(log_state, attempts=attempts)
 
 
-def _is_repeated(log_state: LogState, failure: WorkerFailed) -> bool:
-    return failure.is_script_failure and failure.signature == log_state.attempts.last_signature
-
-
-def _may_be_faulty(log_state: LogState, node: str, failure: WorkerFailed) -> bool:
-    """Return whether the script has failed only on this node, and can be retried without it.
-
-    If the script is at fault, the failure repeats elsewhere and ends the run.
-    """
-    series = log_state.attempts.series
-    if series is None or failure.unattributed:
-        return False
-    return series.nodes == {node} and _can_run_without(log_state, node)
+def _assign_blame(log_state: LogState, node: str, failure: WorkerFailed) -> _Blame:
+    attempts = log_state.attempts
+    is_repeated = failure.is_script_failure and failure.signature == attempts.last_signature
+    if not is_repeated:
+        return _Blame.UNKNOWN
+    if attempts.series is None or failure.unattributed:
+        return _Blame.SCRIPT
+    if attempts.series.nodes == {node} and _can_run_without(log_state, node):
+        return _Blame.NODE
+    return _Blame.SCRIPT
 
 
 def _can_run_without(log_state: LogState, node: str) -> bool:
@@ -108,23 +120,19 @@ def _can_run_without(log_state: LogState, node: str) -> bool:
 
 
 def _count_against_node(
-    log_state: LogState, node: str, failure: WorkerFailed, *, is_repeated: bool
+    log_state: LogState, node: str, failure: WorkerFailed, blame: _Blame
 ) -> LogState:
-    """Count a failure against the node of the failed rank.
-
-    A new kind of failure only adds to the node's count. A repeated failure quarantines the node
-    immediately, provided that the script has failed on no other node and can run without this node.
-    """
+    """Add a new kind of failure to the node's count, or quarantine a node that is blamed."""
     if failure.unattributed:
         return log_state
 
     histories = log_state.node_histories
-    if not is_repeated:
+    if blame is _Blame.UNKNOWN:
         alone = not _can_run_without(log_state, node)
         histories = quarantine.record_failure(
             histories, node, log_state.clock, failure.error, alone=alone
         )
-    elif _may_be_faulty(log_state, node, failure):
+    elif blame is _Blame.NODE:
         reason = f"the same failure occurred twice: {failure.error}"
         histories = quarantine.quarantine_node(histories, node, log_state.clock, reason)
     return replace(log_state, node_histories=histories)
@@ -149,18 +157,13 @@ def _extend_series(log_state: LogState, attempt: Attempt, failure: WorkerFailed)
     return replace(log_state, attempts=attempts)
 
 
-def _reason_to_give_up(
-    log_state: LogState, failure: WorkerFailed, *, blames_script: bool
-) -> str | None:
-    """Return why a failure ends the run, or ``None`` if the ranks restart.
-
-    `blames_script` means that the failure has repeated, and that no single node explains it.
-    """
+def _reason_to_give_up(log_state: LogState, failure: WorkerFailed, blame: _Blame) -> str | None:
+    """Return why a failure ends the run, or ``None`` if the ranks restart."""
     if failure.fatal:
         return "a restart would not help"
     spec = log_state.settings
     if spec.stop_on_repeat:
-        if reason := _describe_lack_of_progress(log_state, failure, blames_script=blames_script):
+        if reason := _describe_lack_of_progress(log_state, failure, blame):
             return f"{reason} (set --max-restarts to keep restarting)"
     elif log_state.restarts >= spec.max_restarts:
         limit = format_count(spec.max_restarts, "restart")
@@ -169,7 +172,7 @@ def _reason_to_give_up(
 
 
 def _describe_lack_of_progress(
-    log_state: LogState, failure: WorkerFailed, *, blames_script: bool
+    log_state: LogState, failure: WorkerFailed, blame: _Blame
 ) -> str | None:
     attempts = log_state.attempts
     limit = log_state.settings.max_restarts
@@ -179,6 +182,7 @@ def _describe_lack_of_progress(
     series = attempts.series
     if series is None or not failure.is_script_failure:
         return None
+    blames_script = blame is _Blame.SCRIPT
     if not series.is_exhausted(log_state.clock, attempts.worked_seconds, repeated=blames_script):
         return None
     seconds = log_state.clock - series.started_at
@@ -186,6 +190,7 @@ def _describe_lack_of_progress(
 
 
 def _schedule_retry(log_state: LogState, attempt: Attempt) -> Attempts:
+    """Store the pause before the restart in the failed attempt, for `reconfiguration` to apply."""
     attempts = log_state.attempts
     spec = log_state.settings
     assert attempts.series is not None

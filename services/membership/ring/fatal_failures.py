@@ -1,8 +1,17 @@
 """Decides which worker failures end a run in ring mode, and finds their root cause.
 
-A run fails if the script raises before the first step is committed, if the same step fails
-repeatedly, or if the restart limit is exceeded. The root cause is the first of the related failures
-in the event log, skipping secondary errors such as lost connections.
+The first of these rules that applies ends the run:
+
+1. The script raises before the first step is committed.
+2. A `UsageError` has occurred, and no worker is left.
+3. A worker keeps failing in the same way before the first step.
+4. The same step keeps failing.
+5. A worker's weights keep diverging.
+6. The restart limit is exceeded.
+7. All agents have given up.
+
+The root cause is the first of the related failures in the event log, skipping secondary errors such
+as lost connections.
 """
 
 from __future__ import annotations
@@ -18,7 +27,8 @@ from . import retries
 
 # Number of restarts allowed after identical failures without progress.
 MAX_RETRIES = 3
-# Failures at the same step count as repeats if they occur within this many committed steps.
+# Failures at the same step count as repeats if they occur within this many committed steps. The
+# other workers may commit further steps between two such failures.
 REPEAT_WINDOW = 10
 # Replaces `REPEAT_WINDOW` for diverged weights, which can take many steps to recur.
 DIVERGENCE_WINDOW = 1000
@@ -96,6 +106,7 @@ def _before_the_first_step(
 
 
 def _is_startup_error(failure: Failure) -> bool:
+    """Return whether the script raised, or exited with an error code before it registered."""
     if failure.registered:
         return failure.cause == "exception"
     return failure.is_script_error

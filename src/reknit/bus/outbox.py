@@ -28,7 +28,11 @@ class OutboxMessage:
 
 
 class Outbox:
-    """Publishes queued messages to the event log in order, exactly once each."""
+    """Publishes queued messages to the event log in order.
+
+    A message is retried while the broker is unreachable, and is dropped if the broker rejects it.
+    The broker deduplicates retries by the message ID in the headers.
+    """
 
     def __init__(self, append: Callable[[OutboxMessage], Awaitable[object]]) -> None:
         # Number of dropped messages by cause: the queue was `full`, or the broker rejected them
@@ -92,7 +96,7 @@ class Outbox:
             except Forbidden as error:
                 self._drop(message, "forbidden", str(error))
             except LogReplaced:
-                continue
+                continue  # The broker is reachable, so retry immediately with its new event log.
             except ControlPlaneUnreachable as error:
                 _log.warning(
                     "waiting for the broker", pending=len(self._messages), reason=str(error)

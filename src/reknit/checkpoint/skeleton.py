@@ -17,6 +17,7 @@ from typing import Any
 import msgspec
 
 FORMAT = 2
+"""The version in ``Skeleton.format``. It is independent of the version of the manifest."""
 RING = "ring.steps"
 """The name of the item that holds what only ring mode needs in order to resume."""
 
@@ -26,11 +27,12 @@ class SavedTensor(msgspec.Struct, frozen=True, array_like=True):
 
     # The global shape of a sharded tensor, and otherwise empty.
     shape: tuple[int, ...]
-    # The number of each shard's entry, and its offset in the tensor.
+    # For each shard, its index in `Layout.entries` and its offset in each dimension of the tensor.
     shards: tuple[tuple[int, tuple[int, ...]], ...]
     # The device type.
     device: str = "cpu"
-    # The index among the tensors that were in a declared container from the start, or -1.
+    # Identifies a tensor that was passed to `State` in a container, and is restored in place. With
+    # `State(stats=[mean, std])`, it is 0 for `mean` and 1 for `std`. Other tensors have -1.
     declared_index: int = -1
     # The index of the device, relative to that of the worker's first parameter.
     device_offset: int = 0
@@ -53,7 +55,7 @@ class Skeleton(msgspec.Struct, frozen=True, kw_only=True):
 
     format: int
     tensors: tuple[SavedTensor, ...]
-    # They refer to `tensors` by index.
+    # The encoded items by name. They refer to `tensors` by index.
     items: dict[str, Any]
     optimizers: dict[str, SavedOptimizer] = {}
     # The modules that are wrapped in DDP.

@@ -14,6 +14,8 @@ from reknit.config.address_family import loopback
 from reknit.config.value_types import MAX_NODE_NAME_LENGTH
 
 WILDCARDS = frozenset({"0.0.0.0", "::"})  # noqa: S104 - these addresses are recognized, not bound
+_DEFAULT_NATS_PORT = 4222
+_NAME_SUFFIX_LENGTH = 4  # Reserved for a suffix that makes a node name unique.
 
 
 def route_to(url: str) -> str:
@@ -30,7 +32,7 @@ def route_to(url: str) -> str:
 def _route_to(url: str) -> str:
     parts = urllib.parse.urlsplit(url)
     host = parts.hostname or loopback()
-    port = parts.port or 4222
+    port = parts.port or _DEFAULT_NATS_PORT
     try:
         results = socket.getaddrinfo(host, port, type=socket.SOCK_DGRAM)
     except OSError:
@@ -93,6 +95,5 @@ def node_name() -> str:
     """Derive a valid node name from the hostname."""
     short_hostname, _, _ = socket.gethostname().partition(".")
     name = re.sub(r"[^A-Za-z0-9_-]+", "-", short_hostname).strip("-_")
-    # A suffix may be needed to make the name unique.
-    name = name[: MAX_NODE_NAME_LENGTH - 4].rstrip("-_")
+    name = name[: MAX_NODE_NAME_LENGTH - _NAME_SUFFIX_LENGTH].rstrip("-_")
     return name or "node"

@@ -1,4 +1,12 @@
-"""Prepares the request for a new run, which needs access to the checkpoint storage."""
+"""Prepares the request for a new run, which needs access to the checkpoint storage.
+
+A *term* is the numbered period in which one run may commit and delete the job's checkpoints (see
+`term_lease`). Three fields determine where a new run starts:
+
+* `spec.resume`: The command explicitly requests a resume.
+* `spec.fresh`: The command has `--resume never`.
+* `launch.auto_resume`: Without either of these, the run resumes an unfinished previous run.
+"""
 
 from __future__ import annotations
 
@@ -42,12 +50,20 @@ async def prepare_run(
 
     The run is also marked in the checkpoint directory, so that joining nodes can check that
     they share that directory.
+
+    Args:
+        launch: This launcher's command.
+        run_state: The job's latest run according to the event log.
+        decision: The decision to start a run, with the `spec` of this launcher's command.
+        broker: The result of `term_lease.broker_key`.
+        notify: Prints a message about a long wait.
     """
     await in_thread(wait_for_checkpoint_dir, launch.spec.checkpoint_dir, launch.job)
     # If another run holds the term, a run that neither resumes nor replaces any run starts
     # without a term, instead of being refused.
     is_independent = not (launch.auto_resume or launch.spec.resume or decision.canceled_run)
     term = await wait_for_next_term(launch, broker, notify, is_independent=is_independent)
+    # The previous run may still commit checkpoints during the wait, so they are read only now.
     spec, notice = await in_thread(_build_submission, launch, run_state, decision)
 
     def mark() -> None:
@@ -63,6 +79,8 @@ def _build_submission(
 ) -> tuple[JobSubmitted, str]:
     """Return the `JobSubmitted` event for a new run, and a message about its starting point."""
     previous = resume.previous_run(run_state, read_latest_record(launch))
+    # `--resume never` applies only to a command's first start. If a scheduler requeues the command,
+    # the run keeps its progress.
     may_resume = decision.is_fresh_already_applied or not decision.spec.fresh
     automatic = launch.auto_resume and may_resume
     spec, notice = choose_starting_point(decision.spec, launch.job, previous, automatic=automatic)

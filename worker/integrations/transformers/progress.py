@@ -26,8 +26,8 @@ _FROM_ARGUMENTS = {
 restored.
 """
 _INTERVALS = {"logging_steps", "eval_steps", "save_steps"}
-"""The fields that the Trainer takes from its own checkpoint if the run begins at one, and otherwise
-from arguments.
+"""The fields that are restored only if the run started from a Trainer checkpoint, whose values
+override the arguments. Other runs use the current arguments.
 """
 
 
@@ -214,6 +214,9 @@ def check_plan(saved: TrainingPlan, current: TrainingPlan) -> None:
             ),
         )
 
+    # A resize can keep the global batch by changing the accumulation. With `dataloader_drop_last`,
+    # an epoch may then have a different number of steps, although the script requests the same
+    # length.
     has_other_accumulation = saved["accumulation_steps"] != current["accumulation_steps"]
     has_same_limits = saved.get("requested_length") in (None, current["requested_length"])
     if has_other_accumulation and has_same_limits and saved["max_steps"] != current["max_steps"]:

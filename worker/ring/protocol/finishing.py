@@ -58,6 +58,8 @@ class Finishing:
     def gather_digests(self) -> op.GatherFinalDigests | None:
         """Exchange the digests of the final states, once the training thread has hashed its own."""
         membership = self._membership
+        # A membership change must end the wait for the digest. If the run does not compare weights,
+        # there is no such wait, because `vote` immediately returns a placeholder for the digest.
         if self._weights.enabled and membership.interrupted:
             self._stages.end_ring()
             return None
@@ -79,7 +81,8 @@ class Finishing:
             self._stages.enter(RingStage.CLOSING)
         else:
             reason = f"diverged: the workers have different states after step {self._log.total - 1}"
-            self._stages.end_ring_after_divergence("previous", reason)
+            # Reporting the link to a neighbor as broken starts the usual recovery.
+            self._stages.end_ring_after_divergence(side="previous", reason=reason)
 
     def send_goodbye(self) -> op.SendGoodbye:
         """Notify the next worker that the run is complete."""

@@ -24,6 +24,7 @@ from reknit.worker.ring.collective.step_agreement import StepRequests
 from . import events as ev
 from . import instructions as op
 from . import tasks
+from .audit_handler import AuditHandler
 from .audit_state import AuditState, DataQueries
 from .checkpoint_requests import CheckpointRequests
 from .config import Config
@@ -99,9 +100,16 @@ class RingProtocol:
             self.output,
             membership=self.membership,
             log=self.log,
-            stages=self.stages,
             joining=self.joining,
             weights=self.weights,
+        )
+        self._audit_handler = AuditHandler(
+            config,
+            self.output,
+            membership=self.membership,
+            log=self.log,
+            stages=self.stages,
+            joining=self.joining,
             audit=self.audit,
         )
         self._training_tasks = TrainingTasks(
@@ -139,7 +147,7 @@ class RingProtocol:
             stages=self.stages,
             leaving=self.leaving,
             checkpoints=self.checkpoints,
-            divergence=self.divergence,
+            audit_handler=self._audit_handler,
             weights=self.weights,
             audit=self.audit,
             reporter=self.reporter,
@@ -310,7 +318,7 @@ class RingProtocol:
             ev.LoopEntered: self.leaving.on_loop_entered,
             ev.LoopLeft: self._on_loop_left,
             ev.DigestComputed: self.divergence.on_digest_computed,
-            ev.SlotAudited: self.divergence.on_slot_audited,
+            ev.SlotAudited: self._audit_handler.on_slot_audited,
             ev.StepStarted: self.contribution.on_step_started,
             ev.SlotsComputed: self.contribution.on_slots_computed,
             ev.AllReduceFinished: self.stepping.on_all_reduce_finished,

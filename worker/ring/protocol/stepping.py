@@ -11,10 +11,10 @@ from reknit.worker.ring.collective.step_agreement import (
 from . import events as ev
 from . import instructions as op
 from . import recovery_plan
+from .audit_handler import AuditHandler
 from .audit_state import AuditState
 from .checkpoint_requests import CheckpointRequests
 from .contribution import NO_SWITCH
-from .divergence import DivergenceHandler
 from .leaving import Leaving
 from .membership import Membership
 from .output import ProtocolOutput
@@ -47,7 +47,7 @@ class Stepping:
         stages: The stage of the ring thread.
         leaving: Decides after each step whether this worker is still needed.
         checkpoints: Follows the ring's decisions to save.
-        divergence: Handles the outcome of an *audit*, in which two workers compute the same slot.
+        audit_handler: Handles the outcome of an *audit*, in which two workers compute one slot.
         weights: Tracks whether this worker's weights match those of its peers.
         audit: Schedules the audits.
         reporter: Measures and reports recoveries.
@@ -63,7 +63,7 @@ class Stepping:
         stages: Stages,
         leaving: Leaving,
         checkpoints: CheckpointRequests,
-        divergence: DivergenceHandler,
+        audit_handler: AuditHandler,
         weights: WeightsCheck,
         audit: AuditState,
         reporter: RecoveryReporter,
@@ -76,7 +76,7 @@ class Stepping:
         self._stages = stages
         self._leaving = leaving
         self._checkpoints = checkpoints
-        self._divergence = divergence
+        self._audit_handler = audit_handler
         self._weights = weights
         self._audit = audit
         self._reporter = reporter
@@ -153,7 +153,7 @@ class Stepping:
         decision = event.decision
         step = operation.step
         if not decision.audit.commits:
-            self._divergence.handle_failed_audit(step, decision.audit)
+            self._audit_handler.handle_failed_audit(step, decision.audit)
             return
         if decision.ends_run:
             were_all_asked_to_leave = decision.left_loop.issubset(decision.leaving)
@@ -165,7 +165,7 @@ class Stepping:
             self._leaving.continue_without(decision.left_loop)
             return
 
-        self._divergence.handle_passed_audit(step, decision.audit)
+        self._audit_handler.handle_passed_audit(step, decision.audit)
         self._commit_all_reduce(operation, event)
         if decision.switch_generation != NO_SWITCH:
             # Training pauses until the next ring runs, which is measured like a recovery.

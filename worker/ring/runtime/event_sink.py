@@ -27,7 +27,7 @@ from .step_timeline import StepTrace
 _PUBLISH_TIMEOUT = 30.0  # Seconds after which the publication of a ledger record is retried.
 _REJECTION_PAUSE = 1.0  # Seconds before a ledger record that the broker rejected is sent again.
 _CLOSE_TIMEOUT = 2.0
-_FIRST_COMMIT_SPAN = "ring.first_commit"
+_FIRST_COMMIT_SPAN = "ring.first_commit"  # The ring protocol's span that ends the trace of a join.
 _REGISTRATION_EVENTS = (WorkerRegistered, WorkerCaughtUp, WorkerLeaving, WorkerFinished)
 
 _PendingRecord = tuple[StepsCommitted, Callable[[], None]]
@@ -159,9 +159,7 @@ class _LedgerPublisher:
             try:
                 self._bus.publish(self._job, record, id=message_id, timeout=_PUBLISH_TIMEOUT)
             except ReknitError as error:
-                if isinstance(error, ControlPlaneUnreachable) and not isinstance(
-                    error, Unauthorized
-                ):
+                if _is_outage(error):
                     # No pause is needed: the timeout has expired, or the event log was replaced.
                     continue
                 if not has_warned:
@@ -175,6 +173,11 @@ class _LedgerPublisher:
             else:
                 on_stored()
                 return
+
+
+def _is_outage(error: ReknitError) -> bool:
+    # `Unauthorized` is a subclass of `ControlPlaneUnreachable`, but it reports a rejection.
+    return isinstance(error, ControlPlaneUnreachable) and not isinstance(error, Unauthorized)
 
 
 class BusEventSink(EventSink):

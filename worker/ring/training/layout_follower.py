@@ -1,4 +1,9 @@
-"""Keeps the ring informed of the parameters that a worker trains."""
+"""Keeps the ring informed of the parameters that a worker trains.
+
+A `Shape` is the layout of the flat gradient buffer, and its `schema` lists the tensors in that
+buffer. For example, unfreezing a layer adds its parameters to the schema. That is allowed between
+steps, but the micro-batches of one step need the same layout, because their buffers are added.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +19,15 @@ from .pending_sums import PendingSums
 
 
 class LayoutFollower:
-    """Propagates a new gradient layout, and rejects one that differs within a step."""
+    """Propagates a new gradient layout, and rejects one that differs within a step.
+
+    Args:
+        driver: Holds the layout that the ring expects, as `state.slot_shape`.
+        flat: Provides the model's current layout.
+        transport: Decides whether the ring's buffers use pinned memory.
+        overlap: Sends gradients during the backward pass, and must restart after a change.
+        sums: The gradients that were computed, but not yet submitted to the ring.
+    """
 
     def __init__(
         self,
@@ -30,29 +43,37 @@ class LayoutFollower:
         self._transport = transport
         self._overlap = overlap
         self._sums = sums
-        self._shape = flat.shape
+        self._model_shape = flat.shape
 
-    def follow(self, index: int) -> None:
-        """Notify the ring if the gradient layout has changed, as when a layer is unfrozen."""
+    def follow(self, step: int) -> None:
+        """Notify the ring if the gradient layout has changed.
+
+        The training thread calls this before and after each micro-batch of `step`.
+
+        Raises:
+            UnsupportedInRingMode: If this worker has computed a micro-batch of `step` with the old
+                layout. The ring still records the new layout, for the micro-batches that follow.
+        """
         # `FlatPacker` creates a new shape object whenever it is rebuilt, even with equal contents.
-        if self._flat.shape is self._shape:
+        if self._flat.shape is self._model_shape:
             return
-        self._shape = self._flat.shape
+        self._model_shape = self._flat.shape
         self._overlap.layout_changed()
 
         driver = self._driver
-        previous = self._driver.state.slot_shape
-        if self._shape.schema == previous.schema:
+        old_ring_shape = driver.state.slot_shape
+        if self._model_shape.schema == old_ring_shape.schema:
             return
 
-        shape = self._transport.buffer_shape(self._shape)
+        new_ring_shape = self._transport.buffer_shape(self._model_shape)
         with driver.lock:
-            has_submitted = bool(driver.state.computed) and index == driver.state.step
-            driver.handle_event(ev.SlotShapeChanged(shape))
-        if has_submitted or not self._sums.is_empty:
-            difference = flat_layout.schema_difference(shape.schema, previous.schema)
+            has_submitted = bool(driver.state.computed) and step == driver.state.step
+            driver.handle_event(ev.SlotShapeChanged(new_ring_shape))
+        has_used_old_layout = has_submitted or not self._sums.is_empty
+        if has_used_old_layout:
+            difference = flat_layout.schema_difference(new_ring_shape.schema, old_ring_shape.schema)
             raise UnsupportedInRingMode(
-                f"the micro-batches of step {index} differ: {difference}",
+                f"the micro-batches of step {step} differ: {difference}",
                 hint=(
                     "all micro-batches of a step must train the same parameters, and persistent "
                     "buffers must keep their shapes"

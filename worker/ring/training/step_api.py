@@ -94,6 +94,7 @@ class Step:
         self.metrics: dict[str, float] = {}
         self.nonfinite: tuple[tuple[int, tuple[int, ...]], ...] = ()
         self.generation = 0
+        # `further_pass` updates `passes` and `broken`.
         self.passes = 0
         self.broken = False
         self._loss: float | None = None
@@ -188,6 +189,7 @@ class Step:
                 loss = F.cross_entropy(model(tokens).flatten(0, 1), labels.flatten())
                 step.backward(loss, weight=(labels != -100).sum())
         """
+        # The factor applies `weight`. It is 0 for a zero weight or a skipped micro-batch.
         factor = self._recorder("step.backward").add_loss(loss, weight)
         if self._size_warning and weight is None:
             script_misuse.warn_once("size", self._size_warning)

@@ -37,11 +37,12 @@ class Frame(msgspec.Struct, kw_only=True):
     ``started=3`` for the epoch loop and ``started=5`` for the batch loop. A resume enters the third
     epoch again, and continues with its sixth batch.
 
-    Only an outermost loop is saved after its end. It is in one of three states:
+    Only an outermost loop is saved after its end. A frame is in one of four states:
 
     * Running: neither ``ended`` nor ``was_left`` is set.
     * Finished: only ``ended`` is set. A resume continues if the script has a longer sequence.
     * Left early, as by ``break``: both are set. A resume yields no further item.
+    * Resuming after it was left early: only ``was_left`` is set, until the loop ends again.
 
     A resume creates a new frame for the current iterable, and moves it to the saved position:
 
@@ -52,7 +53,8 @@ class Frame(msgspec.Struct, kw_only=True):
     3. If the iterable cannot start at an arbitrary sample, :meth:`convert_to_batches` rounds that
        position down.
 
-    A new field needs a default, so that older checkpoints still load.
+    A new field needs a default, so that older checkpoints still load. If it records the loop's
+    history instead of describing the current iterable, :meth:`continue_from` must copy it.
     """
 
     # The number of loops that started before this one in the same iteration of the enclosing loop.
@@ -61,11 +63,11 @@ class Frame(msgspec.Struct, kw_only=True):
     at_start: RandomState
     # A digest of the iterable, with which a resume detects that a list or a range has changed.
     fingerprint: int
-    # The number of iterations that have started.
+    # The number of iterations that have started, excluding those counted in `samples_before`.
     started: int = 0
     # The global batch size, if the order of the samples is the same at every world size.
     samples_per_step: int = NOT_REDISTRIBUTABLE
-    # Samples of this epoch that were used at other world sizes.
+    # Samples of this epoch that were used at other world sizes or batch sizes.
     samples_before: int = 0
     # The state was saved after the loop.
     ended: bool = False
@@ -73,7 +75,8 @@ class Frame(msgspec.Struct, kw_only=True):
     was_left: bool = False
     # The generators before the first item, if other code ran after the iterator was created.
     at_first_item: RandomState | None = None
-    # The number of iterations, or `None` if the iterable has no length or is not open yet.
+    # The value of `started` in the last iteration, or `None` if the iterable has no length or is
+    # not open yet.
     length: int | None = None
     # The body of the loop has called `state.loop()` at least once.
     encloses_loops: bool = False
@@ -81,7 +84,8 @@ class Frame(msgspec.Struct, kw_only=True):
     fetches_ahead: bool = False
     # The previous loop over the same stream was left early.
     continues_stream: bool = False
-    # `started` is an estimate, because the epoch began at another world size.
+    # `started` is an estimate, which `PositionTransfer` has scaled from a different world size.
+    # The `convert_to_*` methods count samples instead, and do not set this flag.
     is_converted: bool = False
 
     @property
@@ -111,7 +115,7 @@ class Frame(msgspec.Struct, kw_only=True):
         """Adopt a saved position. An enclosing loop starts its saved iteration again.
 
         ``ended`` is not copied, because the resumed loop is running until it reaches its end again.
-        Until then, a frame can have ``was_left`` without ``ended``.
+        :meth:`convert_to_samples` copies ``samples_before``.
         """
         self.started = saved.started
         self.at_first_item = saved.at_first_item
@@ -167,6 +171,8 @@ class OpenLoop:
     order: DataOrder
     # Whether a resume must load the consumed batches again.
     replay: bool
+    # The script's argument: False, True (`has_global_position`) or "approximate"
+    # (`accepts_estimate`).
     resizable: Resizable = False
     # The loader inside a wrapper such as `tqdm(loader)`, if it can be redistributed.
     wrapped: WrappedLoader | None = None

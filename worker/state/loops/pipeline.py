@@ -183,7 +183,7 @@ class _Search:
     * A short list, tuple or dict, or an unstarted Python generator, is a *container*. Its members
       belong to the object that holds it, and its integers are not variables.
     * The map-style dataset of a loader, a module, a tensor and a long container are not entered.
-    * Any other indexable member may be a dataset, so only the iterables in it are followed.
+    * Any other indexable member may be a dataset, so only its non-indexable iterables are followed.
 
     A shared object is visited once for each path, so that its variables get all of their paths.
     """
@@ -218,7 +218,7 @@ class _Search:
         is_container = _has_type(node.value, *_CONTAINER_TYPES, types.GeneratorType)
         may_be_dataset = bool(node.ancestors) and not is_container and _is_indexable(node.value)
         if may_be_dataset:
-            members = _only_iterables(members)
+            members = _non_indexable_iterables(members)
 
         owner = node.owner if is_container else node.value
         ancestors = (*node.ancestors, id(node.value))
@@ -278,7 +278,7 @@ class _Search:
         return None
 
 
-def _only_iterables(members: dict[str, Any]) -> dict[str, Any]:
+def _non_indexable_iterables(members: dict[str, Any]) -> dict[str, Any]:
     """Return the members of a possible dataset that are iterable, but not indexable.
 
     A dataset's own values must not be restored. It is still searched, because Lightning presents a

@@ -180,9 +180,9 @@ class LoopResume:
         )
 
         if self.saved.resized and not coordinator.is_training_skipped:
-            has_same_iterations = innermost.frame.has_batch_size_of(self.frames[-1])
+            has_same_batch_size = innermost.frame.has_batch_size_of(self.frames[-1])
             prepared_schedulers.resize(
-                self.items, self.saved, group, has_same_iterations=has_same_iterations
+                self.items, self.saved, group, has_same_batch_size=has_same_batch_size
             )
         return not_iterated
 

@@ -1,5 +1,11 @@
 """Decides which events of a finished job the broker deletes.
 
+The membership service periodically replays each job's lifecycle events through `apply`:
+
+1. One retention period after the job has ended, `is_due` holds, and the service publishes
+   `JobExpired`. All earlier events are then obsolete.
+2. After a second period, `JobExpired` itself is obsolete.
+
 See docs/design/event-log.md. All functions are pure.
 """
 
@@ -16,7 +22,7 @@ RETENTION_SECONDS = 14 * 24 * 3600.0  # Seconds for which the broker keeps a fin
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class JobAge:
-    """What the requests, starts and ends of its runs imply for the expiry of one job."""
+    """The result of one replay of a job's lifecycle events."""
 
     run_state: lifecycle.RunState = dataclasses.field(default_factory=lifecycle.RunState)
     # The time of the latest event on the broker's clock.

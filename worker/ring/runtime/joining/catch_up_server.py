@@ -39,8 +39,8 @@ from reknit.worker.ring.runtime.driver import RingDriver
 
 from .state_transfer import MAX_REQUEST_BYTES
 
-_MEMORY_DIVISOR = 4
-_MAX_RESULTS = 4096
+_MEMORY_DIVISOR = 4  # A backlog must leave most of the free memory to the training.
+_MAX_RESULTS = 4096  # Bounds the backlog of a small model, which would not reach the byte limit.
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -70,6 +70,7 @@ terminated.
 _PREALLOCATE_INTERVAL = 0.02
 """Seconds between refills of the buffer pool."""
 _MAX_STREAMS = 64
+"""Further connections are closed, because each stream needs a thread."""
 _MAX_RESUME_RESULTS = 64
 """The greatest number of earlier results to look for when a stream resumes.
 
@@ -236,7 +237,7 @@ class _Stream:
         self._phase = _Phase.OPENING
         self._queue: collections.deque[Result] = collections.deque()
         self._next_step = 0  # The step of the next result to queue.
-        self._last_queued: Result | None = None  # `offer` must not queue it twice.
+        self._last_queued: Result | None = None  # Makes `offer` idempotent.
         self._final_message: dict[str, Any] | None = None  # Set by `_end_with`.
         # After a termination, the time at which a send in progress is abandoned.
         self._send_deadline = float("inf")
@@ -418,7 +419,7 @@ class _Stream:
             self._ended_cleanly = phase is _Phase.ENDING
             return False
         if not changed:
-            # The client sends nothing else, so it has closed the connection.
+            # A readable socket means that the client has sent `bye` or has disconnected.
             if peer_connection.pending(sock):
                 return False
             peer_connection.send(sock, {"alive": latest})
