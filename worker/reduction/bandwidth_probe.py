@@ -36,4 +36,7 @@ def measure(
 
     # The first attempt includes TCP's slow start, and a single one may be delayed by other
     # work.
-    return size / min(seconds, timed(size))
+    repeated_seconds = timed(size)
+    if math.isinf(repeated_seconds):
+        return None
+    return size / min(seconds, repeated_seconds)
