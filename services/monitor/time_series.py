@@ -54,7 +54,8 @@ def add(
 
     A timestamp that goes backward is clamped to the previous one.
 
-    Values that arrive within `burst` seconds are merged into one point. Use 0 for a step function.
+    A value within `burst` seconds of the latest point is merged into it, up to `MERGE_FACTOR`
+    values per point. Use 0 for a step function.
     """
     latest, *older = curve or ((),)
     if latest:

@@ -28,7 +28,8 @@ class RankMessageHandler:
 
     The agent's event loop calls `receive` when a rank's socket is readable. `Ranks` also calls
     `receive_all` before it stops a rank or reports its exit, so that it acts on current
-    information. `agent_channel` documents the messages.
+    information. `agent_channel` documents the messages. A message without a case in `_handle` is
+    ignored, so each new message from a rank needs a case there.
 
     Args:
         group: The rank processes of this node.

@@ -16,7 +16,8 @@ _NO_POSITION = -1
 class Left(SystemExit):
     """Raised when this worker has left the run. The process skips the code after the loop.
 
-    The exit code is 0 if the script has called ``Ring.steps``, and otherwise 143, as after SIGTERM.
+    Its exit code is 0. If the script has not called ``Ring.steps``, ``process_main`` exits with 143
+    instead, as after SIGTERM.
     """
 
     def __init__(self, reason: str) -> None:

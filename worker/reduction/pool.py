@@ -3,6 +3,9 @@
 Background threads open the connections and reopen them after a failure, so a training step never
 waits for a server to respond to a handshake. A server counts as failed if its connection closes or
 delivers no data for `SILENCE_TIMEOUT` seconds. Each worker detects that by itself.
+
+A *round* is one server's share of an all-reduce: the workers upload chunks, and the server returns
+the sum of each chunk. An *offer* is the event with which a server announces its address to the run.
 """
 
 from __future__ import annotations
@@ -36,6 +39,8 @@ SILENCE_TIMEOUT = 2.0
 # Seconds between attempts to connect. The pause doubles after each failure.
 _MIN_PAUSE = 0.02
 _MAX_PAUSE = 10.0
+# A connection that lasts this many seconds resets the pause, even if it has delivered no sum.
+_STABLE_AFTER = _MAX_PAUSE
 # The size limit of the server's first message, in bytes.
 _MAX_WELCOME = 256
 
@@ -86,8 +91,8 @@ class ServerConnection:
     def begin(self, round_spec: Round, into: Sequence[memoryview]) -> int:
         """Start a round, and return the number of sums that precede it.
 
-        `into` has the memory for the sum of each chunk, which is empty if this worker is not a
-        receiver.
+        `into` has one view for the sum of each chunk. If this worker is not a receiver of the
+        round, each view has a length of zero.
         """
         before = self._sums_requested
         self._sums_requested += len(into)
@@ -269,7 +274,7 @@ class ServerPool:
             start = time.monotonic()
             try:
                 has_delivered = self._connect_and_run(offer, is_withdrawn)
-                was_useful = has_delivered or time.monotonic() - start > _MAX_PAUSE
+                was_useful = has_delivered or time.monotonic() - start > _STABLE_AFTER
             except (OSError, Broken, Refused, WireError) as error:
                 was_useful = False
                 # `Refused` is a rejected handshake. A `ConnectionRefusedError` needs no warning: it

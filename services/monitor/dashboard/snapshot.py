@@ -1,4 +1,8 @@
-"""Converts the state and the history of a job to the JSON values that the dashboard displays."""
+"""Converts the state and the history of a job to the JSON values that the dashboard displays.
+
+Most values are taken from `json_report.report`. The dashboard's scripts read the resulting keys, so
+a key must be renamed in both places.
+"""
 
 from __future__ import annotations
 

@@ -16,8 +16,9 @@ from .background_writer import BackgroundWriter
 
 FLUSH_TIMEOUT = 5.0  # Seconds for which a process waits for its files when it exits.
 _PROBE_BYTES = 8192  # Some file systems store smaller files without allocating a block.
+_MAX_QUEUED_BYTES = 16 << 20
 
-writer = BackgroundWriter("state-files", 16 << 20)
+writer = BackgroundWriter("state-files", _MAX_QUEUED_BYTES)
 atexit.register(writer.flush, FLUSH_TIMEOUT)
 
 

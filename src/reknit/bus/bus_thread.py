@@ -8,9 +8,9 @@ Example::
     latest = bus.call(lambda bus: bus.last(job, WorldChanged))  # Any other `Bus` method.
     bus.close(flush_seconds=2.0)
 
-All methods are thread-safe, but blocking methods must not be called from callbacks, which run on
-the bus thread. Create the object after forking, because threads and connections do not survive a
-fork.
+Once `start` has returned, all methods are thread-safe. Blocking methods must not be called from
+callbacks, which run on the bus thread. Create the object after forking, because threads and
+connections do not survive a fork.
 """
 
 from __future__ import annotations

@@ -112,7 +112,10 @@ def parse_reply(response: Msg) -> dict[str, Any]:
 def unsupported_broker_error(
     connection: Connection, error: RequestError | JetStreamError, elapsed: float
 ) -> UsageError | None:
-    """Return an error if the broker is too old or lacks JetStream, and None otherwise."""
+    """Return an error if the broker is too old or lacks JetStream, and None otherwise.
+
+    `elapsed` is the number of seconds for which the client has tried to open the event log.
+    """
     url = connection.url
     version = connection.version
     if version and version < MIN_SERVER_VERSION:
@@ -184,7 +187,13 @@ def parse_ack_number(reply: str) -> int:
 
 
 def _ack_fields(reply: str) -> list[str]:
-    """Return the stream sequence, consumer sequence and timestamp of a `$JS.ACK` subject."""
+    """Return the stream sequence, consumer sequence and timestamp of a `$JS.ACK` subject.
+
+    The subject has the following form, and the long form adds a domain and an account hash after
+    `ACK`::
+
+        $JS.ACK.<stream>.<consumer>.<deliveries>.<stream seq>.<consumer seq>.<timestamp>.<pending>
+    """
     tokens = reply.split(".")
     if len(tokens) == _SHORT_ACK_TOKENS:
         return tokens[5:8]

@@ -89,6 +89,7 @@ class StreamSetup:
         reply = await self._api.call("STREAM.NAMES", {"subject": self._stream.lookup_subject})
         if not reply["streams"]:
             return None
+        # If several streams match, all clients must select the same one.
         return await self._api.fetch_info(min(reply["streams"]))
 
     async def create(self) -> dict[str, Any]:
@@ -204,7 +205,7 @@ class StreamSetup:
             return info
         config = info["config"]
         if config.get("description") != self._stream.description:
-            return info
+            return info  # An operator has created or customized this stream.
 
         existing = set(config.get("subjects", ()))
         missing_subjects = set(self._stream.subjects) - existing

@@ -38,6 +38,8 @@ READER_TIMEOUT = 15.0  # Seconds to wait for a read-only command to release a br
 def parse_endpoint(nats: str, replicas: int = 0) -> Endpoint:
     """Parse the value of `--nats` into the URL and credentials of a NATS broker.
 
+    With addresses, `REKNIT_NATS_SYSTEM_PASSWORD` adds the login of the broker's system account.
+
     Args:
         nats: An address, comma-separated addresses of one cluster, an endpoint.json, or a
             credentials file.
@@ -49,7 +51,6 @@ def parse_endpoint(nats: str, replicas: int = 0) -> Endpoint:
     """
     file = Path(nats.removeprefix("@"))
     if nats.startswith("@") or nats.endswith(".json"):
-        endpoint = _endpoint_in_credentials(file) or read_endpoint(file)
         if not file.exists():
             raise UsageError(
                 f"{file} does not exist",
@@ -57,6 +58,7 @@ def parse_endpoint(nats: str, replicas: int = 0) -> Endpoint:
                     "set --nats to a broker's address, or to the endpoint.json in a job's directory"
                 ),
             )
+        endpoint = _endpoint_in_credentials(file) or read_endpoint(file)
         if endpoint is None:
             raise UsageError(
                 f"{file} is not an endpoint file",
@@ -164,11 +166,12 @@ def store_directory(home: Home, job: JobDirectory) -> ControlDirectory | None:
     if endpoint is None:
         return job if _stored_credential(job, "password") else None
 
-    # Find the store that belongs to the job's endpoint. A secured endpoint has no password, and
-    # all stores of a rendezvous have the same one, so these are matched by the server's name.
+    # A store's random password normally identifies it. The name of its server is used instead if
+    # the endpoint has a credentials file (`key`) and thus no password, or if it names a store. The
+    # latter is needed in a rendezvous, where the stores of all nodes share one password.
     if endpoint.key or endpoint.store:
         field = "server_name"
-        expected = endpoint.store  # A store is identified by the name of its server.
+        expected = endpoint.store  # This is empty for an external broker, so no store matches.
     else:
         field = "password"
         expected = endpoint.password
@@ -190,11 +193,14 @@ def start_broker(
 ) -> Broker:
     """Start a NATS broker that stores its data in `directory`.
 
-    The caller must hold the directory's lock.
-
-    Port 0 reuses the broker's previous port, or selects a free one. With `any_port`, a free port is
-    also selected if the previous port is in use. A `temporary` broker always selects a free port,
-    and does not save it.
+    Args:
+        directory: The control directory, whose lock the caller must hold.
+        port: The port to listen on. 0 reuses the store's previous port, or selects a free one.
+        host: The address to listen on. The default is the loopback address.
+        any_port: With port 0, select a free port if the previous port is in use.
+        credentials: Replaces the credentials in the store.
+        temporary: Select a free port, and do not save it in the store.
+        ping_interval: Seconds between the broker's pings of each client.
     """
     wait_for_store(directory.store)
     secure = Home(directory.home).secure
@@ -213,7 +219,8 @@ def start_broker(
         broker.start()
     except PortInUseError:
         port_file = BrokerStore(directory.store).port_file
-        if port or not any_port or not port_file.is_file():
+        may_replace_saved_port = port == 0 and any_port and port_file.is_file()
+        if not may_replace_saved_port:
             raise
         port_file.unlink()
         broker.start()
@@ -221,7 +228,10 @@ def start_broker(
 
 
 def wait_for_store(store: Path) -> None:
-    """Wait up to 5 seconds for a previous broker process to exit and unlock its store."""
+    """Wait up to 5 seconds for a previous broker process to exit and unlock its store.
+
+    A timeout is not an error here, because `Broker.start` fails if the store is still locked.
+    """
     try:
         fd = os.open(store / "lock", os.O_RDWR | os.O_CLOEXEC)
     except OSError:

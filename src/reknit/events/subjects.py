@@ -1,4 +1,13 @@
-"""NATS subjects of the form `reknit.<job>.<area>.<name>`, and validation of their names."""
+"""NATS subjects of the form `reknit.<job>.<area>.<name>`, and validation of their names.
+
+The *kind* of an event is `<area>.<name>`, such as `worker.failed`. Its *area* is its category.
+
+`narrow` and `without` support three forms of subject *filters*, in which the job may be `*`::
+
+    reknit.j.>              All areas.
+    reknit.j.worker.>       One area.
+    reknit.j.worker.failed  One kind.
+"""
 
 from __future__ import annotations
 
@@ -19,15 +28,11 @@ _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_-]*")
 # a job.
 DATA = f"{ROOT}-data"
 
-
-def root_of(area: str) -> str:
-    """Return the NATS subject prefix for an event category."""
-    return DATA if area == "results" else ROOT
-
-
+_STORED_AREAS = tuple(area for area in AREAS if area != "heartbeat")
 _KINDS = tuple(kind_of(event) for event in Event.__subclasses__())
 # The records of the sample ledger, which has its own stream.
 LEDGER_KIND = "shards.committed"
+LEDGER_SUBJECT = f"{ROOT}.*.{LEDGER_KIND}"
 # The periodic events of which the latest one remains in effect, however old it is.
 STANDING_KINDS = ("checkpoint.committed", "job.loss_spikes", "shards.planned")
 # The events that accumulate in a long run, and whose old instances matter only to reports and
@@ -42,8 +47,16 @@ PERIODIC_KINDS = (
 )
 
 
+def root_of(area: str) -> str:
+    """Return the NATS subject prefix for an area."""
+    return DATA if area == "results" else ROOT
+
+
 def narrow(filters: Iterable[str], kinds: Collection[str]) -> list[str]:
-    """Return subject filters for those of the given event types that `filters` select."""
+    """Return the intersection of `filters` and `kinds`, with one filter for each match.
+
+    For example, `reknit.j.>` and the kind `worker.failed` yield `reknit.j.worker.failed`.
+    """
     selected = []
     for subject in filters:
         root, job, pattern = subject.split(".", 2)
@@ -55,25 +68,29 @@ def narrow(filters: Iterable[str], kinds: Collection[str]) -> list[str]:
 
 
 def without(filters: Iterable[str], kinds: Collection[str]) -> list[str]:
-    """Return subject filters for what `filters` select, except for some event types.
+    """Return subject filters for what `filters` select, except for the given kinds.
 
-    NATS has no negative filter.
+    NATS has no negative filter, so wildcards are expanded as far as necessary. For example,
+    `reknit.j.>` without `worker.failed` yields a wildcard for each other stored area, such as
+    `reknit.j.job.>`, and a filter for each other kind of `worker`.
     """
     selected = []
     for subject in filters:
         root, job, pattern = subject.split(".", 2)
-        if not narrow([subject], kinds):
+        matches_excluded_kind = bool(narrow([subject], kinds))
+        if not matches_excluded_kind:
             selected.append(subject)
         elif pattern == ">":
             areas = [area for area in _STORED_AREAS if root_of(area) == root]
-            selected += without([f"{root}.{job}.{area}.>" for area in areas], kinds)
+            area_filters = [f"{root}.{job}.{area}.>" for area in areas]
+            selected += without(area_filters, kinds)
         else:
-            selected += narrow([subject], [kind for kind in _KINDS if kind not in kinds])
+            remaining_kinds = [kind for kind in _KINDS if kind not in kinds]
+            selected += narrow([subject], remaining_kinds)
     return selected
 
 
-_STORED_AREAS = tuple(area for area in AREAS if area != "heartbeat")
-LEDGER_SUBJECT = f"{ROOT}.*.{LEDGER_KIND}"
+# The subjects of the event log. This must follow the definitions of the functions that it calls.
 STORED_SUBJECTS = tuple(
     without((f"{root_of(area)}.*.{area}.>" for area in _STORED_AREAS), [LEDGER_KIND])
 )
@@ -117,7 +134,7 @@ def service_subject(service: str, endpoint: str) -> str:
 
 
 def job_and_area(subject: str) -> tuple[str, str]:
-    """Extract the job and the event category from a subject like `reknit.<job>.worker.failed`."""
+    """Extract the job and the area from a subject like `reknit.<job>.worker.failed`."""
     tokens = subject.removeprefix(f"{LIVE}.").split(".")
     if len(tokens) < 4 or tokens[0] not in (ROOT, DATA):
         raise UsageError(f"{subject!r} is not a reknit event subject")

@@ -63,7 +63,9 @@ class RunSummary:
 def final_summary(summary: RunSummary) -> list[tuple[str, Color]]:
     """Return the summary that `reknit run` prints on exit, as `(text, color)` pairs.
 
-    A root cause is listed first.
+    A root cause is listed first. The line with the outcome looks like this::
+
+        completed: demo (300 steps, 12.5 s, 1 membership change, latest checkpoint at step 300)
     """
     if summary.status.mode == "ring":
         lines = _ring_mode_lines(summary)
@@ -95,7 +97,9 @@ def _ring_mode_lines(summary: RunSummary) -> list[tuple[str, Color]]:
         color = "red"
 
     leases = summary_lines(progress_of(status.leases))
-    if is_completed and status.terms is None and not leases:
+    # The first worker that registers for training provides the run configuration (`terms`).
+    has_registered_worker = status.terms is not None
+    if is_completed and not has_registered_worker and not leases:
         message += ": the script exited, but no step was trained in the ring"
         lines.append(_with_resume_checks(summary, message, "yellow"))
         lines.append((f"  {_NEVER_JOINED}", "yellow"))

@@ -21,9 +21,9 @@ import msgspec
 
 from reknit._compat.torch_internals import DYNAMO_MODULE
 
+TORCH: tuple[str, ...] = ("numpy", "torch")
 SHARED = (
-    "numpy",
-    "torch",
+    *TORCH,
     DYNAMO_MODULE,  # The first optimizer imports this, and it takes about as long as torch itself.
     "reknit",
     "reknit.worker.state.api",
@@ -33,7 +33,6 @@ SHARED = (
 
 They start no threads and open no device.
 """
-TORCH = SHARED[:2]
 
 
 class Import(msgspec.Struct, frozen=True, array_like=True):
@@ -67,7 +66,7 @@ class ImportRecord(msgspec.Struct, frozen=True):
     """What a script has imported, up to the first import that a standby could not repeat."""
 
     imports: tuple[Import, ...] = ()
-    shared: tuple[str, ...] = ()  # The modules that the process may inherit from a forkserver.
+    shared: tuple[str, ...] = ()  # The modules of `SHARED` that the process may inherit.
 
 
 def extend(
@@ -126,11 +125,11 @@ def standby_imports(
 
     Args:
         record: The worker's record.
-        shared: The modules that the standby inherits.
+        shared: The modules of `SHARED` that the standby inherits from its forkserver.
         packages: The user's list of packages or modules. If it is not empty, it replaces the
             recorded selection.
-        failed: The modules whose import has failed in a standby. The list ends before the first of
-            them.
+        failed: The modules whose import has failed in a standby. The result ends before the first
+            such module.
     """
     imports = record.imports
     if packages:

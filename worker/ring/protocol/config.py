@@ -12,7 +12,10 @@ class Config:
     """The settings of one worker's ring protocol, which do not change during a run.
 
     Attributes:
+        slots: The number of micro-batches per step, across all workers.
         block_size: The number of slots per block of the canonical sum.
+        min_nodes: The number of nodes below which training cannot continue.
+        verify_weights: Workers compare digests of their weights and of recomputed gradients.
         exact_gradients: Healthy workers compute bitwise identical gradients, so a mismatch is a
             fault.
         alone: The job cannot have other workers.

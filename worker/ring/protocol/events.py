@@ -374,6 +374,9 @@ class OperationCancelled(ProtocolEvent, frozen=True):
 class LinkFailed(ProtocolEvent, frozen=True):
     """A network operation failed because a connection to a ring neighbor broke.
 
+    The protocol reports the first cause that exists: a digest mismatch that it has found itself,
+    `invalidated`, `send_error`, or `reason`.
+
     Attributes:
         side: The neighbor whose connection broke: "previous" or "next".
         orderly: The neighbor closed the connection because the run is complete.
@@ -393,5 +396,5 @@ class LinkFailed(ProtocolEvent, frozen=True):
 
     @classmethod
     def aborted_locally(cls, reason: str) -> LinkFailed:
-        """Return the event for links that this worker has aborted, so no neighbor is at fault."""
+        """Return the event for links that this worker has aborted. Its `side` is arbitrary."""
         return cls("next", "", invalidated=reason)

@@ -12,7 +12,10 @@ from reknit.worker.ring.collective.shared_buffers import SharedBuffers
 from reknit.worker.ring.protocol.tasks import Result
 
 _RESERVE = 2
-"""The number of free buffers to keep while results are being streamed to joining workers."""
+"""The target number of free buffers while results are being streamed to joining workers.
+
+`preallocate` fills the pool to this size, and `drop_hold` does not grow the pool beyond it.
+"""
 
 
 class BufferPool:
@@ -25,8 +28,9 @@ class BufferPool:
     2. The protocol no longer needs the result, and calls `release`. The hold defers the release.
     3. The stream has sent the result, and calls `drop_hold`, which can now recycle the buffer.
 
-    A ring link does not notify the pool. If a link is still sending the buffer during the last of
-    these calls, the buffer is left to the garbage collector.
+    `Result.sending` is True while the result has a hold, or while a ring link reads its buffer. A
+    link does not notify the pool. If it is still sending during the last of these calls, the buffer
+    is left to the garbage collector.
 
     Args:
         shape: The initial layout of the buffers.
@@ -53,7 +57,7 @@ class BufferPool:
             return self._allocate()
 
     def give(self, *buffers: Buffer) -> None:
-        """Return buffers to the pool."""
+        """Return buffers to the pool, which drops those whose size does not match its layout."""
         with self._lock:
             self._free += (buffer for buffer in buffers if buffer.nbytes == self._shape.nbytes)
 
@@ -68,12 +72,13 @@ class BufferPool:
             self.give(buffer)
 
     def release(self, result: Result) -> None:
-        """Return a result's buffer to the pool, or defer that if it is still being sent.
+        """Return a result's buffer to the pool, or defer that while it is held or being sent.
 
         This also drops its gradients on the device, unless a holder still has to download them.
         """
         with self._lock:
-            if result.downloaded or not result.holds:
+            holder_needs_download = result.holds != 0 and not result.downloaded
+            if not holder_needs_download:
                 result.on_device = None
             if result.sending:
                 result.release_deferred = True
@@ -91,6 +96,8 @@ class BufferPool:
             result.holds -= 1
             if result.release_deferred and not result.sending:
                 result.release_deferred = False  # The deferred release must happen only once.
+                # A slow stream can hold the results of many steps. Recycling all of them would keep
+                # that memory allocated after the stream has ended.
                 if len(self._free) < _RESERVE:
                     self.give(result.buffer)
 

@@ -96,6 +96,15 @@ class ScriptPosition:
 class StepLoop:
     """Runs the steps of one training run on the training thread.
 
+    Args:
+        driver: Provides the tasks of the ring protocol, and receives its events.
+        job: Registers this worker with the job, and requests its departure.
+        replica: Updates, copies and saves the training state.
+        slots: Runs the micro-batches. The loop shares its data source, hooks and timeline.
+        flat: Maps the model's gradients and buffers to the all-reduce buffer.
+        accumulation: Combines the rounds of one ``Step``.
+        meter: Collects the statistics for heartbeats.
+
     Attributes:
         current: The step that the script received last, or None before the first and after the last
             step.
@@ -183,7 +192,11 @@ class StepLoop:
     # The inner loop.
 
     def micro_batches(self, step: Step) -> Generator[Any]:
-        """Yield this worker's micro-batches until the step's gradient is in ``.grad``."""
+        """Yield this worker's micro-batches until the step's gradient is in ``.grad``.
+
+        If the script iterates over a complete step again, as L-BFGS does, this worker recomputes
+        all of its micro-batches without an all-reduce.
+        """
         self._lifecycle.check_thread()
         if step is not self.current:
             raise UsageError(
@@ -237,7 +250,14 @@ class StepLoop:
         self.timeline.mark("step.script")
 
     def _run_state_tasks(self, *, in_step: bool) -> Compute | Audit | Apply | Begin | Done:
-        """Handle tasks that only concern the state, and return the next task for the script."""
+        """Handle tasks that only concern the state, and return the next task for the script.
+
+        A ``Load`` is returned as a ``Begin`` with the step of the loaded state.
+
+        Args:
+            in_step: Whether the script is in a micro-batch loop. If so, the step of a loaded state
+                starts immediately. Otherwise the state is kept for ``_before_micro_batches``.
+        """
         while True:
             match self._submit_and_take_task():
                 case Restore():
@@ -313,11 +333,9 @@ class StepLoop:
         committed = result.commit
         decision = result.commit.decision
         accumulation = self._accumulation
-        self.timeline.finish_step(
-            index,
-            committed.generation,
-            records_root=committed.owners[-1].worker == self.driver.worker,
-        )
+        # Exactly one worker must record the root span of the step's trace.
+        owns_last_slots = committed.owners[-1].worker == self.driver.worker
+        self.timeline.finish_step(index, committed.generation, records_root=owns_last_slots)
         self.batches.advance_after_commit(index, decision.lanes)
         samples = self.batches.count(index)
         for hook in self.hooks:
@@ -380,19 +398,20 @@ class StepLoop:
             leave_reason: Why this worker was asked to leave before the ``break``, or None if it
                 was not.
         """
-        driver = self.driver
         if self._exit.has_ended:
             return
-        if self.job.bus is None or self.current is None:
-            if self.current is None:
-                self.job.request_leave("its script did not start a step")
+        if self.current is None:
+            self.job.request_leave("its script did not start a step")
+            self._exit.flush_and_leave()
+            return
+        if self.job.bus is None:  # The script runs without a launcher, and so without peers.
             self._exit.flush_and_leave()
             return
 
         if leave_reason is not None:
             self.job.request_leave(leave_reason)
         if self._lifecycle.current is not None:
-            driver.partial_slot.invalidate(
+            self.driver.partial_slot.invalidate(
                 "the script has left the loop in the middle of a micro-batch"
             )
             self._flat.restore_buffers()
@@ -401,19 +420,23 @@ class StepLoop:
         self.round_index = self.current.index
         if self.current.complete:
             self.round_index += 1
-        driver.handle_event(ev.LoopLeft())
-        self._exit.begin_finishing(self.round_index)
+        self._finish_or_leave_before(self.round_index)
+
+    def _finish_or_leave_before(self, index: int) -> None:
+        """Announce that the script will not run round ``index``, and follow the ring's decision."""
+        self.driver.handle_event(ev.LoopLeft())
+        self._exit.begin_finishing(index)
         try:
             # A step with these empty slots is never committed. It only signals to the peers that
             # this script has left.
             while isinstance(task := self._run_state_tasks(in_step=False), Compute):
                 self.slots.submit_empty(task.step, task.slot)
-        except Left:
+        except Left:  # The job has released this worker in the meantime.
             return
         if isinstance(task, Done):
             self._exit.finish()
-        else:
-            self._exit.leave_running_job(last_step=self.round_index - 1)
+        else:  # Any other task, such as `Apply`, shows that the peers continue to train.
+            self._exit.leave_running_job(last_step=index - 1)
 
     def describe_failure(self, error: BaseException) -> WorkerFailed:
         """Return the event for an exception, with the step and the slot in which it occurred."""

@@ -36,7 +36,8 @@ from .unfinished import UnfinishedCheckpoints
 from .watchdog import BlockedOperationWatchdog
 from .writer import MAX_THREADS, Writer
 
-# Seconds that an operation gets both before and after a probe of the storage.
+# If a file operation takes this many seconds, the watchdog tests the storage with a new write. If
+# that write succeeds, the operation gets the same time again before its checkpoint fails.
 _BLOCKED_TIMEOUT = 60.0
 _MIB = 2**20
 _log = log.get("checkpoint")
@@ -55,7 +56,8 @@ class Committer:
 
     That thread runs a :class:`SaveProcedure`. This class starts and cancels the procedures, and
     handles their errors. A *final* checkpoint, which no later one would replace, has
-    ``retries_errors`` set and is retried after an error. Any other checkpoint is discarded.
+    ``retries_errors`` set and is retried after any error except ``Superseded``. Any other
+    checkpoint is discarded.
 
     There are three ways to stop a checkpoint, and each builds on the previous one:
 
@@ -256,6 +258,7 @@ class Committer:
         return self._root / self._context.job / pending.directory
 
     def _may_be_uploading(self) -> bool:
+        """Return whether a slow upload, rather than an error, can explain a lack of progress."""
         has_failed = any(pending.last_error is not None for pending in self.unfinished)
         return self.writer.uploads is not None and not has_failed
 

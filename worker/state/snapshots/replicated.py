@@ -229,7 +229,8 @@ class ReplicatedSnapshots:
         """Free the memory of obsolete inherited files for a new file.
 
         The first write keeps the resumed snapshot. The second one releases it too, and removes the
-        spares from the agent's :attr:`addresses`, because their copies are then obsolete.
+        spares from the agent's :attr:`addresses`, because their copies are then obsolete. Both
+        rules require that :meth:`write` updates ``latest`` and ``_latest_file`` after this call.
         """
         self.inherited.release(keep=keep)
         if self._has_spares:

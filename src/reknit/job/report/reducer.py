@@ -104,7 +104,7 @@ def _ensure_open_incident(timeline: Timeline, at: float) -> Timeline:
         timeline = restart_mode.disrupt(timeline, at)
     timeline = restart_mode.conclude_attempt(timeline)
     if timeline.incident.has_recovered:
-        timeline = ring_mode.disrupt(timeline, at)
+        timeline = ring_mode.start_incident(timeline, at)
     return timeline
 
 
@@ -123,7 +123,7 @@ def _apply_run_end(timeline: Timeline, event: JobFinished, status: Status, at: f
     if status.mode != "ring":
         timeline = restart_mode.disrupt(timeline, at)
     elif not ring_mode.is_paused(timeline):
-        timeline = ring_mode.disrupt(timeline, at)
+        timeline = ring_mode.start_incident(timeline, at)
     return dataclasses.replace(_label_run_end(timeline, event, status, at), ended=at)
 
 

@@ -1,9 +1,9 @@
 """Derives the incidents of a job in ring mode from its events.
 
-An *incident* is a period without progress, and each membership change causes one. It lasts from the
-last step of the old ring of workers until the new ring has regained that progress. Both times are
-derived from `StepsCommitted` events (*records*). Workers publish them in batches, so a record may
-arrive after later membership changes.
+An *incident* is a period without progress, which starts when a membership change ends a ring of
+workers. It lasts from the last step of the old ring until a new ring has regained that progress.
+Both times are derived from `StepsCommitted` events (*records*). Workers publish them in batches, so
+a record may arrive after later membership changes.
 
 An incident passes through these stages:
 
@@ -61,10 +61,11 @@ def apply_event(timeline: Timeline, event: Event, status: Status, at: float) -> 
     return timeline
 
 
-def disrupt(timeline: Timeline, at: float, generation: int = _NO_RECOVERY) -> Timeline:
+def start_incident(timeline: Timeline, at: float, generation: int = _NO_RECOVERY) -> Timeline:
     """Start an incident that lasts until the given generation, or a later one, commits a step.
 
-    It is unexplained until the caller amends its kind.
+    The default generation is for the end of a run, which no ring of that run follows. The incident
+    is unexplained until the caller amends its kind.
     """
     start = at if timeline.progress_at is None else timeline.progress_at
     return timeline.begin(
@@ -88,7 +89,9 @@ def _apply_membership_change(
     worker = status.workers.get(affected[0]) if affected else None
     node = worker.node if worker is not None else ""
     kind = _kind_of_change(world, status, node)
-    return disrupt(timeline, at, world.generation).amend(kind=kind, cause=world.reason, node=node)
+    return start_incident(timeline, at, world.generation).amend(
+        kind=kind, cause=world.reason, node=node
+    )
 
 
 def _kind_of_change(world: WorldChanged, status: Status, node: str) -> Kind:
@@ -112,7 +115,7 @@ def _apply_last_departure(
     if not is_paused(timeline):
         # The next ring ends the incident. If the run has had no ring yet, any generation does.
         generation = status.world.generation + 1 if status.world is not None else 0
-        timeline = disrupt(timeline, at, generation)
+        timeline = start_incident(timeline, at, generation)
     incident = timeline.incident
     if incident.kind not in {"start", *FAILURES}:
         incident = dataclasses.replace(
@@ -135,28 +138,35 @@ def _update_phase(timeline: Timeline, status: Status, at: float) -> Timeline:
     elif any(worker.state == "starting" for worker in status.workers.values()):
         incident = incident.enter("setup", at)
     elif status.workers:
+        # No worker is starting, but there is no ring. If the previous phase had no nodes, the first
+        # node has just returned and is starting up. Otherwise the present nodes wait for more.
         phase: Phase = "startup" if incident.is_without_nodes else "waiting_for_nodes"
         incident = incident.enter(phase, at)
     return timeline.with_incident(incident)
 
 
-def _apply_committed_steps(timeline: Timeline, event: StepsCommitted, at: float) -> Timeline:
+def _apply_committed_steps(
+    timeline: Timeline, event: StepsCommitted, committed_at: float
+) -> Timeline:
     """Apply the record of some steps, the last of which was committed at a given time."""
-    timed = sum(event.times.values())
-    step_seconds = event.seconds / timed if timed else timeline.step_seconds
+    timed_steps = sum(event.times.values())  # `times` is a histogram of step durations.
+    step_seconds = event.seconds / timed_steps if timed_steps else timeline.step_seconds
     index = _index_of_incident_before(timeline, event.generation)
     for later in range(index + 1, len(timeline.incidents)):
-        # The record has arrived late, and shows that training continued until `at`.
-        timeline = timeline.amend(later, start=at)
+        # The record has arrived late, and shows that training continued until `committed_at`.
+        timeline = timeline.amend(later, start=committed_at)
 
     incident = timeline.incidents[index]
     if not incident.has_recovered or incident.step_seconds is None:
         timeline = timeline.with_incident(
-            _advance_recovery(incident, event, at, timeline.committed_steps, step_seconds), index
+            _advance_recovery(
+                incident, event, committed_at, timeline.committed_steps, step_seconds
+            ),
+            index,
         )
     reached = max(timeline.committed_steps, event.last + 1)
     return dataclasses.replace(
-        timeline, committed_steps=reached, progress_at=at, step_seconds=step_seconds
+        timeline, committed_steps=reached, progress_at=committed_at, step_seconds=step_seconds
     )
 
 
@@ -169,13 +179,17 @@ def _index_of_incident_before(timeline: Timeline, generation: int) -> int:
 
 
 def _advance_recovery(
-    incident: Incident, event: StepsCommitted, at: float, reached: int, seconds: float | None
+    incident: Incident,
+    event: StepsCommitted,
+    committed_at: float,
+    reached: int,
+    seconds: float | None,
 ) -> Incident:
     """Update an incident with steps that were committed after it.
 
     `reached` is the highest step count before this record, and `seconds` is the duration of a
     normal step. The recovery ends when the job is back at `reached`. If the record extends beyond
-    that, the duration of its new steps is subtracted from `at`.
+    that, the duration of its new steps is subtracted from `committed_at`.
 
     For example, a job had completed 100 steps of 2 s each. A record of the steps 90 to 104 that
     ends at 60 s has 10 repeated steps and 5 new ones, so the job recovered at 60 - 5 * 2 = 50 s.
@@ -183,9 +197,11 @@ def _advance_recovery(
     if not incident.has_first_step:
         repeated = max(0, reached - event.first)
         incident = dataclasses.replace(
-            incident, first_step_at=at - event.seconds, repeated_steps=repeated
+            incident, first_step_at=committed_at - event.seconds, repeated_steps=repeated
         )
     if not incident.has_recovered and event.last + 1 >= reached:
         new_steps = event.last + 1 - max(reached, event.first)
-        incident = dataclasses.replace(incident, recovered_at=at - new_steps * (seconds or 0.0))
+        incident = dataclasses.replace(
+            incident, recovered_at=committed_at - new_steps * (seconds or 0.0)
+        )
     return dataclasses.replace(incident, step_seconds=incident.step_seconds or seconds)

@@ -14,7 +14,7 @@ ADD_WORKERS_HINT = (
 
 
 def count_spares(members: Sequence[Member], slots: int) -> int:
-    """Return the number of designated spares, or of workers beyond the slots of a step."""
+    """Return the number of designated spares, or of workers without a slot if that is higher."""
     spares = sum(member.role == "spare" for member in members)
     return max(spares, len(members) - slots) if slots else spares
 
