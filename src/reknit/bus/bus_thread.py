@@ -209,7 +209,10 @@ class BusThread:
 
     def _wait(self, coroutine: Coroutine[Any, Any, T], timeout: float | None) -> T:
         loop = self._loop
-        if loop is None or threading.current_thread() is self._thread:
+        if loop is None:  # Another thread has called `close`.
+            coroutine.close()
+            raise ControlPlaneUnreachable("the bus thread has stopped")
+        if threading.current_thread() is self._thread:
             coroutine.close()
             raise ReknitError(
                 "blocking BusThread methods cannot be called from the bus thread; use a "

@@ -7,6 +7,7 @@ import subprocess
 import sys
 import threading
 import time
+from collections.abc import Coroutine
 
 import pytest
 
@@ -61,6 +62,15 @@ def test_synchronous_api_works_and_close_stops_thread(endpoint: Endpoint) -> Non
     bus.send_heartbeat("j", heartbeat)
     with pytest.raises(ControlPlaneUnreachable):
         bus.publish("j", numbered(1))
+
+
+def test_call_reports_stopped_thread_when_close_overtakes_it(bus: BusThread) -> None:
+    def close_first(_bus: object) -> Coroutine[object, object, None]:
+        bus.close(0.0)
+        return asyncio.sleep(0)
+
+    with pytest.raises(ControlPlaneUnreachable, match="has stopped"):
+        bus.call(close_first)
 
 
 def test_errors_propagate_to_caller(bus: BusThread) -> None:
