@@ -85,18 +85,19 @@ class StandbyDriver:
             self._standbys.keep_only(functools.partial(needs_standby, get_state()))
             await self._standbys.maintain(free_bytes, total)
             self.dispatch_status()
-            if not get_state().in_attempt and self._are_idle_processes_outdated():
+            if not get_state().in_attempt and self._are_waiting_workers_outdated():
                 self._dispatch(Preloaded(time.monotonic()))
             is_preparing = self._standbys.status == "preparing"
             interval = _PREPARING_CHECK_SECONDS if is_preparing else _STANDBY_CHECK_SECONDS
             await asyncio.sleep(until_next_period(time.monotonic(), interval))
         self._standbys.close()
 
-    def _are_idle_processes_outdated(self) -> bool:
-        """Return whether a new process would inherit different modules than the idle processes.
+    def _are_waiting_workers_outdated(self) -> bool:
+        """Return whether a new process would inherit different modules than the waiting workers.
 
-        For example, a spare node forks its idle processes before another node reports that the
-        script imports torch. The reducer replaces them once a forkserver has imported torch.
+        These are the forked workers that have no rank yet, and not the standbys. For example, a
+        spare node forks its workers before another node reports that the script imports torch. The
+        reducer replaces those workers once a forkserver has imported torch.
         """
         shared = self._standbys.shared_modules
         is_outdated = any(process.shared != shared for process in self._workers.forked.values())
@@ -113,6 +114,7 @@ class StandbyDriver:
     def prepare(self, nodes: tuple[str, ...], workers: tuple[str, ...]) -> None:
         """Prepare standbys for this node's ranks after a planned resize."""
         with suppress(UsageError):  # Starting the ranks reports that there are too few devices.
+            # A node that will have no ranks passes None, which selects the current roles.
             self._standbys.plan_roles(self._ranks.roles(nodes, workers) or None)
 
     def record_imports(self, world: WorldChanged) -> None:

@@ -44,6 +44,9 @@ class LivenessLock:
 
     The agent creates the lock and passes it to the worker by pickling, which only works while a
     process is being spawned. Each process closes its own mapping of the shared page.
+
+    The page also stores values that must remain readable after the holder dies: a worker's
+    `generation` and `step`, or an agent's `joined_seq`.
     """
 
     def __init__(self, fd: int) -> None:

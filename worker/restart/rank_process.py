@@ -285,7 +285,8 @@ def _reexec_interpreter(
 def continue_after_exec(arguments: int, agent: int, imports_channel: int) -> NoReturn:
     """Run the script in the interpreter that :func:`_reexec_interpreter` has started.
 
-    The arguments are descriptors.
+    The arguments are file descriptors. This repeats the setup of `main` that an exec discards. The
+    session, the CPU affinity and the redirection of the standard streams survive the exec.
     """
     with os.fdopen(arguments, "rb") as file:
         handover = _Handover.decode(file.read())

@@ -103,9 +103,9 @@ def _derived_sizes(
     epoch_samples: int | None,
 ) -> UsableSizes:
     """Return the world sizes to which reknit or the script can adapt the batch settings."""
-    layout = _micro_batch_layout(run_plan, script_plan)
+    base_plan = _choose_base_plan(run_plan, script_plan)
     batch = GlobalBatch(
-        run_plan.global_batch_size, layout.micro_batch_size, layout.model_parallel_size
+        run_plan.global_batch_size, base_plan.micro_batch_size, base_plan.model_parallel_size
     )
     keeps_global_batch = script_plan.global_batch_size == run_plan.global_batch_size
     if keeps_global_batch and declared is not None and script_plan.has_batch(declared):
@@ -117,13 +117,13 @@ def _derived_sizes(
     # The last optimizer step of an epoch is smaller, and the ranks must share it equally too.
     remainder = epoch_samples % run_plan.global_batch_size
     return UsableSizes(
-        _sizes_that_divide_epoch(batch.world_sizes(), layout, epoch_samples),
+        _sizes_that_divide_epoch(batch.world_sizes(), base_plan, epoch_samples),
         f"{batch.reason}, and likewise the last {remainder} samples of an epoch "
         "that drop_last or a limit has shortened",
     )
 
 
-def _micro_batch_layout(run_plan: BatchPlan, script_plan: BatchPlan) -> BatchPlan:
+def _choose_base_plan(run_plan: BatchPlan, script_plan: BatchPlan) -> BatchPlan:
     """Return the settings from whose micro-batch size the world sizes are derived.
 
     These are the script's, unless it has rounded that size. For example, ``64 // world_size`` is
@@ -134,13 +134,13 @@ def _micro_batch_layout(run_plan: BatchPlan, script_plan: BatchPlan) -> BatchPla
 
 
 def _sizes_that_divide_epoch(
-    sizes: tuple[int, ...], layout: BatchPlan, samples: int
+    sizes: tuple[int, ...], base_plan: BatchPlan, samples: int
 ) -> tuple[int, ...]:
     """Return the world sizes at which an epoch of ``samples`` has only full micro-batches.
 
     For example, 80 samples in micro-batches of 8 fit 1 or 2 ranks, but not 4 or 8.
     """
-    return tuple(size for size in sizes if samples % layout.at(size).samples_per_batch == 0)
+    return tuple(size for size in sizes if samples % base_plan.at(size).samples_per_batch == 0)
 
 
 def _declaration(run_plan: BatchPlan) -> str:
@@ -160,8 +160,8 @@ def accumulation_steps(run_plan: BatchPlan, script_plan: BatchPlan) -> int:
     That world size must be one of :func:`usable_sizes`.
 
     Raises:
-        UsageError: If the script's settings give that global batch neither at this size nor at that
-            of the plan.
+        UsageError: If the script's settings give that global batch neither at the current world
+            size nor at the world size of ``run_plan``.
     """
     unresized = script_plan.at(run_plan.world_size)
     if run_plan.global_batch_size not in (

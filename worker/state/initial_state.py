@@ -30,7 +30,7 @@ from .tensors.dtensors import local
 
 
 class _Pair(NamedTuple):
-    """A live tensor, and the tensor whose values it receives."""
+    """A live tensor, and the saved tensor whose values it receives."""
 
     target: torch.Tensor
     source: torch.Tensor
@@ -352,11 +352,11 @@ def _match_copies(
 
 def _match_copy(
     tensors: Tensors, models: Iterable[Tensors], is_true_on_all: Callable[[bool], bool]
-) -> list[_Pair]:
-    """Pair each tensor with its original, or return [] unless they are a copy of a model."""
+) -> list[tuple[torch.Tensor, torch.Tensor]]:
+    """Return (copy, live original) for each tensor, or [] unless they are a copy of a model."""
     for model in models:
         matched = match(model, {key: id(tensor) for key, tensor in tensors.items()})
-        pairs = [_Pair(tensors[key], model[source]) for key, source in matched.taken.items()]
+        pairs = [(tensors[key], model[source]) for key, source in matched.taken.items()]
         has_same_names = matched.is_complete and bool(pairs)
         is_copy = has_same_names and all(weight_copies.same_values(*pair) for pair in pairs)
         # Each rank compares only its shards, so all ranks must vote, even after a local mismatch.

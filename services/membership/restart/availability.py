@@ -9,7 +9,7 @@ from reknit.services.membership.state import LogState
 
 from . import growth, health, world_sizes
 from .node_sets import live_nodes
-from .snapshot_locations import snapshot_holders
+from .snapshot_locations import possible_holders
 
 
 def available_nodes(
@@ -42,7 +42,7 @@ def _avoided_nodes(log_state: LogState, local: LocalObservations, now: float) ->
 
     if withheld := growth.withheld_nodes(log_state):
         established = healthy - withheld
-        holders = snapshot_holders(log_state, local, established)
+        holders = possible_holders(log_state, local, established)
         can_restore = withheld.isdisjoint(holders)  # No withheld node has a needed snapshot part.
         if can_restore and world_sizes.has_alternative(log_state, established, broker_time):
             return quarantined | withheld

@@ -14,13 +14,15 @@ from reknit.services.membership.state import LogState
 from .node_sets import joined_nodes, unresponsive_nodes
 
 
-def snapshot_holders(
+def possible_holders(
     log_state: LogState, local: LocalObservations, sources: Collection[str]
 ) -> set[str]:
-    """Return the latest attempt's nodes that hold a snapshot part which all of `sources` lack.
+    """Return the latest attempt's nodes that may hold a snapshot part which all `sources` lack.
 
     For example, if node a holds the parts of ranks 0 and 1, b those of 1 and 2, and c those of 2
     and 0, the result is {b, c} for the sources {a}, and empty for the sources {a, b}.
+
+    If any part is lacking, the result includes the nodes that have not reported their parts.
     """
     attempt = log_state.attempts.latest
     known_parts = {part for parts in local.restart.snapshot_parts.values() for part in parts}
@@ -28,19 +30,22 @@ def snapshot_holders(
         return set()
 
     latest_generation = max(generation for generation, _ in known_parts)
-    needed = {
-        (generation, rank) for generation, rank in known_parts if generation == latest_generation
-    }
     if latest_generation == attempt.generation:
         # Each rank of this attempt has a part, even if no heartbeat has listed that part.
         needed = {(latest_generation, rank) for rank in range(len(attempt.members))}
+    else:
+        needed = {
+            (generation, rank)
+            for generation, rank in known_parts
+            if generation == latest_generation
+        }
     for node in sources:
         needed.difference_update(local.restart.snapshot_parts.get(node, ()))
 
     if not needed:
         return set()
 
-    # A service that has restarted during the outage does not know what the absent nodes hold.
+    # After a restart, this service has no heartbeats from nodes that were already unreachable.
     unknown = attempt.nodes - local.restart.snapshot_parts.keys()
     holders = {
         node for node, parts in local.restart.snapshot_parts.items() if needed.intersection(parts)
@@ -49,18 +54,21 @@ def snapshot_holders(
 
 
 def unresponsive_holders(log_state: LogState, local: LocalObservations, now: float) -> set[str]:
-    """Return the unresponsive nodes that hold a snapshot part which no responsive node has."""
+    """Return the unresponsive nodes that may hold a snapshot part which no responsive node has."""
     unresponsive = unresponsive_nodes(log_state, local, now)
     if not unresponsive:
         return set()
     responsive = joined_nodes(log_state) - unresponsive
-    return snapshot_holders(log_state, local, responsive) & unresponsive
+    return possible_holders(log_state, local, responsive) & unresponsive
 
 
 def snapshot_spares(
     log_state: LogState, local: LocalObservations, selected: Collection[str], now: float
 ) -> tuple[tuple[str, str], ...]:
-    """Return the name and address of each unselected node that may hold parts of a snapshot."""
+    """Return the name and address of each unselected node from which ranks may fetch parts.
+
+    Such a node has joined, is responsive, is not being drained, and has reported its address.
+    """
     attempt = log_state.attempts.latest
     if attempt is None:
         return ()

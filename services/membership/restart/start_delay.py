@@ -14,7 +14,7 @@ from reknit.services.membership.state import LogState, MembershipState
 
 from . import growth, health, node_selection
 from .node_sets import RETURN_TIMEOUT, live_nodes
-from .snapshot_locations import snapshot_holders
+from .snapshot_locations import possible_holders
 
 
 def awaits_more_nodes(
@@ -61,7 +61,7 @@ def _returning_nodes(
     alternate forever. Nodes that are withheld because of flapping count only as snapshot holders.
     """
     survivors = previous.nodes - previous.lost.keys() - growth.withheld_nodes(state.log_state)
-    holders = snapshot_holders(state.log_state, state.local, selected)
+    holders = possible_holders(state.log_state, state.local, selected)
     return _unquarantined_nodes(state, now) & (survivors | holders)
 
 

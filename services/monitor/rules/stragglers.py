@@ -230,7 +230,7 @@ MIN_SLOWDOWN = 3.0
 MIN_WORSENING = 1.5
 # Minimum number of seconds that the samples must span.
 MIN_WORSENING_SECONDS = 60.0
-
+# Seconds for which the worsening must be absent before its alert is cleared.
 WORSENING_RELEASE = 10.0
 
 

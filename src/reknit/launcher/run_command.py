@@ -38,32 +38,13 @@ def run_node(settings: Settings, script_name: str, args: tuple[str, ...]) -> int
     with contextlib.ExitStack() as stack:
         namer = JobNamer(settings, flags, script, home, stack)
         records = CommandRecords(settings, script, home)
-        # This remains None on a node that receives the name from the rendezvous host.
-        reserved: ReservedName | None = None
+        reserved, rendezvous_role = _identify_job(
+            settings, flags, home, namer=namer, records=records, secret=secret
+        )
+        directory = home.job(reserved.name if rendezvous_role is None else rendezvous_role.job)
+        # This must precede `directory.make()`. Reserving the name may also have created it.
+        is_new_job = not directory.path.exists() or reserved.created_directory == directory
 
-        def reserve_name() -> tuple[str, bool]:
-            nonlocal reserved
-            reserved = namer.reserve()
-            records.suggest_resume(reserved)
-            return reserved.name, reserved.resumes
-
-        if flags.rendezvous is None:
-            rendezvous_role = None
-            name, _resumes = reserve_name()
-        else:
-            rendezvous_role = rendezvous.locate(
-                flags.rendezvous,
-                job_id=flags.job,
-                choose_name=reserve_name,
-                secret=secret,
-                home=home,
-                host=settings.node.host,
-            )
-            name = rendezvous_role.job
-        directory = home.job(name)
-        job = reserved or ReservedName(name, resumes=bool(settings.job.job))
-
-        is_new_job = not directory.path.exists() or job.created_directory == directory
         location = locate_control_plane(settings, home, directory, rendezvous_role)
         key = key_for(home, location.endpoint, directory.name)
         if key is not None:
@@ -84,11 +65,11 @@ def run_node(settings: Settings, script_name: str, args: tuple[str, ...]) -> int
                 rendezvous_role=rendezvous_role,
             )
             host_resumes = rendezvous_role is not None and rendezvous_role.resumes
-            launch = _with_resume_behavior(launch, settings, job, host_resumes=host_resumes)
+            launch = _with_resume_behavior(launch, settings, reserved, host_resumes=host_resumes)
             launcher = Launcher(launch, directory, location, screen)
             records.record_start(directory)
             code = asyncio.run(launcher.run())
-            records.record_exit(directory, code, job.slurm_claim)
+            records.record_exit(directory, code, reserved.slurm_claim)
             return code
         finally:
             screen.close()
@@ -99,14 +80,56 @@ def run_node(settings: Settings, script_name: str, args: tuple[str, ...]) -> int
                 shutil.rmtree(directory.path, ignore_errors=True)
 
 
+def _identify_job(
+    settings: Settings,
+    flags: torchrun_flags.TorchrunConfig,
+    home: Home,
+    *,
+    namer: JobNamer,
+    records: CommandRecords,
+    secret: str,
+) -> tuple[ReservedName, rendezvous.RendezvousRole | None]:
+    """Return the job's name, and this node's role in the rendezvous if the command has one.
+
+    In a rendezvous, only the host reserves a name. The other nodes receive that name.
+    """
+    reserved: ReservedName | None = None
+
+    def reserve() -> ReservedName:
+        name = namer.reserve()
+        records.suggest_resume(name)
+        return name
+
+    def reserve_as_host() -> tuple[str, bool]:
+        nonlocal reserved
+        reserved = reserve()
+        return reserved.name, reserved.resumes
+
+    if flags.rendezvous is None:
+        return reserve(), None
+
+    role = rendezvous.locate(
+        flags.rendezvous,
+        job_id=flags.job,
+        choose_name=reserve_as_host,
+        secret=secret,
+        home=home,
+        host=settings.node.host,
+    )
+    has_explicit_name = bool(settings.job.job)  # A command with `--job` always resumes.
+    return reserved or ReservedName(role.job, resumes=has_explicit_name), role
+
+
 def _with_resume_behavior(
-    launch: LaunchSpec, settings: Settings, job: ReservedName, *, host_resumes: bool
+    launch: LaunchSpec, settings: Settings, reserved: ReservedName, *, host_resumes: bool
 ) -> LaunchSpec:
     """Return `launch` with the resume behavior of the job's name and of the rendezvous host."""
-    # A claim replaces Slurm's ID as the run's identity. With that ID, a command would be skipped
-    # if an identical one has completed.
-    identity = settings.job.run_id if job.slurm_claim else launch.identity
-    return dataclasses.replace(launch, auto_resume=job.resumes or host_resumes, identity=identity)
+    # A Slurm claim is a file that already assigns this invocation to a job, so only `--run-id`
+    # applies. With Slurm's ID, the command would be skipped if an identical command has completed.
+    identity = settings.job.run_id if reserved.slurm_claim else launch.identity
+    return dataclasses.replace(
+        launch, auto_resume=reserved.resumes or host_resumes, identity=identity
+    )
 
 
 def _interpret_settings(settings: Settings) -> tuple[Settings, torchrun_flags.TorchrunConfig]:

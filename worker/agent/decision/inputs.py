@@ -29,7 +29,11 @@ class EventReceived:
 
 @dataclass(frozen=True, slots=True)
 class RegistrationSent:
-    """Reducer input: the agent is joining an event log, whose events after `seq` concern it."""
+    """Reducer input: the agent is publishing `node.joined`, and accepts the events after `seq`.
+
+    At startup, `seq` is the sequence number of that `node.joined`. If the run is resubmitted, as
+    after a loss of the event log, `seq` is that of the submission, and `Registered` follows.
+    """
 
     seq: int
     now: float
@@ -37,7 +41,10 @@ class RegistrationSent:
 
 @dataclass(frozen=True, slots=True)
 class Registered:
-    """Reducer input: a new event log continues the run, and has this agent's `node.joined`."""
+    """Reducer input: after a resubmission, the agent's new `node.joined` was stored at `seq`.
+
+    The reducer then announces the node's workers again. This input does not occur at startup.
+    """
 
     seq: int
     now: float
@@ -58,7 +65,7 @@ class Forked:
     incarnation: int
     pid: int
     now: float
-    address: str = ""  # The port reserved for a rank process; empty for a ring worker.
+    address: str = ""  # The `host:port` reserved for a rank process; empty for a ring worker.
 
 
 @dataclass(frozen=True, slots=True)
@@ -169,20 +176,21 @@ class StandbysChecked:
     """Reducer input: the agent has updated its standbys."""
 
     now: float
-    depends_on_rank: bool
+    depends_on_rank: bool  # Whether their imports may read `RANK`, so a resize needs new standbys.
     are_ready: bool  # This is also true if they are turned off.
 
 
 @dataclass(frozen=True, slots=True)
 class SnapshotsChanged:
-    """Reducer input: a snapshot may need to be saved.
+    """Reducer input: the node may hold a snapshot that no checkpoint contains.
 
-    Either the ranks have started to take snapshots, or a save that the reducer did not start has
-    advanced.
+    Attributes:
+        ranks_are_saving: Whether the workers are expected to write a checkpoint themselves, so that
+            the agent need not. Each input replaces the previous value.
     """
 
     now: float
-    ranks_are_saving: bool = False  # Whether the ranks are writing a final checkpoint themselves.
+    ranks_are_saving: bool = False
 
 
 @dataclass(frozen=True, slots=True)

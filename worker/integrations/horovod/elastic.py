@@ -139,8 +139,8 @@ class TorchState:
         self._calls += 1
         self._copy(self, self._state)
         commits = cast("Generator[int, None, None]", iter(self._state.loop(range(sys.maxsize))))
-        # This call closes the loop instead of running it to its end, so a later failure also
-        # returns to the script's own latest commit.
+        # Closing the loop acts like `break`, and takes no snapshot. A failure after the function
+        # has returned therefore also resumes from the script's latest commit.
         with contextlib.closing(commits):
             completed_earlier = not self._enter_loop(commits)
             if self._resized:

@@ -1,10 +1,13 @@
 """An all-reduce on a device that adds gradients in the canonical order (see `block_sum`).
 
-The algorithm is pipelined in iterations called ticks. A bucket passes through ``last + size``
-positions: it starts at position 0, is fully reduced at position ``last``, and is then forwarded
-to every worker. Position p belongs to the worker at ``p % size`` in the ring, and bucket n
-leaves it in tick ``n + p``. In each tick, a worker thus sends and receives the partial sums of
-at most one bucket and one fully reduced bucket, so no headers are needed.
+A worker's *position* is its distance along the ring from the owner of slot 0, and ``last`` is the
+position of the owner of the last slot. A bucket circles the ring in ``last + size`` *stages*: it
+starts in stage 0, is fully reduced in stage ``last``, and is then forwarded to every worker.
+
+The stages are pipelined in iterations called *ticks*. Stage s runs on the worker at position
+``s % size``, and bucket n leaves it in tick ``n + s``. In each tick, a worker thus sends and
+receives the partial sums of at most one bucket and one fully reduced bucket, so no headers are
+needed.
 
 For example, three workers that all own slots (``last`` is 2) send the buckets A and B as follows.
 A lowercase letter is a partial sum, and an uppercase letter is a result::
@@ -41,11 +44,11 @@ Exchange = Callable[[Sequence[torch.Tensor], Sequence[torch.Tensor]], None]
 
 def outgoing_buckets(tick: int, sender: int, route: RingRoute, count: int) -> list[int]:
     """Return the buckets that the worker at ring position `sender` sends in iteration `tick`."""
-    final_position = route.last_position + route.size - 1  # No bucket leaves this position.
+    final_stage = route.last_position + route.size - 1  # No bucket leaves this stage.
     buckets = []
-    for position in (sender, sender + route.size):
-        bucket = tick - position
-        if 0 <= position < final_position and 0 <= bucket < count:
+    for stage in (sender, sender + route.size):
+        bucket = tick - stage
+        if 0 <= stage < final_stage and 0 <= bucket < count:
             buckets.append(bucket)
     return buckets
 
@@ -55,8 +58,10 @@ class OrderedReduce:
 
     Attributes:
         total: The bytes of the gradient sections of the result.
-        sent_checksums: Those of the partial sums that have left this worker.
-        received_checksums: Those of the partial sums that have reached it.
+        sent_checksums: The checksum of each partial sum that this worker has sent, in bucket
+            order, with an open block before its total.
+        received_checksums: The checksum of each received partial sum, in the same order. This list
+            equals the previous worker's `sent_checksums` unless a transfer was corrupted.
     """
 
     def __init__(self, work: Reduction, device: torch.device) -> None:
@@ -117,8 +122,8 @@ class OrderedReduce:
         route = self._work.route
         tensors = []
         for number in outgoing_buckets(tick, sender, route, len(self._buckets)):
-            position = tick - number
-            is_partial_sum = position < route.last_position
+            stage = tick - number
+            is_partial_sum = stage < route.last_position
             if with_open_block and is_partial_sum:
                 tensors.append(_view(self._open_block_buffer, self._buckets[number]))
             tensors.append(_view(self.total, self._buckets[number]))
@@ -149,7 +154,7 @@ class OrderedReduce:
         terms = [
             (item.slots, _view(item.on_device, bucket))
             for item in own
-            if item.on_device is not None
+            if item.on_device is not None  # This transport keeps all gradients on the device.
         ]
         outgoing_total, outgoing_block = work.blocks.add(incoming_total, incoming_block, terms, add)
         for outgoing, buffer in ((outgoing_block, block_buffer), (outgoing_total, total_buffer)):

@@ -243,8 +243,8 @@ class Batches(abc.ABC):
         Does nothing for other datasets.
         """
 
-    def position_after(self, _step: int, _slot: int, /) -> LaneNote | None:
-        """Return the position after a micro-batch, or None unless the dataset is iterable."""
+    def lane_note(self, _step: int, _slot: int, /) -> LaneNote | None:
+        """Return a micro-batch's note for the peers. Only iterable datasets have notes."""
         return None
 
     def auditable(self, _step: int, /) -> bool:

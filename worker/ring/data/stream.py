@@ -2,7 +2,8 @@
 
 A *slot* is the index of a micro-batch within its step. The dataset is split into one partition per
 slot (see ``partitions``), and a *lane* is the index of a partition. If the dataset cannot be split,
-all slots share lane 0.
+all slots share lane 0. An *offset* is the index of a sample in its lane. A *location* identifies
+one micro-batch to read, and the *position* is the progress of the whole run.
 
 Suppose that worker A computes slot 2, and fails in step 500. Worker B takes over the slot, and must
 continue lane 2 at the same sample. For this purpose, A has occasionally sent its peers a *note*
@@ -10,7 +11,7 @@ with a *resume point*, which is a saved state of the dataset. B loads the latest
 skips the samples up to step 500. Without a resume point, B rereads the lane from its start. Notes
 also report a short micro-batch and the end of a lane, which only the reading worker can detect.
 
-The random seed for each sample depends only on the sample's position, so the result does not depend
+The random seed for each sample depends only on the sample's offset, so the result does not depend
 on which worker read the preceding samples.
 """
 
@@ -50,11 +51,15 @@ If the state is larger, a worker that takes over a dataset partition rereads it 
 _KEPT_STEPS = 4
 """Number of past steps whose samples stay buffered in case a micro-batch has to be recomputed."""
 _LOOKAHEAD_SAMPLES = 2
-"""The minimum number of samples read from the next micro-batch, to detect the end of an epoch."""
+"""The minimum number of samples read from the next micro-batch, to detect the end of an epoch.
+
+One is not enough, because `StreamLayout.sample_range` adds a single last sample to the preceding
+micro-batch.
+"""
 
 
 class _ReadRange(NamedTuple):
-    """The positions of a micro-batch's samples in their partition."""
+    """The offsets of a micro-batch's samples in their partition."""
 
     start: int = 0
     end: int = 0
@@ -67,8 +72,8 @@ class _StepSize(NamedTuple):
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class BatchPosition:
-    """The position of one micro-batch in an iterable dataset."""
+class BatchLocation:
+    """The location of one micro-batch in an iterable dataset."""
 
     epoch: int
     # Number of steps since the start of the epoch.
@@ -78,12 +83,12 @@ class BatchPosition:
     is_last_epoch: bool
     # The partition's latest resume point: its step in the epoch, and its serialized form.
     resume_point: tuple[int, bytes] | None = None
-    # Whether the position was inferred from the step number, and may be past the end.
+    # Whether the location was inferred from the step number, and may be past the end.
     is_guessed: bool = False
 
 
 class StreamReader:
-    """Reads the micro-batch at a given position of an iterable dataset.
+    """Reads the micro-batch at a given location in an iterable dataset.
 
     Args:
         partitioner: The partitions of the dataset.
@@ -120,11 +125,10 @@ class StreamReader:
     def __call__(self, request: BatchRequest) -> Fetched:
         """Read the requested micro-batch from the iterable dataset.
 
-        The result's ``metadata`` field holds the range of samples and the position report for the
-        other workers.
+        The result's ``metadata`` field holds the range of samples and the note for the peers.
         """
-        position: BatchPosition = request.items
-        items, metadata = self._read_items(position)
+        location: BatchLocation = request.items
+        items, metadata = self._read_items(location)
         self._seeder.seed_data(request.seed)
         if not items:
             return Fetched(None, 0, metadata=metadata)
@@ -145,7 +149,7 @@ class StreamReader:
             self._readers[epoch, lane] = self._open(epoch, lane)
         return self._readers[epoch, lane]
 
-    def _read_items(self, position: BatchPosition) -> tuple[list[Any], _ReadRange]:
+    def _read_items(self, location: BatchLocation) -> tuple[list[Any], _ReadRange]:
         """Return a micro-batch's samples and their range in the partition.
 
         This also reads the start of the slot's next micro-batch, so that the workers learn in this
@@ -154,19 +158,20 @@ class StreamReader:
         buffer.
         """
         layout = self._layout
-        step_in_epoch = position.step_in_epoch
-        lane = layout.lane(position.slot)
-        reader = self._reader(position.epoch, lane)
+        step_in_epoch = location.step_in_epoch
+        lane = layout.lane(location.slot)
+        reader = self._reader(location.epoch, lane)
 
-        offset = layout.start_offset(step_in_epoch, position.slot)
-        next_offset = layout.start_offset(step_in_epoch + 1, position.slot)
+        offset = layout.start_offset(step_in_epoch, location.slot)
+        next_offset = layout.start_offset(step_in_epoch + 1, location.slot)
+        # With `drop_last`, the next micro-batch exists only if it is full.
         lookahead = max(_LOOKAHEAD_SAMPLES, layout.size) if layout.drop_last else _LOOKAHEAD_SAMPLES
-        keep_from = layout.start_offset(max(0, step_in_epoch - _KEPT_STEPS), 0)
+        keep_from = layout.start_offset(max(0, step_in_epoch - _KEPT_STEPS), slot=0)
         samples = reader.samples(
-            offset, next_offset + lookahead, self._resume_point(position), keep_from=keep_from
+            offset, next_offset + lookahead, self._resume_point(location), keep_from=keep_from
         )
         start, end = layout.sample_range(offset, reader.length)
-        if position.is_guessed and start == end and self._are_all_lanes_exhausted(position):
+        if location.is_guessed and start == end and self._are_all_lanes_exhausted(location):
             raise UsageError(
                 f"cannot resume at step {step_in_epoch}, because the stream ends before that step",
                 hint=(
@@ -175,15 +180,15 @@ class StreamReader:
                 ),
             )
 
-        note = self._make_note(reader, position, offset, size=end - start)
+        note = self._make_note(reader, location, offset, size=end - start)
         return samples[start - offset : end - offset], _ReadRange(start, end, note)
 
-    def _are_all_lanes_exhausted(self, position: BatchPosition) -> bool:
+    def _are_all_lanes_exhausted(self, location: BatchLocation) -> bool:
         """Return whether no slot has samples in a step. This rereads the partitions."""
         layout = self._layout
-        offset = layout.start_offset(position.step_in_epoch, 0)
+        offset = layout.start_offset(location.step_in_epoch, slot=0)
         for lane in range(layout.lanes):
-            reader = self._open(position.epoch, lane)
+            reader = self._open(location.epoch, lane)
             reader.samples(offset, offset + layout.size)
             start, end = layout.sample_range(offset, reader.length)
             if start < end:
@@ -191,28 +196,28 @@ class StreamReader:
         return True
 
     def _make_note(
-        self, reader: PartitionReader, position: BatchPosition, offset: int, size: int
+        self, reader: PartitionReader, location: BatchLocation, offset: int, size: int
     ) -> LaneNote | None:
         """Return a note if a micro-batch is not full, ends its slot or has a resume point."""
         layout = self._layout
-        next_offset = layout.start_offset(position.step_in_epoch + 1, position.slot)
+        next_offset = layout.start_offset(location.step_in_epoch + 1, location.slot)
         next_start, next_end = layout.sample_range(next_offset, reader.length)
         has_ended = next_start == next_end
         packed = b""
-        if position.step_in_epoch > 0 and layout.should_snapshot(
-            layout.lane(position.slot), offset
+        if location.step_in_epoch > 0 and layout.should_snapshot(
+            layout.lane(location.slot), offset
         ):
             packed = _pack_resume_point(reader.resume_point_at(offset, size))
         if size == layout.size and not has_ended and not packed:
             return None
-        return LaneNote(size, has_ended, position.is_last_epoch, state=packed)
+        return LaneNote(size, has_ended, location.is_last_epoch, state=packed)
 
-    def _resume_point(self, position: BatchPosition) -> ResumePoint | None:
-        if position.resume_point is None:
+    def _resume_point(self, location: BatchLocation) -> ResumePoint | None:
+        if location.resume_point is None:
             return None
-        saved_step, packed = position.resume_point
+        saved_step, packed = location.resume_point
         state, samples, digest = msgpack_codec.unpack(packed)
-        return ResumePoint(self._layout.start_offset(saved_step, 0), state, samples, digest)
+        return ResumePoint(self._layout.start_offset(saved_step, slot=0), state, samples, digest)
 
     def _open(self, epoch: int, lane: int) -> PartitionReader:
         def seed(offset: int) -> None:
@@ -274,7 +279,7 @@ class StreamBatches(Batches):
         loader: The dataset's data loader. If it has worker processes, they do the reading.
         schedule: The sample schedule, which gives the maximum number of steps.
         collate: Converts a list of samples to a batch.
-        reader: Reads the micro-batch at a position.
+        reader: Reads the micro-batch at a location.
         layout: The mapping from each micro-batch of a step to a range of samples in a partition.
     """
 
@@ -380,39 +385,44 @@ class StreamBatches(Batches):
 
     def auditable(self, step: int, /) -> bool:
         """Return whether a peer's micro-batch in ``step`` can be read cheaply to verify it."""
-        offset = self._layout.start_offset(step - self._position.epoch_start_step, 0)
+        offset = self._layout.start_offset(step - self._position.epoch_start_step, slot=0)
         can_resume_all_lanes = len(self._position.states) == self._layout.lanes
         return offset <= stream_position.MAX_REREAD_SAMPLES or can_resume_all_lanes
 
     def needs_long_seek(self, step: int, slot: int, /) -> bool:
         """Return whether reading a micro-batch requires skipping many samples."""
-        position = self._locate(step, slot)
-        nearest_step = self._last_read_steps.get((position.epoch, self._layout.lane(slot)), 0)
-        if position.resume_point is not None:
-            saved_step, _ = position.resume_point
+        location = self._locate(step, slot)
+        nearest_step = self._last_read_steps.get((location.epoch, self._layout.lane(slot)), 0)
+        if location.resume_point is not None:
+            saved_step, _ = location.resume_point
             nearest_step = max(nearest_step, saved_step)
-        distance = self._layout.start_offset(position.step_in_epoch, 0) - self._layout.start_offset(
-            nearest_step, 0
-        )
-        return distance > stream_position.MAX_REREAD_SAMPLES
+        target_offset = self._layout.start_offset(location.step_in_epoch, slot=0)
+        nearest_offset = self._layout.start_offset(nearest_step, slot=0)
+        return target_offset - nearest_offset > stream_position.MAX_REREAD_SAMPLES
 
     def samples(self, step: int, slot: int) -> tuple[int, ...]:
-        """Return IDs for the samples of a micro-batch, derived from their positions in the dataset.
+        """Return IDs for the samples of a micro-batch, derived from their lane and offsets.
 
-        Thread-safe.
+        Any thread may call this method, because it performs one lookup of an immutable entry.
         """
         start, end, _ = self._read_ranges.get((step, slot), _ReadRange())
         lane = self._layout.lane(slot)
         return tuple(offset * self._layout.lanes + lane for offset in range(start, end))
 
-    def position_after(self, step: int, slot: int, /) -> LaneNote | None:
-        """Return the position update that the peers need for a micro-batch, if any."""
+    def lane_note(self, step: int, slot: int, /) -> LaneNote | None:
+        """Return the note that the peers need for a micro-batch, if any."""
         return self._read_ranges.get((step, slot), _ReadRange()).note
 
     def _load_slot(self, step: int, slot: int) -> Fetched:
         position = self._position_at(step)
         fetched = self._load(BatchKey(position.epoch, step, slot))
+        self._record_lane_progress(position, step, slot)
+        self._record_read_range(step, slot, fetched.metadata)
+        self._seed_forward_pass(step, slot)
+        return fetched
 
+    def _record_lane_progress(self, position: StreamPosition, step: int, slot: int) -> None:
+        """Record how far this worker has read a slot's lane, and forget all other epochs."""
         self._last_read_steps = {
             (epoch, lane): reached
             for (epoch, lane), reached in self._last_read_steps.items()
@@ -421,22 +431,22 @@ class StreamBatches(Batches):
         self._last_read_steps[position.epoch, self._layout.lane(slot)] = (
             step - position.epoch_start_step
         )
+
+    def _record_read_range(self, step: int, slot: int, read_range: _ReadRange) -> None:
+        """Record a micro-batch's range, and forget the ranges before the previous step."""
         self._read_ranges = {
             (read_step, read_slot): span
             for (read_step, read_slot), span in self._read_ranges.items()
             if read_step >= step - 1
         }
-        self._read_ranges[step, slot] = fetched.metadata
+        self._read_ranges[step, slot] = read_range
 
-        self._seed_forward_pass(step, slot)
-        return fetched
-
-    def _locate(self, step: int, slot: int) -> BatchPosition:
+    def _locate(self, step: int, slot: int) -> BatchLocation:
         position = self._position_at(step)
         # Without a limit on the steps, the number of epochs ends the run.
         has_no_step_limit = self.schedule.endless
         is_last_epoch = has_no_step_limit and position.epoch + 1 >= self.schedule.epochs
-        return BatchPosition(
+        return BatchLocation(
             epoch=position.epoch,
             step_in_epoch=step - position.epoch_start_step,
             slot=slot,

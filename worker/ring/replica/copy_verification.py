@@ -14,7 +14,7 @@ from typing import NamedTuple
 from reknit._compat import torch_internals
 from reknit.worker.state.snapshots.buffers import Snapshot
 
-from .digest import NO_DIGEST, Named, OptimizerDigest, Tensors, WeightsDigest
+from .digest import NO_DIGEST, NameAndTensor, OptimizerDigest, Tensors, WeightsDigest
 from .flat_state import views
 from .tracked import Tracked
 
@@ -107,13 +107,13 @@ class CopyVerifier:
         if self._digests is None:
             return None
         weights, optimizers = self._digests
-        weights.renew()
+        weights.rescan()
         return partial(_digests_of, weights.make_state_hasher(), optimizers)
 
     def check_memory_snapshot(self, agreed: int, snapshot: Snapshot) -> str | None:
         """Compare a memory snapshot with the ``agreed`` weights digest. See `describe_mismatch`.
 
-        This runs in the background, so it must not call `WeightsDigest.renew`.
+        This runs in the background, so it must not call `WeightsDigest.rescan`.
         """
         actual = NO_DIGEST
         if agreed != NO_DIGEST and self._digests is not None:
@@ -153,7 +153,7 @@ class CopyVerifier:
         )
 
 
-def _versions_of(tensors: Iterable[Named]) -> dict[int, int]:
+def _versions_of(tensors: Iterable[NameAndTensor]) -> dict[int, int]:
     return {id(tensor): torch_internals.tensor_version(tensor) for _, tensor in tensors}
 
 

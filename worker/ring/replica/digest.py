@@ -5,6 +5,10 @@ step's forward passes. CPU tensors are hashed in place, in a fixed order and wit
 GIL. For a tensor on an accelerator, only its checksum is copied to the host and hashed. That
 checksum consists of *row sums*: one 64-bit integer for each row of the tensor's bytes (see
 ``checksums``).
+
+`WeightsDigest.compute` hashes the live tensors, and `_hash_saved_weights` hashes a copy to verify
+it. Both must pass the same input to XXH3: the parameters and then the buffers, each in the memory
+order of the live tensor, and as row sums if the live tensor is on an accelerator.
 """
 
 from __future__ import annotations
@@ -21,7 +25,7 @@ from reknit.worker.state.tensors.checksums import download_row_sums, row_sums
 
 from .tracked import Tracked
 
-Named = tuple[str, torch.Tensor]
+NameAndTensor = tuple[str, torch.Tensor]
 Tensors = Mapping[str, torch.Tensor]
 """The tensors of a training state, by their names in its layout.
 
@@ -33,9 +37,10 @@ Checksums = Mapping[int, torch.Tensor]
 
 NO_DIGEST = 0
 """Stands for a digest that was not computed. No real digest has this value."""
-SPOTS = 8
-"""The number of positions that a sketch samples."""
-_SPOT_BYTES = 64
+SKETCH_REGIONS = 8
+"""The number of regions of the weights that `WeightsDigest._sketch` samples."""
+_REGION_BYTES = 64
+# Common dtypes of buffers that NumPy supports. Other dtypes take longer, with the same result.
 _FAST_PATH_DTYPES = frozenset({torch.float32, torch.int64, torch.bool})
 
 
@@ -52,7 +57,7 @@ class _ParameterBytes(NamedTuple):
 class WeightsDigest:
     """Computes digests of parameters and buffers.
 
-    Call `renew` first if the model's structure may have changed.
+    Call `rescan` first if the model's structure may have changed.
 
     Args:
         parameters: The (name, parameter) pairs, in the order of the serialized layout.
@@ -64,16 +69,18 @@ class WeightsDigest:
 
     def __init__(
         self,
-        parameters: Sequence[Named],
+        parameters: Sequence[NameAndTensor],
         buffer_names: Sequence[str] = (),
         buffers: Callable[[], Sequence[torch.Tensor]] = tuple,
-        find_changes: Callable[[], tuple[Sequence[Named], Sequence[str]] | None] = lambda: None,
+        find_changes: Callable[[], tuple[Sequence[NameAndTensor], Sequence[str]] | None] = lambda: (
+            None
+        ),
     ) -> None:
         self._buffers = buffers
         self._find_changes = find_changes
         self._set_tensors(parameters, buffer_names)
 
-    def renew(self) -> None:
+    def rescan(self) -> None:
         """Refresh the list of tensors to hash if modules were added or removed.
 
         Call this from the training thread.
@@ -82,7 +89,9 @@ class WeightsDigest:
         if changes is not None:
             self._set_tensors(*changes)
 
-    def _set_tensors(self, parameters: Sequence[Named], buffer_names: Sequence[str]) -> None:
+    def _set_tensors(
+        self, parameters: Sequence[NameAndTensor], buffer_names: Sequence[str]
+    ) -> None:
         self.parameters = [parameter for _, parameter in parameters]
         self._names = [name for name, _ in parameters] + list(buffer_names)
         self._cache = [
@@ -92,7 +101,7 @@ class WeightsDigest:
     def start_checksum_download(self, downloads: Downloads) -> Checksums:
         """Return the checksums of the tensors on accelerators, which ``downloads`` fills in."""
         tensors = [tensor for tensor in (*self.parameters, *self._buffers()) if not tensor.is_cpu]
-        sums = download_row_sums([_device_bytes(tensor) for tensor in tensors], downloads)
+        sums = download_row_sums([_flat_bytes(tensor) for tensor in tensors], downloads)
         return {
             id(tensor): checksum.view(torch.uint8)
             for tensor, checksum in zip(tensors, sums, strict=True)
@@ -157,14 +166,14 @@ class WeightsDigest:
         if not trained:
             return 1
 
-        sketch = bytearray(SPOTS)
-        for spot in range(SPOTS):
-            parameter, _, data = trained[spot * len(trained) // SPOTS]
+        sketch = bytearray(SKETCH_REGIONS)
+        for region in range(SKETCH_REGIONS):
+            parameter, _, data = trained[region * len(trained) // SKETCH_REGIONS]
             # One row sum covers many elements.
-            size = _SPOT_BYTES if parameter.is_cpu else torch.int64.itemsize
-            start = len(data) // SPOTS * spot
+            size = _REGION_BYTES if parameter.is_cpu else torch.int64.itemsize
+            start = len(data) // SKETCH_REGIONS * region
             start -= start % size
-            sketch[spot] = xxhash.xxh3_64_intdigest(data[start : start + size]) & 0xFF
+            sketch[region] = xxhash.xxh3_64_intdigest(data[start : start + size]) & 0xFF
         return int.from_bytes(sketch) or 1
 
     def make_state_hasher(self) -> Callable[[Tensors], int]:
@@ -174,27 +183,28 @@ class WeightsDigest:
         of them.
         """
         named = list(zip(self._names, (*self.parameters, *self._buffers()), strict=True))
-        return lambda tensors: _digest_of(named, tensors)
+        return lambda tensors: _hash_saved_weights(named, tensors)
 
 
-def _digest_of(named: Sequence[Named], tensors: Tensors) -> int:
+def _hash_saved_weights(named: Sequence[NameAndTensor], tensors: Tensors) -> int:
     """Hash ``tensors`` as if they had the devices and memory formats of those in ``named``."""
+    # This tunes the kernel size of `row_sums`, and does not affect the result.
     total_bytes = sum(live.nbytes for _, live in named if not live.is_cpu)
 
-    def summarize(tensor: torch.Tensor, live: torch.Tensor) -> torch.Tensor:
+    def hash_input(tensor: torch.Tensor, live: torch.Tensor) -> torch.Tensor:
         order = _memory_order(live)
         if order is not None:
             tensor = tensor.permute(order)
-        data = _device_bytes(tensor.contiguous())
+        data = _flat_bytes(tensor.contiguous())
         if live.is_cpu:
             return data
         return row_sums(data, total_bytes=total_bytes)
 
-    return hash_bytes(summarize(tensors[name].detach(), live) for name, live in named)
+    return hash_bytes(hash_input(tensors[name].detach(), live) for name, live in named)
 
 
 def _parameter_bytes(parameter: torch.Tensor) -> _ParameterBytes:
-    flat = _device_bytes(parameter)
+    flat = _flat_bytes(parameter)
     # A view, unlike a copy, is valid while the data pointer is unchanged.
     is_view = flat.numel() > 0 and flat.data_ptr() == parameter.data_ptr()
     pointer = parameter.data_ptr() if is_view else None
@@ -207,7 +217,8 @@ class OptimizerDigest:
     def __init__(self, tracked: Tracked) -> None:
         self._tracked = tracked
         self._prefixes = tuple(f"{name}." for name in tracked.optimizers())
-        self._uses_checksums = not all(parameter.is_cpu for _, parameter in tracked.parameters())
+        # The live model selects the algorithm, so that a copy on the host has the same digest.
+        self._uses_row_sums = not all(parameter.is_cpu for _, parameter in tracked.parameters())
 
     def compute(self) -> int:
         """Return a nonzero hash of the optimizers' state tensors.
@@ -225,8 +236,8 @@ class OptimizerDigest:
         """Return the hash of a state's optimizer tensors, as `compute` would after loading them."""
         selected = [tensor for path, tensor in tensors.items() if path.startswith(self._prefixes)]
         total_bytes = sum(tensor.nbytes for tensor in selected)
-        parts = (_device_bytes(tensor.contiguous()) for tensor in selected)
-        if self._uses_checksums:
+        parts = (_flat_bytes(tensor.contiguous()) for tensor in selected)
+        if self._uses_row_sums:
             return hash_bytes(row_sums(part, total_bytes=total_bytes) for part in parts)
         return hash_bytes(parts)
 
@@ -234,10 +245,10 @@ class OptimizerDigest:
 def _host_bytes(tensor: torch.Tensor) -> memoryview:
     if tensor.dtype in _FAST_PATH_DTYPES and tensor.is_contiguous() and tensor.numel():
         return tensor.numpy(force=True).data  # This fast path avoids the conversions below.
-    return _device_bytes(tensor).numpy().data
+    return _flat_bytes(tensor).numpy().data
 
 
-def _device_bytes(tensor: torch.Tensor) -> torch.Tensor:
+def _flat_bytes(tensor: torch.Tensor) -> torch.Tensor:
     """Return a tensor's bytes on its device, in memory order if the tensor is dense."""
     plain = tensor.detach()
     if plain.numel() == 0:

@@ -91,7 +91,7 @@ class Tracked:
         self.caches: set[str] = set()
         # Why a run could not resume from this state even though it is serializable.
         self.unresumable_reason: str | None = None
-        # The trainable parameters and optimizer groups before the first step.
+        # The `requires_grad` flags and the optimizer groups before the first step.
         self.initial_setup = InitialSetup({}, {})
         self._merge_rules = MergeRules()
         self._structure = ModuleStructure()
@@ -165,7 +165,9 @@ class Tracked:
 
         ``name`` may be a glob pattern.
         """
-        names = [place.name for place in self.tensor_locations() if place.kind != "parameter"]
+        names = [
+            location.name for location in self.tensor_locations() if location.kind != "parameter"
+        ]
         self._merge_rules.add(name, how, names)
 
     def has_merge_rule(self, name: str) -> bool:
@@ -227,9 +229,9 @@ class Tracked:
     def parameters(self) -> list[tuple[str, torch.nn.Parameter]]:
         """Return (name, parameter) for each distinct parameter."""
         return [
-            (place.name, place.tensor)
-            for place in self._distinct_places()
-            if place.kind == "parameter" and isinstance(place.tensor, torch.nn.Parameter)
+            (location.name, location.tensor)
+            for location in self._distinct_locations()
+            if location.kind == "parameter" and isinstance(location.tensor, torch.nn.Parameter)
         ]
 
     def trained(self) -> list[tuple[str, torch.nn.Parameter]]:
@@ -237,7 +239,7 @@ class Tracked:
         return [(name, p) for name, p in self.trainable() if p.requires_grad]
 
     def trainable(self) -> list[tuple[str, torch.nn.Parameter]]:
-        """Return (name, parameter) for all parameters except those of an ``AveragedModel``.
+        """Return (name, parameter) for all parameters, even frozen ones, except averaged copies.
 
         ``torch.optim.swa_utils.AveragedModel`` copies parameters with their ``requires_grad``, but
         the copies are never trained.
@@ -252,17 +254,17 @@ class Tracked:
     def buffers(self) -> list[tuple[str, torch.Tensor]]:
         """Return (name, buffer) for each distinct buffer, including non-persistent ones."""
         return [
-            (place.name, place.tensor)
-            for place in self._distinct_places()
-            if place.kind != "parameter" and place.tensor is not None
+            (location.name, location.tensor)
+            for location in self._distinct_locations()
+            if location.kind != "parameter" and location.tensor is not None
         ]
 
     def tensors(self) -> list[tuple[str, torch.Tensor]]:
         """Return (name, tensor) for each distinct parameter and then each distinct buffer."""
         return [
-            (place.name, place.tensor)
-            for place in self._distinct_places()
-            if place.tensor is not None
+            (location.name, location.tensor)
+            for location in self._distinct_locations()
+            if location.tensor is not None
         ]
 
     def signature(self) -> tuple[str, ...]:
@@ -315,12 +317,12 @@ class Tracked:
                 return name
         return ""
 
-    def _distinct_places(self) -> Iterator[TensorLocation]:
+    def _distinct_locations(self) -> Iterator[TensorLocation]:
         seen: set[int] = set()
-        for place in self.tensor_locations():
-            if place.tensor is not None and id(place.tensor) not in seen:
-                seen.add(id(place.tensor))
-                yield place
+        for location in self.tensor_locations():
+            if location.tensor is not None and id(location.tensor) not in seen:
+                seen.add(id(location.tensor))
+                yield location
 
 
 def signature_of(tensors: list[tuple[str, torch.Tensor]]) -> tuple[str, ...]:

@@ -63,6 +63,9 @@ class CheckpointSource:
         """Call ``wait_for_latest_state``, and keep ``error`` up to date meanwhile.
 
         ``earlier_error`` is reported immediately, because an attempt can take minutes to fail.
+
+        Returns:
+            The checkpoint, if any, and the reasons why later checkpoints were skipped.
         """
 
         def record(error: str) -> None:

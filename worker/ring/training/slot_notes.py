@@ -36,9 +36,7 @@ class SlotNotes:
         """
         ends_epoch = index + 1 >= self._driver.state.total or self._batches.ends_epoch(index)
         accumulates = not ends_epoch and self._accumulation.continues_after(index)
-        note = SlotNote(
-            slot, lane=self._batches.position_after(index, slot), accumulates=accumulates
-        )
+        note = SlotNote(slot, lane=self._batches.lane_note(index, slot), accumulates=accumulates)
         if self._accumulation.measures_noise and has_contributed(recorder, self._flat):
             gradients = scaled_gradients(
                 self._flat.gradient_layout, recorder.scale / self._micro_batch

@@ -39,17 +39,17 @@ class StateDigests:
         self._flat = flat
         self._version: _StructureVersion | None = None  # None until the first scan.
         self._checksums: Checksums | None = None  # Set between `start` and `finish`.
-        # The digest starts without tensors. Each `renew` calls `find_changes` to update their list,
+        # The digest starts without tensors. Each `rescan` calls `find_changes` to update the list,
         # and each computation calls `buffers` for the buffers' values.
         self.weights = WeightsDigest(
             parameters=(), buffer_names=(), buffers=self._buffers, find_changes=self._rescan_tensors
         )
-        self.weights.renew()
+        self.weights.rescan()
         self.optimizers = OptimizerDigest(tracked)
 
     def start(self, downloads: Downloads) -> None:
         """Start to hash the weights on their device."""
-        self.weights.renew()
+        self.weights.rescan()
         self._checksums = self.weights.start_checksum_download(downloads)
 
     def finish(self) -> WeightHashes:

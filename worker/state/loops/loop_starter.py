@@ -37,6 +37,7 @@ class LoopStarter:
     restored, it remains set until :meth:`discard_resume`. A *skipped* training had finished before
     the restart. It only restores its final state, so it is not checked for changes of the script.
 
+    A loop's *depth* is its nesting level, and its *ordinal* is its index among its sibling loops.
     For example, for a snapshot that was taken after 10 batches of epoch 3::
 
         for epoch in state.loop(range(10)):  # Depth 0 starts with epoch 3.

@@ -88,8 +88,8 @@ def _compute_checksums(tensors: Mapping[StoredTensor, torch.Tensor]) -> dict[_Bl
     If such a tensor moves after it was recorded, it appears changed, and is merely read again.
     """
     results: dict[_BlockKey, int] = {}
-    for on_device, algorithm in ((True, device_checksums), (False, checksums)):
-        group = [stored for stored in tensors if stored.device_checksum == on_device]
+    for saved_from_accelerator, algorithm in ((True, device_checksums), (False, checksums)):
+        group = [stored for stored in tensors if stored.device_checksum == saved_from_accelerator]
         if not group:
             continue
         shards = [dtensors.local(tensors[stored]) for stored in group]

@@ -298,7 +298,7 @@ class ResumeCheck:
             return True
         if self.is_testing or not self._steps.current:
             return False
-        return verdicts.is_conclusive(
+        return verdicts.has_unexplained_difference(
             self._compare(), deterministic_kernels=self._has_deterministic_kernels()
         )
 

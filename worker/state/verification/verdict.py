@@ -159,8 +159,11 @@ def changed_conditions(
     )
 
 
-def is_conclusive(comparison: Comparison, *, deterministic_kernels: bool) -> bool:
-    """Return whether neither the kernels nor a changed condition explain a rank's differences."""
+def has_unexplained_difference(comparison: Comparison, *, deterministic_kernels: bool) -> bool:
+    """Return whether a field differs that neither the kernels nor a changed condition explain.
+
+    This applies to a single replay, so it ignores ``unstable``.
+    """
     explained = _explained_fields(comparison.changed, deterministic_kernels=deterministic_kernels)
     return not explained.issuperset(comparison.differing)
 

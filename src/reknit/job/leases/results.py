@@ -37,7 +37,8 @@ def results_of(log: Iterable[Logged], lease: str) -> tuple[dict[int, bytes], int
         StateError: If results are missing from the event log.
     """
     state = Leases()
-    # Incarnations derive from the clock, so a later run never matches a leftover entry.
+    # The results that await their worker's report. A dead worker's entry is never used, because
+    # even a later run does not repeat an incarnation number.
     published = dict[Holder, list[ShardResult]]()
     results = dict[int, bytes]()
     for logged in log:
@@ -53,10 +54,11 @@ def results_of(log: Iterable[Logged], lease: str) -> tuple[dict[int, bytes], int
         if isinstance(event, ShardsReported) and event.lease == lease:
             received = published.pop(Holder(event.worker, event.incarnation), [])
             accepted = ranges.subtract(after, before)
-            if accepted and len(received) != event.results:
+            reported_count = event.results
+            if accepted and len(received) != reported_count:
                 raise StateError(
                     f"cannot collect the results of reknit.lease({lease!r}): {event.worker} "
-                    f"published {event.results} results, but some are missing from the event log"
+                    f"published {reported_count} results, but some are missing from the event log"
                 )
             results |= {
                 result.number: result.value

@@ -100,9 +100,11 @@ def _apply_submission(timeline: Timeline, spec: JobSubmitted, at: float) -> Time
 
 def _ensure_open_incident(timeline: Timeline, at: float) -> Timeline:
     """Open an incident for the gap after a run of either mode, unless one is open."""
+    # Only restart mode has attempts. Concluding an attempt amends the incident that has ended it.
     if timeline.attempt is not None:
         timeline = restart_mode.disrupt(timeline, at)
     timeline = restart_mode.conclude_attempt(timeline)
+    # A ring that disappeared while it was training has no open incident yet.
     if timeline.incident.has_recovered:
         timeline = ring_mode.start_incident(timeline, at)
     return timeline

@@ -12,7 +12,7 @@ from reknit._utils.errors import UsageError
 from reknit.job.sampling.stream_position import StreamLayout
 from reknit.worker.ring.data.partitions import Partitioner
 from reknit.worker.ring.data.prefetch import BatchKey, BatchRequest
-from reknit.worker.ring.data.stream import BatchPosition, StreamReader
+from reknit.worker.ring.data.stream import BatchLocation, StreamReader
 
 
 class Uneven(IterableDataset):
@@ -32,7 +32,7 @@ def test_guessed_step_is_rejected_only_if_all_slots_are_empty(lanes: int, sizes:
     reader = StreamReader(partitioner, layout, None, is_batched=False, seed=0)
 
     def size(step: int, slot: int) -> int:
-        position = BatchPosition(0, step, slot, is_last_epoch=True, is_guessed=True)
+        position = BatchLocation(0, step, slot, is_last_epoch=True, is_guessed=True)
         start, end, _ = reader(BatchRequest(BatchKey(0, step, slot), 0, position)).metadata
         return int(end - start)
 
@@ -55,7 +55,7 @@ def test_reread_custom_samples_are_unmodified() -> None:
     partitioner = Partitioner(CustomSamples(), 1, lambda _: None)
     layout = StreamLayout(slots=1, size=2, lanes=1)
     reader = StreamReader(partitioner, layout, collate, is_batched=False, seed=0)
-    request = BatchRequest(BatchKey(0, 0, 0), 0, BatchPosition(0, 0, 0, is_last_epoch=True))
+    request = BatchRequest(BatchKey(0, 0, 0), 0, BatchLocation(0, 0, 0, is_last_epoch=True))
     reader(request)
     reader(request)
     assert labels == [[0, 1], [0, 1]]
@@ -70,5 +70,5 @@ def test_sample_that_cannot_be_copied_causes_one_warning(capfd: pytest.CaptureFi
     partitioner = Partitioner(Generators(), 1, lambda _: None)
     layout = StreamLayout(slots=1, size=2, lanes=1)
     reader = StreamReader(partitioner, layout, list, is_batched=False, seed=0)
-    reader(BatchRequest(BatchKey(0, 0, 0), 0, BatchPosition(0, 0, 0, is_last_epoch=True)))
+    reader(BatchRequest(BatchKey(0, 0, 0), 0, BatchLocation(0, 0, 0, is_last_epoch=True)))
     assert capfd.readouterr().err.count("a generator, which cannot be copied") == 1

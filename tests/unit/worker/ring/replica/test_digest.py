@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from reknit._utils.errors import StateError
 from reknit.worker.ring.protocol.verification import Ballot, majority_vote
-from reknit.worker.ring.replica.digest import SPOTS, WeightsDigest
+from reknit.worker.ring.replica.digest import SKETCH_REGIONS, WeightsDigest
 from reknit.worker.ring.replica.flat_state import verify_and_view_copy, views, write
 from reknit.worker.ring.replica.serialization import capture
 from reknit.worker.ring.replica.tracked import Tracked
@@ -104,7 +104,7 @@ def test_sketch_distinguishes_a_flipped_bit_from_a_different_update(
     kind: type[torch.nn.Parameter],
 ) -> None:
     torch.manual_seed(0)
-    parameters = [kind(torch.randn(64, 64)) for _ in range(SPOTS)]
+    parameters = [kind(torch.randn(64, 64)) for _ in range(SKETCH_REGIONS)]
     weights = WeightsDigest(
         [(str(number), parameter) for number, parameter in enumerate(parameters)]
     )

@@ -12,7 +12,7 @@ from reknit.worker.state.verification.verdict import (
     Condition,
     changed_conditions,
     compare,
-    is_conclusive,
+    has_unexplained_difference,
     verdict,
 )
 
@@ -39,7 +39,9 @@ def test_only_different_weights_are_excused_by_nondeterministic_kernels(field: s
     assert verdict([comparison], deterministic_kernels=True).outcome == "differs"
     expected = "nondeterministic" if field == "weights" else "differs"
     assert verdict([comparison], deterministic_kernels=False).outcome == expected
-    assert is_conclusive(comparison, deterministic_kernels=False) == (expected == "differs")
+    assert has_unexplained_difference(comparison, deterministic_kernels=False) == (
+        expected == "differs"
+    )
 
 
 def test_verdict_names_the_earliest_cause() -> None:
