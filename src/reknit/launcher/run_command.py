@@ -45,16 +45,16 @@ def run_node(settings: Settings, script_name: str, args: tuple[str, ...]) -> int
         # This must precede `directory.make()`. Reserving the name may also have created it.
         is_new_job = not directory.path.exists() or reserved.created_directory == directory
 
-        location = locate_control_plane(settings, home, directory, rendezvous_role)
-        key = key_for(home, location.endpoint, directory.name)
-        if key is not None:
-            # Make checkpoints, cached data and logs private. Child processes inherit this.
-            os.umask(0o077)
-        directory.make()
-
         launcher = None
         screen = Screen()
         try:
+            location = locate_control_plane(settings, home, directory, rendezvous_role)
+            key = key_for(home, location.endpoint, directory.name)
+            if key is not None:
+                # Make checkpoints, cached data and logs private. Child processes inherit this.
+                os.umask(0o077)
+            directory.make()
+
             launch = build_launch_spec(
                 settings,
                 flags,

@@ -346,3 +346,11 @@ def test_help_and_version() -> None:
     assert call("--version").stdout.startswith("reknit ")
     for subcommand in ("run", "up", "checkpoints", "events"):
         assert call(subcommand, "-h").exit_code == 0
+
+
+def test_run_leaves_no_job_when_broker_is_invalid(tmp_path: Path) -> None:
+    """`--rdzv-id` creates the job's directory before the broker is located."""
+    (tmp_path / "fine.py").write_text("pass\n")
+    error = rejected("run", "--rdzv-id", "trial", "--nats", "missing.json", "fine.py")
+    assert "missing.json does not exist" in error
+    assert not list((tmp_path / "home" / "jobs").iterdir())
