@@ -100,6 +100,7 @@ async def _probe(address: str) -> _ProbeFailure | None:
         host, port = split(address)
     except UsageError:
         return None
+    # One success proves nothing, because a dying process may keep its port open briefly.
     for pause in PROBE_DELAYS:
         await asyncio.sleep(pause)
         if (failed := await _connect(host, port)) is not None:

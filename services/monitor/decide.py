@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import dataclasses
+from collections.abc import Mapping
 
 from reknit.bus.service_runner.reducer_types import Decision, Publication, ReducerInput
 from reknit.events import Alert, Event, Heartbeat
 from reknit.job.status.alerts import AlertType, silenced_until
+from reknit.job.status.status import AlertKey
 
 from . import autoscaler, node_requests
 from .alerting import Finding, reconcile
@@ -23,10 +25,11 @@ CLOCK_TOLERANCE = 0.05
 ALL_RULES = (*RULES, *autoscaler.RULES)
 # Seconds between two rule evaluations while no events arrive.
 EVALUATION_INTERVAL = 0.5
-# Maximum seconds between two rule evaluations in restart mode.
+# Maximum seconds between the ticks that `app` requests while all jobs are in restart mode. Their
+# alerts are less urgent, and fewer ticks save CPU time.
 QUIET_TICK = 1.2
 # With at least this many workers, bursts of events are evaluated together. A large job starts with
-# thousands.
+# thousands of events.
 LARGE_JOB_WORKERS = 64
 # Maximum number of seconds by which the evaluation of such an event is delayed.
 BATCH_SECONDS = 0.1
@@ -37,9 +40,15 @@ FINISHED_INTERVAL = 10.0
 def decide(view: View, item: ReducerInput) -> Decision[View]:
     """Apply one event, heartbeat or timer tick to a job's state, and raise or clear alerts.
 
-    The alert rules are evaluated after each event, and on ticks at most every
-    `EVALUATION_INTERVAL`. In restart mode, ticks may be `QUIET_TICK` apart. `item.now` is on the
-    local monotonic clock.
+    The alert rules are never evaluated during the replay at startup. Afterward:
+
+    * A heartbeat only updates the state.
+    * An event evaluates the rules, unless the job is large and the previous evaluation was less
+      than `BATCH_SECONDS` ago. The event then requests an extra tick instead.
+    * A tick evaluates the rules if `_evaluation_interval` has passed.
+
+    Intervals use the local monotonic clock (`item.now`), and silences expire by the broker's clock
+    (`item.broker_time`). Notifications show the time of the alert (`item.publisher_time`).
     """
     if item.live and view.subscribed_at is None:
         view = dataclasses.replace(view, subscribed_at=item.now)
@@ -59,7 +68,8 @@ def _on_event(before: View, event: Event, item: ReducerInput) -> Decision[View]:
     has_ended_run = before.status.finished is None and view.status.finished is not None
     if has_ended_run:
         view = dataclasses.replace(view, history=view.history.downsampled())
-    return _decide_outputs(before, view, item)
+    # An event that clears an alert removes its start time, which the notification still needs.
+    return _decide_outputs(view, item, raised_at=before.status.raised_at)
 
 
 def _on_tick(view: View, item: ReducerInput) -> Decision[View]:
@@ -68,15 +78,17 @@ def _on_tick(view: View, item: ReducerInput) -> Decision[View]:
     if item.broker_time and abs(clock_offset - view.clock_offset) > CLOCK_TOLERANCE:
         view = dataclasses.replace(view, clock_offset=clock_offset)
     if item.now - view.rules_evaluated_at < _evaluation_interval(view):
-        return Decision(view, wake=_silence_ends(view, item.broker_time))
-    return _decide_outputs(view, view, item)
+        return Decision(view, wake=_silence_check_delay(view, item.broker_time))
+    return _decide_outputs(view, item, raised_at=view.status.raised_at)
 
 
-def _decide_outputs(before: View, view: View, item: ReducerInput) -> Decision[View]:
+def _decide_outputs(
+    view: View, item: ReducerInput, raised_at: Mapping[AlertKey, float]
+) -> Decision[View]:
     """Return the actions for an input, and the alerts unless a burst of events defers them."""
     event = item.event
     now = item.now
-    view, notifications = _notifications(before, view, item)
+    view, notifications = _notifications(view, item, raised_at)
     view, traces = _recovery_traces(view)
     if not item.live:
         # During the replay at startup, the calls above only update the state. Old notifications and
@@ -96,7 +108,8 @@ def _decide_outputs(before: View, view: View, item: ReducerInput) -> Decision[Vi
     events = (publication.event for publication in publications)
     alerts = (event for event in events if isinstance(event, Alert))
     reason = "; ".join(f"{alert.alert} {alert.state}" for alert in alerts)
-    return Decision(view, publications, reason, actions, _silence_ends(view, item.broker_time))
+    wake = _silence_check_delay(view, item.broker_time)
+    return Decision(view, publications, reason, actions, wake)
 
 
 def is_restart_mode(view: View) -> bool:
@@ -110,7 +123,7 @@ def _recovery_traces(view: View) -> tuple[View, tuple[RecoveryTrace, ...]]:
     if ended <= view.traced_incidents:
         return view, ()
     traces: tuple[RecoveryTrace, ...] = ()
-    if view.status.mode != "ring":
+    if is_restart_mode(view):
         traces = traces_of(view.timeline, range(view.traced_incidents, ended))
     return dataclasses.replace(view, traced_incidents=ended), traces
 
@@ -124,8 +137,8 @@ def _evaluation_interval(view: View) -> float:
     return FINISHED_INTERVAL
 
 
-def _silence_ends(view: View, at: float) -> float | None:
-    """Return the seconds until the next silence ends, or None if no timer is needed.
+def _silence_check_delay(view: View, broker_time: float) -> float | None:
+    """Return the seconds until an extra tick must check for expired silences, or None.
 
     A user can silence an alert for some time, and its notification is sent if it is still active
     afterward. A timer is needed only after the run has finished, when ticks are rare.
@@ -133,11 +146,12 @@ def _silence_ends(view: View, at: float) -> float | None:
     if view.status.finished is None or not view.muted:
         return None
     next_end = min(silenced_until(view.status, *key) for key in view.muted)
-    return max(next_end - at, FINISHED_INTERVAL)
+    # `_on_tick` skips a tick that follows an evaluation by less than `FINISHED_INTERVAL`.
+    return max(next_end - broker_time, FINISHED_INTERVAL)
 
 
 def _notifications(
-    before: View, view: View, item: ReducerInput
+    view: View, item: ReducerInput, raised_at: Mapping[AlertKey, float]
 ) -> tuple[View, tuple[Notification, ...]]:
     """Return the monitor's new state and the alert notifications to send.
 
@@ -148,7 +162,7 @@ def _notifications(
     if isinstance(alert := item.event, Alert):
         since = item.publisher_time
         if alert.state == "cleared":
-            since = before.status.raised_at.get((alert.alert, alert.subject), since)
+            since = raised_at.get((alert.alert, alert.subject), since)
         latest = Notification(alert, item.id, item.job, since, item.publisher_time)
         muted, latest = notification.apply_silences(muted, view.status, latest, item.broker_time)
         notifications = (*notifications, latest)

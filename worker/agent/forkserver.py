@@ -40,7 +40,7 @@ from reknit.worker.ring.training import process_main
 
 from .last_will import LastWill
 from .orphan_guard import AGENT_PID, AGENT_SCRATCH, AGENT_WILL, sweep
-from .preload import MODULES_VARIABLE, TEMPORARY
+from .preload import HIDDEN_NAMES_VARIABLE, MODULES_VARIABLE
 from .shared_forkserver import SharedForkservers
 
 _PRELOAD_MODULE = "reknit.worker.agent.preload"
@@ -134,7 +134,7 @@ class Forkserver:
             # A ring worker passes the seed on to its subprocesses. A rank gets the environment
             # that it would have under torchrun.
             hidden_from_scripts.discard("PYTHONHASHSEED")
-        variables[TEMPORARY] = ",".join(hidden_from_scripts)
+        variables[HIDDEN_NAMES_VARIABLE] = ",".join(hidden_from_scripts)
         return variables
 
     def fork(

@@ -3,8 +3,8 @@
 It starts the orphan guard and preloads the workers' modules.
 
 This module must not start threads, because a fork copies only the calling thread and never releases
-the locks of other threads. NumPy's BLAS starts its thread pool on import, so it is limited to one
-thread.
+the locks of other threads. NumPy's BLAS starts its thread pool on import, so the agent sets a
+default of `OPENBLAS_NUM_THREADS=1` in `startup.py`.
 """
 
 from __future__ import annotations
@@ -25,11 +25,11 @@ MODULES_VARIABLE = "REKNIT_PRELOAD_MODULES"
 """Environment variable with a comma-separated list of modules to preload instead of the default
 ones.
 """
-TEMPORARY = "REKNIT_FORKSERVER_VARIABLES"
+HIDDEN_NAMES_VARIABLE = "REKNIT_FORKSERVER_VARIABLES"
 """Environment variable that lists the variables that are set for the forkserver only and hidden
 from scripts.
 """
-WARM = (
+DEFAULT_MODULES = (
     "numpy",
     "torch",
     # The first optimizer imports this, which would delay every worker.
@@ -53,15 +53,16 @@ def _set_up_forkserver() -> None:
         # standard library.
         del sys.path[0]
 
+    # This process becomes the guard. `start_guard` returns only in its child, the forkserver.
     process_title.set_title("reknit guard: cleans up after the agent")
     start_guard(agent, os.environ.get(AGENT_WILL), os.environ.get(AGENT_SCRATCH))
     sigterm.ignore_in_parent()
 
     process_title.set_title("reknit forkserver: importing modules")
-    modules = list(WARM)
+    modules = list(DEFAULT_MODULES)
     if MODULES_VARIABLE in os.environ:
         modules = os.environ[MODULES_VARIABLE].replace(",", " ").split()
-    for name in os.environ.pop(TEMPORARY, "").split(","):
+    for name in os.environ.pop(HIDDEN_NAMES_VARIABLE, "").split(","):
         os.environ.pop(name, None)
 
     gc.disable()  # Imports create little garbage, and collecting it repeatedly slows them down.

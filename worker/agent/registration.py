@@ -23,9 +23,9 @@ from .last_will import LastWill
 from .node_resources import worker_capacity
 
 # A gossip epoch is the sequence number of the node's registration, plus the run's generation base
-# shifted by this many bits. A new event log restarts the sequence numbers, but has a higher base:
-# with the base 1000, the sequence number 7 gives 65,536,007. The parts are added and never decoded,
-# so a sequence number may exceed 16 bits.
+# shifted by this many bits. A new event log restarts the sequence numbers, but raises the base by
+# at least 1,000,000 (`GENERATIONS_PER_LOG`). Epochs therefore increase across logs, provided that
+# each log has fewer than 1,000,000 << 16 (about 65 billion) events.
 _EPOCH_BASE_SHIFT = 16
 
 
@@ -39,7 +39,7 @@ class NodeAddresses:
 
 
 @dataclasses.dataclass(slots=True)
-class _Registered:
+class _RegistrationState:
     """The state after the first registration."""
 
     addresses: NodeAddresses
@@ -50,6 +50,12 @@ class NodeRegistration:
     """Publishes `node.joined`, and reports its position in the log to the reducer.
 
     The agent awaits `register` once at startup, and then passes every event to `on_event`.
+    The reducer receives two inputs:
+
+    * `RegistrationSent(seq)`: The events after `seq` concern this agent. At startup, `seq` is the
+      position of `node.joined`.
+    * `Registered(seq)`: A repeated registration has been stored. The first registration does not
+      need this input, because the node has no workers to announce yet.
 
     The node must register again if the run is resubmitted, for example because the broker has
     restarted with an empty disk. `on_event` is synchronous and cannot await the new sequence
@@ -82,12 +88,12 @@ class NodeRegistration:
         self._will = will
         self._threads_per_worker = threads_per_worker
         self._dispatch = dispatch
-        self._registered: _Registered | None = None
+        self._state: _RegistrationState | None = None
 
     @property
     def has_registered(self) -> bool:
         """Whether the broker has stored the first registration."""
-        return self._registered is not None
+        return self._state is not None
 
     def is_registered_with(self, event_log: str) -> bool:
         """Return whether the latest registration was sent to the given log."""
@@ -96,10 +102,11 @@ class NodeRegistration:
     async def register(self, bus: Bus, addresses: NodeAddresses) -> int:
         """Publish the first registration, and return its sequence number."""
         self.event_log = bus.event_log_id
+        # Events that were queued for a lost log must not be published to its replacement.
         bus.add_new_log_callback(bus.discard_unsent)
         joined = self._build_event(bus, addresses, is_reregistration=False)
         seq = await bus.publish(self._context.job, joined)
-        self._registered = _Registered(addresses, seq)
+        self._state = _RegistrationState(addresses, seq)
         self._dispatch(RegistrationSent(seq, time.monotonic()))
         self._update_last_will(seq)
         return seq
@@ -107,21 +114,21 @@ class NodeRegistration:
     def on_event(self, bus: Bus, received: Received) -> None:
         """Register again if the run was resubmitted. `register` must have returned."""
         context = self._context
-        registered = self._registered
-        assert registered is not None
+        state = self._state
+        assert state is not None
         match received.event:
             case JobSubmitted(run=context.run):
                 is_new_log = not self.is_registered_with(received.event_log)
-                if is_new_log or received.seq > registered.seq:
+                if is_new_log or received.seq > state.seq:
                     self.event_log = received.event_log
-                    registered.seq = received.seq
+                    state.seq = received.seq
                     self._dispatch(RegistrationSent(received.seq, time.monotonic()))
-                    joined = self._build_event(bus, registered.addresses, is_reregistration=True)
+                    joined = self._build_event(bus, state.addresses, is_reregistration=True)
                     bus.post(context.job, joined)
             case AgentJoined(
                 is_reregistration=True, node=context.node, host=context.host, pid=pid
             ) if pid == os.getpid():
-                registered.seq = received.seq
+                state.seq = received.seq
                 self._update_last_will(received.seq)
                 self._dispatch(Registered(received.seq, time.monotonic()))
 

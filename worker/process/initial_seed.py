@@ -15,11 +15,15 @@ def seed_generators(context: WorkerContext) -> None:
     """With ``--seed`` or ``--ring``, seed Python, NumPy and torch identically in all processes.
 
     Without a seed, a call such as ``random_split`` would give each ring worker different samples.
+
+    ``--ring`` alone does not import torch just to seed it. The forkserver of ring mode has already
+    imported torch, unless ``REKNIT_PRELOAD_MODULES`` omits it, as in tests that do not train.
     """
     # The seed is negative unless `--seed` was given.
     if context.seed >= 0:
         root = f"seed/{context.seed}"
     elif context.mode == "ring" and "torch" in sys.modules:
+        # A resumed run needs the seed of the original run, so that it splits the data identically.
         run = context.first_run or context.run
         root = f"{context.job}/{run}"
     else:

@@ -34,7 +34,7 @@ from .tensors.checksums import RunningChecksum
 T = TypeVar("T")
 
 _READ_THREADS = 4
-_PIECE_BYTES = 4 * 1024 * 1024  # The part of a tensor that one thread has in memory.
+_PIECE_BYTES = 4 * 1024 * 1024  # Each thread reads one piece at a time.
 _CACHE_BYTES = 128 * 1024 * 1024
 
 
@@ -223,9 +223,10 @@ class SavedState:
     def _reject_partly_saved_tensors(self) -> None:
         """Raise ``StateError`` if another rank has saved a DTensor that the description lacks.
 
-        A rank omits the shards of a module inside another item if none of them has changed on that
-        rank. Resharding would then lose the changes of the other ranks. To keep the cost
-        independent of the world size, this reads one table for each differing set of paths.
+        If an object that was passed to ``State`` contains a module, a rank omits that module's
+        shards unless any has changed on that rank. Resharding would then lose the changes of the
+        other ranks. To keep the cost independent of the world size, this reads one table for each
+        differing set of paths.
         """
         paths = {stored.path for stored in self.description.tensors}.union(self.description.aliases)
         compared = {shard_table.paths_digest(self.description)}
@@ -322,17 +323,17 @@ class SavedState:
         """Read a byte range of a segment, which may span the parts of several ranks."""
         slices = self._segments[segment]
         first = bisect.bisect_right(slices, offset, key=lambda entry: entry.slice.start) - 1
-        pieces = []
+        buffers = []
         for rank, stored_slice in slices[first:]:
             start = max(offset, stored_slice.start)
             end = min(offset + size, stored_slice.start + stored_slice.size)
             if start >= end:
                 break
             offset_in_part = stored_slice.offset + start - stored_slice.start
-            pieces.append(self._source.read(rank, offset_in_part, end - start, copy))
-        if len(pieces) == 1:
-            return pieces[0]
-        return np.concatenate(pieces)
+            buffers.append(self._source.read(rank, offset_in_part, end - start, copy))
+        if len(buffers) == 1:
+            return buffers[0]
+        return np.concatenate(buffers)
 
 
 def _select_for_cache(tensors: Sequence[StoredTensor]) -> set[StoredTensor]:

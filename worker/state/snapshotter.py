@@ -42,6 +42,7 @@ class RankSnapshotter:
     At a coordination point, :meth:`advance_checkpoints` precedes :meth:`plan`. If a snapshot is
     due, :meth:`start_snapshot` and :meth:`store` follow. Once a snapshot exceeds a node's memory
     budget, ``intervals.in_memory`` remains false, and the state is copied only for checkpoints.
+    A snapshot that could not be stored still counts as taken, so that the schedule advances.
 
     Attributes:
         intervals: How often the ranks save.
@@ -89,10 +90,10 @@ class RankSnapshotter:
         return min(self._durations, default=0.0)
 
     def start_training(self, snapshot_every: int | None) -> None:
-        """Continue with another training, which has its own interval between snapshots."""
+        """Set the snapshot interval of the next training (an outermost loop or a Trainer call)."""
         self.intervals = dataclasses.replace(self.intervals, snapshot_steps=snapshot_every)
-        # The costs of another state do not apply, and an unknown cost causes a snapshot after the
-        # first step.
+        # The costs of the previous training do not apply, and an unknown cost causes a snapshot
+        # after the first step.
         self._durations.clear()
         self._memory.reset_replication_seconds()
 
@@ -176,7 +177,7 @@ class RankSnapshotter:
         evaluation: Mapping[str, float],
         leaving: bool,
     ) -> None:
-        """Write a snapshot to memory if all nodes have enough of it. This is collective.
+        """Write a snapshot to memory if it fits the budget of every node. This is collective.
 
         Args:
             contents: The result of :meth:`start_snapshot`.

@@ -21,13 +21,15 @@ from .rule import Rule
 REPEAT_THRESHOLD = 2  # A node's memory is suspected after this many divergences in one run.
 # The key in `Status.inexact` for a cause that concerns no particular worker.
 _WHOLE_JOB = ""
+# Both tables list the values of `WorkerDiverged.quantity` that evict a worker. After the values in
+# `_DIFFERENCES`, the worker resyncs instead.
 _EVICTION_REASONS = {
     "data": "has different data or labels than the other workers",
     "gradient": (
         "computed different gradients than the other workers from the same data and weights"
     ),
 }
-_HINTS = {
+_EVICTION_HINTS = {
     "data": (
         "compare the node's data files with another node's; no result of this worker was used in "
         "that step"
@@ -68,7 +70,10 @@ def _check_divergence(view: View, _now: float) -> Iterable[Finding]:
                 f"{event.step}); it was evicted"
             )
             yield Finding(
-                AlertType.DIVERGED_WORKER_EVICTED, event.worker, reason, _HINTS[event.quantity]
+                AlertType.DIVERGED_WORKER_EVICTED,
+                event.worker,
+                reason,
+                _EVICTION_HINTS[event.quantity],
             )
             continue
         hint = (
@@ -172,8 +177,8 @@ def _describe_divergence(event: WorkerDiverged) -> str:
 # skips those steps.
 
 
-MAX_SLOTS = 3
-MAX_SAMPLES = 8
+_MAX_SLOTS_SHOWN = 3
+_MAX_SAMPLES_SHOWN = 8
 # Seconds. A script may log a non-finite loss for a single step, which it then skips.
 LOGGED_LOSS_HOLD = 3.0
 # Seconds without a non-finite gradient after which the alert is cleared.
@@ -212,6 +217,7 @@ def _non_finite_logged_loss(view: View) -> Iterable[Finding]:
     current_step = status.reported.step or 0
     is_undone = loss.step is not None and loss.step > current_step
     if not is_rolling_back and not is_undone:
+        # `loss.step` counts the steps that were complete when the script logged the loss.
         where = "" if loss.step is None else f" in step {loss.step + 1}"
         reason = f"the script has logged a loss of {loss.value}{where}"
         hint = "check the data and the learning rate"
@@ -236,15 +242,15 @@ def _non_finite_gradient(view: View, _now: float) -> Iterable[Finding]:
 def _origin(event: StepNotFinite) -> str:
     if not event.slots:
         return ""
-    slots = ", ".join(_slot(slot) for slot in event.slots[:MAX_SLOTS])
-    if len(event.slots) > MAX_SLOTS:
-        slots += f" and {len(event.slots) - MAX_SLOTS} more slots"
+    slots = ", ".join(_slot(slot) for slot in event.slots[:_MAX_SLOTS_SHOWN])
+    if len(event.slots) > _MAX_SLOTS_SHOWN:
+        slots += f" and {len(event.slots) - _MAX_SLOTS_SHOWN} more slots"
     return f": it came from {slots} of step {event.step}"
 
 
 def _slot(slot: SlotNotFinite) -> str:
-    ids = ", ".join(map(str, slot.samples[:MAX_SAMPLES]))
-    if len(slot.samples) > MAX_SAMPLES:
+    ids = ", ".join(map(str, slot.samples[:_MAX_SAMPLES_SHOWN]))
+    if len(slot.samples) > _MAX_SAMPLES_SHOWN:
         ids += ", …"
     return f"slot {slot.slot} ({slot.worker}, samples {ids})"
 

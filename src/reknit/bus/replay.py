@@ -10,20 +10,16 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import fnmatch
-import functools
-import json
 import re
 import secrets
-from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
+from collections.abc import AsyncIterator, Callable, Coroutine, Mapping, Sequence
 from typing import Any, Literal
 
-from nats.aio.msg import Msg
-
 from .connection import Connection, RequestError
-from .jetstream import API, StoredMessage, call, parse_ack_number, parse_ack_position, stream_info
+from .consumer_delivery import STALL_TIMEOUT, receive_pulled, receive_pushed
+from .jetstream import API, StoredMessage, call, stream_info
 
 _REPLY_TIMEOUT = 5.0
-_STALL_TIMEOUT = 5.0
 # Seconds after which the broker deletes an unused consumer, in case this client fails to do so.
 _CONSUMER_EXPIRY = 30.0
 # Attempts to place a consumer on the stream's leader. With three replicas, all of them miss the
@@ -32,9 +28,6 @@ _PLACEMENT_ATTEMPTS = 30
 # Seconds without a reply before the next attempt to create a consumer starts.
 _PLACEMENT_DELAY = 0.2
 _PLACEMENT_BACKOFF = 1.2
-_BATCH_MESSAGES = 500
-# Above the largest message size, and below the broker's slow consumer limit.
-_BATCH_BYTES = 16 * 1024 * 1024
 
 
 async def replay(
@@ -45,10 +38,11 @@ async def replay(
     sink: Callable[[StoredMessage], None],
     *,
     headers_only: bool = False,
-    only: Literal["first", "last"] | None = None,  # Limits the read to that message.
+    only: Literal["first", "last"] | None = None,
 ) -> None:
     """Call `sink` with each matching message of a JetStream stream, in order from `from_seq`.
 
+    `only` limits the read to the first or the last match, and `only="last"` ignores `from_seq`.
     An exception from `sink` aborts the read, and propagates to the caller.
 
     Raises:
@@ -75,16 +69,36 @@ async def replay(
     else:
         config["filter_subjects"] = list(filters)
 
-    # In a cluster, a pull request could be sent before the new consumer's subscription has reached
-    # our broker.
+    # Per-job credentials forbid pull consumers: with an event log subject as the reply subject, a
+    # client could make the broker store an old event, such as a stop request, a second time.
+    # In a cluster, a pull request could precede the new consumer's subscription at our broker.
     push = is_restricted(connection) or connection.clustered
+    consumer = await _create_consumer(connection, stream, config, push=push)
+    try:
+        count = int(consumer["num_pending"])
+        if count == 0:
+            return
+        if only is not None:
+            count = 1
+        if push:
+            await receive_pushed(connection, consumer["config"]["deliver_subject"], count, sink)
+        else:
+            await receive_pulled(connection, f"{stream}.{consumer['name']}", count, sink)
+    finally:
+        await _delete(connection, stream, consumer["name"])
+
+
+async def _create_consumer(
+    connection: Connection, stream: str, config: Mapping[str, Any], *, push: bool
+) -> dict[str, Any]:
+    """Create a consumer with a random name, and return the consumer's info."""
 
     async def create(name: str) -> dict[str, Any]:
         consumer_config = {**config, "name": name}
         if push:
             consumer_config["deliver_subject"] = connection.new_inbox()
             consumer_config["flow_control"] = True
-            consumer_config["idle_heartbeat"] = int(_STALL_TIMEOUT * 1e9)
+            consumer_config["idle_heartbeat"] = int(STALL_TIMEOUT * 1e9)
 
         operation = f"CONSUMER.CREATE.{stream}.{name}"
         if "filter_subject" in config:
@@ -93,22 +107,8 @@ async def replay(
         return await call(connection, operation, body, timeout=_REPLY_TIMEOUT)
 
     if connection.clustered:
-        consumer = await _create_on_leader(connection, stream, create)
-    else:
-        consumer = await create(_new_name())
-
-    try:
-        count = int(consumer["num_pending"])
-        if count == 0:
-            return
-        if only is not None:
-            count = 1
-        if push:
-            await _receive_pushed(connection, consumer["config"]["deliver_subject"], count, sink)
-        else:
-            await _pull(connection, f"{stream}.{consumer['name']}", count, sink)
-    finally:
-        await _delete(connection, stream, consumer["name"])
+        return await _create_on_leader(connection, stream, create)
+    return await create(_new_name())
 
 
 async def _create_on_leader(
@@ -238,154 +238,3 @@ def _merge_filters(
             sink(stored)
 
     return f"{root}.{job}.>", filtered_sink
-
-
-def _to_stored(message: Msg) -> StoredMessage:
-    seq, stored_at = parse_ack_position(message.reply)
-    return StoredMessage(message.subject, seq, message.headers or {}, message.data, time=stored_at)
-
-
-def _stall_error() -> RequestError:
-    return RequestError(
-        f"the broker stalled for {_STALL_TIMEOUT:g} s while reading the event log", "timeout"
-    )
-
-
-def _interruption_error() -> RequestError:
-    return RequestError("reading the event log was interrupted", "disconnected")
-
-
-async def _receive_pushed(
-    connection: Connection, inbox: str, count: int, sink: Callable[[StoredMessage], None]
-) -> None:
-    """Receive `count` messages from a JetStream push consumer, and pass each of them to `sink`.
-
-    Clients with per-job credentials are not allowed to use pull consumers. By choosing an event log
-    subject as the reply subject, such a client could make the broker store an old event, such as a
-    stop request, a second time. The broker prevents this for push consumers.
-    """
-    # JetStream flow control bounds this queue. None marks the loss of the connection.
-    queue: asyncio.Queue[Msg | None] = asyncio.Queue()
-    lost = functools.partial(queue.put_nowait, None)
-    subscriber = await connection.subscribe(inbox, queue.put_nowait, bounded=False)
-    connection.on_lost.append(lost)
-    try:
-        received = 0
-        while received < count:
-            if queue.empty():
-                async with asyncio.timeout(_STALL_TIMEOUT):
-                    message = await queue.get()
-            else:
-                message = queue.get_nowait()
-
-            if message is None:
-                raise _interruption_error()
-            if message.reply.startswith("$JS.FC."):  # A flow control request.
-                await connection.publish(message.reply)
-                continue
-            is_status = message.subject == inbox
-            if is_status or parse_ack_number(message.reply) != received + 1:
-                raise _interruption_error()
-
-            received += 1
-            sink(_to_stored(message))
-    except TimeoutError:
-        raise _stall_error() from None
-    finally:
-        connection.on_lost.remove(lost)
-        await subscriber.stop()
-
-
-async def _pull(
-    connection: Connection, consumer: str, count: int, sink: Callable[[StoredMessage], None]
-) -> None:
-    """Fetch `count` messages from a JetStream pull consumer, and pass each of them to `sink`."""
-    reader = _PullReader(connection, consumer, sink)
-    async with contextlib.AsyncExitStack() as cleanup:
-        connection.on_lost.append(reader.on_lost)
-        cleanup.callback(connection.on_lost.remove, reader.on_lost)
-        subscriber = await connection.subscribe(
-            f"{reader.inbox}.*", reader.on_message, bounded=False
-        )
-        cleanup.push_async_callback(subscriber.stop)
-        while count > 0:
-            received = await reader.pull(min(_BATCH_MESSAGES, count))
-            if received == 0:
-                return  # Fewer messages than expected, because some were deleted manually.
-            count -= received
-
-
-class _PullReader:
-    """Requests one batch at a time from a pull consumer, each with a separate reply subject."""
-
-    def __init__(
-        self, connection: Connection, consumer: str, sink: Callable[[StoredMessage], None]
-    ) -> None:
-        self.inbox = connection.new_inbox()
-        self._connection = connection
-        self._consumer = consumer
-        self._sink = sink
-        self._woken = asyncio.Event()
-        self._is_lost = False
-        self._sink_error: Exception | None = None
-        self._pull_number = 0
-        # The messages of the current pull, and the status with which the broker has ended it early.
-        self._received = 0
-        self._status: str | None = None
-
-    @property
-    def _reply_subject(self) -> str:
-        return f"{self.inbox}.{self._pull_number}"
-
-    async def pull(self, size: int) -> int:
-        """Pass up to `size` messages to the sink, and return their number (0 at the end)."""
-        self._pull_number += 1
-        self._received = 0
-        self._status = None
-        request = json.dumps({"batch": size, "max_bytes": _BATCH_BYTES, "no_wait": True}).encode()
-        await self._connection.publish(
-            f"{API}.CONSUMER.MSG.NEXT.{self._consumer}", request, reply=self._reply_subject
-        )
-        return await self._wait_for_batch(size)
-
-    async def _wait_for_batch(self, size: int) -> int:
-        while self._received < size and self._status is None and self._sink_error is None:
-            self._woken.clear()
-            if self._is_lost:
-                raise RequestError(
-                    "the connection was lost while reading the event log", "disconnected"
-                )
-            try:
-                async with asyncio.timeout(_STALL_TIMEOUT):
-                    await self._woken.wait()
-            except TimeoutError:
-                raise _stall_error() from None
-
-        if self._sink_error is not None:
-            raise self._sink_error
-
-        # 404 means no more messages, and 409 that the next one exceeds this pull's byte limit.
-        is_at_end = self._status is not None and self._status.startswith("404")
-        if self._received == 0 and not is_at_end:
-            raise RequestError(
-                f"reading the event log failed with status {self._status}", "disconnected"
-            )
-        return self._received
-
-    def on_message(self, message: Msg) -> None:
-        if self._sink_error is not None:
-            return
-        self._woken.set()
-        headers = message.headers or {}
-        if "Status" not in headers:
-            self._received += 1
-            try:
-                self._sink(_to_stored(message))
-            except Exception as error:  # noqa: BLE001 - the subscription would only log it
-                self._sink_error = error
-        elif message.subject == self._reply_subject:  # An earlier pull's status can arrive late.
-            self._status = f"{headers['Status']} {headers.get('Description', '')}"
-
-    def on_lost(self) -> None:
-        self._is_lost = True
-        self._woken.set()

@@ -1,8 +1,8 @@
 """Starts, finds and supervises the NATS broker and the services.
 
 The process that starts a broker also runs the four services: one launcher of the job in an embedded
-control plane, or `reknit up`. Every other launcher only connects, and reports the services that do
-not respond.
+control plane, or `reknit up`. Every other launcher only connects. If no launcher runs the broker,
+each launcher also reports the services that do not respond.
 """
 
 from __future__ import annotations
@@ -37,6 +37,7 @@ from .service_starter import ServiceStarter
 _DISCONNECTED_CHECK_INTERVAL = 0.25
 # Seconds between the broker's own pings of its clients. Only ring mode needs frequent pings,
 # because it uses the disconnect of an unresponsive client as evidence of a failure.
+_RING_MODE_BROKER_PING_INTERVAL = 1
 _RESTART_MODE_BROKER_PING_INTERVAL = 5
 
 # Seconds for stopping the broker, copying its last events and releasing its lock.
@@ -87,7 +88,11 @@ class ControlPlane:
         self._services = ServiceStarter(supervisor, logs, job)
         self._supervisor = supervisor
         self._notify = notify
-        self._broker_ping_interval = _RESTART_MODE_BROKER_PING_INTERVAL if restart_mode_only else 1
+        self._broker_ping_interval = (
+            _RESTART_MODE_BROKER_PING_INTERVAL
+            if restart_mode_only
+            else _RING_MODE_BROKER_PING_INTERVAL
+        )
         self._dashboard = DashboardReader(logs)
         # None until a broker is selected.
         self._selected: HostedBroker | _PeerBroker | _ExternalBroker | None = None
@@ -185,7 +190,8 @@ class ControlPlane:
     async def watch(self, bus: Bus, on_broker_restart: Callable[[], None]) -> None:
         """Restart the broker and the services whenever they fail, until the task is canceled.
 
-        `on_broker_restart` is called each time a new broker process starts.
+        With an external broker, this only warns of unresponsive services. With a peer's broker, it
+        returns immediately. `on_broker_restart` is called each time a new broker process starts.
         """
         if isinstance(self._selected, _ExternalBroker):
             await self._supervise(bus, ServiceMonitor(supervisor=None, notify=self._notify))
@@ -221,6 +227,7 @@ class ControlPlane:
         hosted = self._hosted
         if hosted is None:
             return
+        # The thread allows a timeout, because a hung state directory would block the stop forever.
         try:
             BackgroundWriter("broker-stop").call(lambda: hosted.stop(self._notify)).result(
                 _STOP_TIMEOUT

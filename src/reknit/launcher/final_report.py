@@ -82,7 +82,7 @@ async def update_status_from_storage(observer: RunObserver, screen: Screen) -> N
     """Update the job's status if its latest checkpoint was saved while the broker was down.
 
     Such checkpoints may be missing from the event log, so the checkpoint directory is listed.
-    In restart mode, the same applies to the checkpoint from which the run has resumed.
+    In restart mode, the listing also finds the checkpoint from which the run has resumed.
     """
     spec = observer.spec
     is_ring = observer.status.mode == "ring"
@@ -107,7 +107,11 @@ async def update_status_from_storage(observer: RunObserver, screen: Screen) -> N
 async def _complete_timeline(
     bus: Bus, observer: RunObserver, *, hosts_broker: bool
 ) -> Timeline | None:
-    """Return the timeline, or None if reading the omitted events would be too expensive."""
+    """Return the run's timeline, or None if it is unavailable.
+
+    If the observer's replay has omitted periodic events, the whole event log must be read. To limit
+    the load on the broker, a node of a multi-node job does so only if it hosts the broker.
+    """
     if not observer.is_abridged:
         return observer.timeline
     if not hosts_broker and observer.spec.max_nodes > 1:

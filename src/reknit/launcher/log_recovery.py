@@ -26,7 +26,7 @@ class LogRecovery:
         observer: Supplies the state from which the run continues.
         stop_causes: Receives a fatal error if the run has completed without this node.
         background: Runs the registrations.
-        current_run: Returns the ID of this node's run, which changes if that run is displaced.
+        current_run: Returns the ID of this node's run, which changes if a competing run wins.
         is_leaving: Returns whether this node is about to exit.
         notify: Prints a message.
     """
@@ -85,7 +85,11 @@ class LogRecovery:
             return
         if decision != "completed":
             bus.post(self._job, recovery_state)
-        elif self._observer.event_log != event_log:  # Otherwise, the new log reports the end.
+            return
+
+        # The observer switches to a log that continues this run, and then receives the run's end.
+        will_observe_end = self._observer.event_log == event_log
+        if not will_observe_end:
             self._stop_causes.fail(
                 f"the other nodes completed run {spec.run} while this node was disconnected"
             )

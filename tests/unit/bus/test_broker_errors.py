@@ -11,8 +11,8 @@ import pytest
 
 from reknit._utils.errors import ControlPlaneUnreachable
 from reknit.bus.connection import Connection, Forbidden
+from reknit.bus.consumer_delivery import receive_pulled
 from reknit.bus.jetstream import JetStreamError
-from reknit.bus.replay import _pull
 from reknit.bus.stream_setup import StreamSetup
 from reknit.bus.streams import EVENT_LOG
 
@@ -49,7 +49,7 @@ async def test_failure_to_add_subjects_is_raised_despite_an_extra_subject() -> N
 async def test_denied_read_leaves_no_callback() -> None:
     connection = Mock(on_lost=[], subscribe=AsyncMock(side_effect=Forbidden("denied")))
     with pytest.raises(Forbidden):
-        await _pull(connection, "consumer", 1, lambda _: None)
+        await receive_pulled(connection, "consumer", 1, lambda _: None)
     assert connection.on_lost == []
 
 

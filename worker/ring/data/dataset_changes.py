@@ -85,8 +85,7 @@ class _ByIdentity:
 def _dataset_signature(roots: Mapping[str, Any]) -> tuple[object, ...]:
     """Return a summary that changes when an object reachable from ``roots`` is modified.
 
-    Numbers and strings are recorded by value, tensors by version counter, and other objects by
-    identity.
+    Numbers and strings are recorded by value, and other objects by identity and `_content_version`.
     """
     signature: list[object] = []
     reachable = walk(

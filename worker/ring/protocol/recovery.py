@@ -227,7 +227,7 @@ class Recovery:
         self._stages.end_ring_after_divergence("next", reason)
 
     def _finish(self) -> None:
-        self._reporter.on_recovered(self._plan)
+        self._reporter.on_ring_ready(self._plan)
         self._membership.ring_recovered()
         # Audits are most frequent after a worker starts to compute. After a graceful join, and in
         # all later rings (even if the first one failed to connect), `AuditSchedule.advance` derives

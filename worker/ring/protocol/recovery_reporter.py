@@ -14,9 +14,16 @@ from .recovery_plan import RecoveryPlan
 class RecoveryReporter:
     """Times the phases of a recovery, from the stall to the first commit of the new ring.
 
-    The usual order of calls is `on_stalled`, `on_entered_ring`, `on_connecting`, `on_connected`,
-    `on_recovered` and `on_committed`. If a new ring fails too, the sequence repeats but keeps the
-    first stall's time.
+    The usual order of calls is:
+
+    1. `on_stalled` starts the measurement. `on_broken` and `on_membership_changed` record causes.
+    2. `on_entered_ring`, `on_connecting` and `on_connected` time the new links.
+    3. `on_ring_ready` follows the recovery handshake, and publishes `RingLinked`.
+    4. `on_first_commit` emits the span of the new ring's first all-reduce.
+    5. `on_committed` follows that commit and every later commit. It ends the measurement with
+       `RingRecovered`, or with `RingRepaired` if the ring has bypassed workers without the broker.
+
+    If a new ring fails too, the sequence repeats but keeps the first stall's time.
     """
 
     def __init__(self, worker: str, output: ProtocolOutput, membership: Membership) -> None:
@@ -26,8 +33,8 @@ class RecoveryReporter:
         self._worker = worker
         self._output = output
         self._membership = membership
-        # The trace of the current ring.
-        self._trace = ""
+        # The trace of the current ring, which may still run after the next change has arrived.
+        self._ring_trace = ""
 
         self._connect_start = 0.0
         self._connect_end = 0.0
@@ -58,7 +65,7 @@ class RecoveryReporter:
 
         A ring that is repaired without the broker is not traced.
         """
-        self._trace = "" if self._membership.bypassed else self.latest_trace
+        self._ring_trace = "" if self._membership.bypassed else self.latest_trace
 
     def on_connecting(self) -> None:
         """Record that this worker starts to connect to its neighbors."""
@@ -68,7 +75,7 @@ class RecoveryReporter:
         """Record that this worker has connected to its neighbors."""
         self._connect_end = self._output.now
 
-    def on_recovered(self, plan: RecoveryPlan) -> None:
+    def on_ring_ready(self, plan: RecoveryPlan) -> None:
         """Emit the spans and the `RingLinked` event of a rebuilt ring that is ready to train."""
         output = self._output
         membership = self._membership
@@ -80,7 +87,7 @@ class RecoveryReporter:
 
         start = self._connect_start
         connected = self._connect_end
-        trace = self._trace
+        trace = self._ring_trace
         if self._last_break is not None:
             broken_at, cause = self._last_break
             output.emit(op.RecordSpan("ring.broken", broken_at, start, trace, error=cause))
@@ -106,10 +113,15 @@ class RecoveryReporter:
         """Emit the span of a rebuilt ring's first all-reduce, which began at `start`."""
         output = self._output
         attributes = {"step": commit.step, "computed_again": commit.computed_again}
-        output.emit(op.RecordSpan("ring.first_commit", start, output.now, self._trace, attributes))
+        output.emit(
+            op.RecordSpan("ring.first_commit", start, output.now, self._ring_trace, attributes)
+        )
 
     def on_committed(self, commit: Committed, *, publish: bool) -> None:
-        """End the recovery in progress, if any. With `publish`, also publish its duration."""
+        """End the recovery in progress, if any.
+
+        Only the owner of the first slot passes `publish`, so that the duration is published once.
+        """
         output = self._output
         bypassed_workers = self._membership.bypassed
         if self._stalled_since is None:
@@ -141,4 +153,4 @@ class RecoveryReporter:
                 seconds=seconds,
                 computed_again=commit.computed_again,
             )
-            output.publish(recovered, self._trace)
+            output.publish(recovered, self._ring_trace)

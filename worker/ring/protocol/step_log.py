@@ -40,13 +40,19 @@ class StepLog:
     11, and their all-reduce results wait in `results` until the training thread has applied them.
     `slots` holds this worker's progress on its micro-batches of step 12.
 
-    Apart from a commit (`append`), these methods change the position:
+    A commit advances `step` through `append`. A recovery or a repeated step uses `assign`, the
+    start of a sync uses `restart_at`, and a restored or received state uses `move_to`. Only
+    `move_training_to` changes `training_step`.
 
-        method            called after                      discards
-        assign            a recovery or a repeated step     the slots that changed owners
-        move_to           a restore or a received state     nothing
-        restart_at        the start of a sync               all slots and results
-        move_training_to  the training thread has advanced  the unfinished slots
+    To *release* a computed slot or a result returns its buffer for reuse. To *forget* it drops only
+    the reference. To *stop* an unfinished slot makes it free to be started again.
+
+    A run can end early in three ways, each of which updates `total` and records its cause in `end`:
+
+        method             cause                                  field of `end`
+        append             all workers leave after the commit     interrupted
+        end_before         workers end the run before a step      ended_by, interrupted
+        on_data_exhausted  the data stream has ended              data_exhausted
 
     Callers must hold `RingDriver.lock`, except for `slots_of` and to read a single attribute.
     """
@@ -67,7 +73,7 @@ class StepLog:
         self.step = 0
         # The training thread's step, or None before it has a state.
         self.training_step: int | None = None
-        # The run ends with the state before this step.
+        # The number of steps after which the run ends. An early end lowers it.
         self.total = total
         self.end = RunEnd()
         # The rolling hash of all results before `step`.
@@ -177,7 +183,11 @@ class StepLog:
         return True
 
     def assign(self, step: int, owners: tuple[Range, ...]) -> None:
-        """Continue `step` with a new assignment, keeping the sums that this worker still owns."""
+        """Continue at `step` with a new assignment.
+
+        If `step` is already in progress, this keeps the sums whose slots this worker still owns.
+        Otherwise, it releases all computed slots, and stops all unfinished slots.
+        """
         if step == self.step:
             before = set(self.own_slots())
         else:
@@ -205,7 +215,8 @@ class StepLog:
     def append(self, result: Result) -> None:
         """Store the result of a committed step, and advance to the next step.
 
-        If the ring has decided to stop, this also ends the run after that step.
+        If all workers leave after that step (`decision.stop`) although steps remain, the run ends
+        as interrupted.
         """
         commit = result.commit
         self.results[commit.step] = result
@@ -234,7 +245,13 @@ class StepLog:
         self.chain = chain
 
     def move_training_to(self, step: int, *, abandons_slots: bool = True) -> None:
-        """Record that the weights of the training thread contain all steps before `step`."""
+        """Record that the weights of the training thread contain all steps before `step`.
+
+        Args:
+            step: The training thread's next step.
+            abandons_slots: Whether to stop the unfinished slots. It is false if the thread has
+                loaded an obsolete state, because the sync restarted during the load.
+        """
         self.training_step = step
         if abandons_slots:
             self.slots.stop_all()

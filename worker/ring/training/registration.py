@@ -25,7 +25,9 @@ class Registration:
     Call `record_code_and_data` once before `send`.
 
     Args:
-        accumulate: Maps a round to the number of rounds per optimizer step from there on.
+        bus: The connection to the broker, or None if the script runs without a launcher.
+        accumulate: The gradient accumulation, as in `RunConfiguration`. For example,
+            ``{0: 1, 500: 4}`` accumulates 4 steps per optimizer update from step 500 on.
     """
 
     def __init__(
@@ -43,14 +45,14 @@ class Registration:
         self._tracked = tracked
         self._batches = batches
         self._bus = bus
-        self._code: dict[str, str] = {}
-        self._content = DatasetFingerprint()
+        self._source_digests: dict[str, str] = {}
+        self._dataset_fingerprint = DatasetFingerprint()
 
     def record_code_and_data(self) -> None:
         """Save the script's sources, stop recording its imports, and fingerprint the dataset."""
         context = self._driver.context
         if context.sources:
-            self._code = script_snapshot.save_loaded(Path(context.sources))
+            self._source_digests = script_snapshot.save_loaded(Path(context.sources))
         recorder.finish()
 
         if self._bus is not None and context.verify_weights:
@@ -58,7 +60,7 @@ class Registration:
             if context.attempt:
                 seconds = dataset_fingerprint.RESTART_CPU_BUDGET
             with preserve_buffers_and_rng(self._tracked):
-                self._content = self._batches.fingerprint(seconds)
+                self._dataset_fingerprint = self._batches.fingerprint(seconds)
 
     def send(self, last_step: int, address: str) -> None:
         """Register this worker with its last completed step and the address for its peers."""
@@ -76,8 +78,8 @@ class Registration:
             deterministic_kernels=has_deterministic_kernels(parameters),
             verify=context.verify_weights,
             transport=context.transport,
-            dataset_fingerprint=self._content,
-            source_digests=self._code,
+            dataset_fingerprint=self._dataset_fingerprint,
+            source_digests=self._source_digests,
         )
         self.terms = terms
 

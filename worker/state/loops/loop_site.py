@@ -18,7 +18,6 @@ moment, and its *history* identifies it across loops. After a restart, it is ide
 from __future__ import annotations
 
 import dataclasses
-import enum
 from collections.abc import Iterable
 from typing import Literal, TypedDict
 
@@ -40,6 +39,10 @@ BetweenLoops = Literal["kept", "reset", "changed", "unknown"]
 * ``reset``: It returns to its initial value, like a position that the script sets to 0.
 * ``changed``: It gets any other value, like a generator that an evaluation also draws from.
 * ``unknown``: The only loop so far was too short to distinguish an epoch counter from a position.
+
+The end of the first loop gives only a prediction: ``kept`` for an RNG or an index list, and the
+result of :func:`_classify_integer` for an integer. The start of each further loop in the same
+process replaces it with the observed behavior.
 """
 
 
@@ -90,20 +93,6 @@ class LoopStart:
     wrongly_restored: list[str] = dataclasses.field(default_factory=list)
 
 
-class _Phase(enum.Enum):
-    """The progress of a site since the process started.
-
-    ``start_loop`` always leads to ``STEADY``. ``resume_loop`` leads from ``LOADED`` to ``RESUMED``,
-    and from ``NEW`` to ``STEADY``. The latter occurs at a site that is not saved, such as that of
-    an outermost loop.
-    """
-
-    NEW = enum.auto()  # No loop has run at the site.
-    LOADED = enum.auto()  # Loops have run only before the restart.
-    RESUMED = enum.auto()  # Only the loop that the restart interrupted has run since.
-    STEADY = enum.auto()  # The restart, if any, no longer affects the next loop.
-
-
 # The current reading of each variable, and the value with which the previous loop ended.
 _Matches = list[tuple[VariableReading, SavedVariable]]
 
@@ -115,6 +104,13 @@ class Site:
     once. Without that call, the next loop has no values to restore or compare. Only
     :meth:`start_loop` modifies the script's objects. A site prints nothing, and returns its
     findings as a :class:`LoopStart`.
+
+    The first loop after a restart gets the value with which its predecessor ended if all of these
+    conditions hold:
+
+    * The datasets have their saved lengths.
+    * The restarted script has not set the variable itself.
+    * The variable is ``kept`` between loops (see :data:`BetweenLoops`).
 
     For example, the script in the module docstring resumes at site 1 of epoch 3:
 
@@ -132,11 +128,13 @@ class Site:
     def __init__(self, histories: Histories, saved: SiteState | None = None) -> None:
         self._histories = histories
         if saved is None:
-            self._phase = _Phase.NEW
             self._state = SiteState(at_end=[], between_loops={}, lengths={}, is_length_exact=None)
         else:
-            self._phase = _Phase.LOADED
             self._state = _copy(saved)
+        # Whether this process has started or resumed a loop at the site.
+        self._has_run = False
+        # True from a restart until the next `start_loop`. A resumed loop is not a new epoch.
+        self._awaits_new_epoch = saved is not None
         self._used_by_latest_loop: set[VariableHistory] = set()
         # The variables that `_restore` has set. The next loop verifies that decision.
         self._restored_paths: set[str] = set()
@@ -157,11 +155,11 @@ class Site:
     def start_loop(self, pipeline: Pipeline, lengths: DatasetLengths) -> LoopStart:
         """Start a loop at its first item.
 
-        The first loop after a restart gets the values that its predecessor had left. Any later loop
-        shows what the script does to those values between loops.
+        The first loop of this process restores the eligible values. Any later loop records what
+        the script has done to the values since the previous loop.
         """
         start = LoopStart(is_first=not self._has_run)
-        if self._phase in (_Phase.LOADED, _Phase.RESUMED):
+        if self._awaits_new_epoch:
             start.must_check_length = bool(self.is_length_exact)
 
         previous = self._histories.match(pipeline, self._state["at_end"])
@@ -180,17 +178,15 @@ class Site:
             start.has_predecessor = False
 
         start.readings, start.new_readings = self._enter_loop(pipeline, lengths)
-        self._phase = _Phase.STEADY
+        self._has_run = True
+        self._awaits_new_epoch = False
         return start
 
     def resume_loop(self, pipeline: Pipeline, lengths: DatasetLengths) -> LoopStart:
         """Continue an interrupted loop, whose variables the caller has restored."""
         readings, new_readings = self._enter_loop(pipeline, lengths)
         start = LoopStart(is_first=not self._has_run, readings=readings, new_readings=new_readings)
-        if self._phase is _Phase.LOADED:
-            self._phase = _Phase.RESUMED
-        elif self._phase is _Phase.NEW:
-            self._phase = _Phase.STEADY
+        self._has_run = True
         return start
 
     def record_wrong_length(self) -> None:
@@ -208,10 +204,6 @@ class Site:
         at_start = {reading.variable: reading for reading in readings}
         for after in self._histories.observe(at_start):
             self._record_change(at_start[after.variable], after, count)
-
-    @property
-    def _has_run(self) -> bool:
-        return self._phase in (_Phase.RESUMED, _Phase.STEADY)
 
     def _between_loops(self, variable: SavedVariable) -> BetweenLoops:
         return self._state["between_loops"][variable["paths"][0]]
@@ -260,9 +252,10 @@ class Site:
         expected: BetweenLoops = "kept"
         if isinstance(after.variable, IntegerVariable):
             expected = _classify_integer(after.value - before.value, count)
-        # This default applies until `_observe_changes` has seen the start of a further loop.
+        # This prediction applies until `_observe_changes` has seen the start of a further loop.
         self._state["between_loops"].setdefault(after.variable.paths[0], expected)
         if expected == "kept" and count > 0:
+            # Only a kept value makes later loops depend on this loop. A position starts over.
             after.history.mark_changed_by_loop()
 
 

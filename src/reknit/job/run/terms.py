@@ -64,7 +64,8 @@ def term_status(latest: RunRecord | None, spec: JobSubmitted, event_log: str) ->
     # A continuation is opened without reading the storage, where another submission may have taken
     # over.
     follows_own_term = latest.run == spec.run
-    follows_older_run = latest.term < (spec.continuation.first_term or 0)
+    first_term = spec.continuation.first_term
+    follows_older_run = first_term is not None and latest.term < first_term
     # A replacement node opened a new run on this broker before the surviving nodes reconnected.
     # The membership service has withdrawn that run in favor of the continuation.
     follows_withdrawn_run = latest.event_log == event_log
@@ -109,7 +110,7 @@ class LauncherLease(msgspec.Struct, frozen=True, kw_only=True):
     # The remaining fields let a process on the same machine prove that the launcher has died.
     machine: str | None = None
     pid: int = 0
-    started: int = 0
+    started: int = 0  # The start time of the process, in clock ticks since boot.
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -130,7 +131,8 @@ class LeaseWatch:
     read_at: float | None = None
     # A lease that was renewed since the previous reading, and is not stopping.
     alive: LauncherLease | None = None
-    # Whether any reading of these same leases was delayed.
+    # Whether `unchanged_seconds` counts from a slow reading, which has followed the previous
+    # reading by more than `RENEW_SECONDS`.
     was_slow: bool = False
 
     def with_reading(self, leases: Mapping[str, LauncherLease | None], now: float) -> LeaseWatch:
@@ -160,7 +162,7 @@ class LeaseWatch:
             leases,
             unchanged_seconds=self.unchanged_seconds + min(gap, RENEW_SECONDS),
             read_at=now,
-            was_slow=is_slow or self.was_slow,
+            was_slow=self.was_slow,
         )
 
     def verdict(self, broker: str, *, awaits_survivors: bool) -> Literal["free", "wait", "refuse"]:

@@ -156,7 +156,7 @@ class MembershipRecord:
     reason: str
     added: tuple[str, ...]
     removed: tuple[str, ...]
-    wall: float
+    wall: float  # Unix time of the change.
     # Seconds from detecting the change to the next committed step.
     recovery_seconds: float | None = None
     planned: bool = False  # Whether the change happened gracefully, at a step boundary.
@@ -186,8 +186,7 @@ class SavingStatus:
     # If `finite` is False, the step and path of the run's latest checkpoint with finite weights, if
     # there is one.
     last_good: tuple[int, str] | None = None
-    # Restart mode: the step at which the ranks have started since that checkpoint, and the
-    # monotonic time.
+    # Restart mode: the step and monotonic time of the latest restore. The next commit clears it.
     started: tuple[int, float] | None = None
 
     @property
@@ -359,7 +358,8 @@ class Status:
     # Restart mode: the spikes for which a checkpoint is retained.
     loss_spikes: tuple[LossSpike, ...] = ()
     numerical_faults: NumericalFaults = dataclasses.field(default_factory=NumericalFaults)
-    # How the numerics differ, for each worker that was admitted despite a difference.
+    # How the numerics differ, for each worker that was admitted despite a difference. The key ""
+    # holds a cause that concerns the whole job.
     inexact: Mapping[str, str] = dataclasses.field(default_factory=dict)
 
     # --- Checkpoints ---
