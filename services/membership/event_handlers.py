@@ -68,9 +68,10 @@ def apply_event(log_state: LogState, event: Event, seq: int, at: float = 0.0) ->
     `seq` is the event's sequence number in the log, and `at` is its time on the broker's clock.
     The caller detects a change by identity, so an ignored event must not even advance `clock`.
     """
-    before = frozen.replace(log_state, clock=max(log_state.clock, at))
-    after = _dispatch(before, event, seq)
-    if after is not before or _is_rank_exit(log_state, event):
+    with_clock = frozen.replace(log_state, clock=max(log_state.clock, at))
+    after = _dispatch(with_clock, event, seq)
+    has_effect = after is not with_clock  # A handler ignores an event by returning its argument.
+    if has_effect or _is_rank_exit(log_state, event):
         return after
     return log_state
 

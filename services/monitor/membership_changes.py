@@ -33,6 +33,8 @@ MAX_CHANGES = 500
 MAX_OBSERVATIONS = 40
 # Only this many workers, the slowest to connect, have their spans recorded.
 MAX_WORKERS_WITH_SPANS = 12
+# Only this many entries of a change's evidence are shown.
+_MAX_EVIDENCE_SHOWN = 12
 # Only this many of the workers that a change adds have their startup shown.
 _MAX_STARTUPS_SHOWN = 3
 _STARTUP_STAGES = 3  # Started, initialized and synced.
@@ -182,7 +184,7 @@ class Changes:
                 spans.append(span)
                 observed.add(name)
 
-        for evidence in event.evidence[:MAX_WORKERS_WITH_SPANS]:
+        for evidence in event.evidence[:_MAX_EVIDENCE_SHOWN]:
             if evidence.about not in observed:
                 observer = evidence.observer or evidence.source
                 detail = evidence.detail or evidence.source

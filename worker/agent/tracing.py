@@ -107,7 +107,8 @@ class TracingPublisher:
     def _record_exit(self, process: _Process, event: WorkerExited) -> str:
         """Record a worker's exit for tracing.
 
-        Returns the `traceparent` of its startup if it never joined the job.
+        Returns the `traceparent` of its startup if it exited unexpectedly before it joined the job,
+        and otherwise an empty string.
         """
         now = time.time_ns()
         startup_trace = self._startup_traces.pop(event.worker, "")

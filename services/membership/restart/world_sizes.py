@@ -132,7 +132,11 @@ def _classify(attempts: Attempts, attempt: Attempt) -> _Training:
 
 
 def _has_stepped(attempt: Attempt) -> bool:
-    """Return whether each exited rank passed the restored step and one gradient accumulation."""
+    """Return whether each exited rank passed the restored step and one gradient accumulation.
+
+    Ranks on lost nodes report no steps. If all nodes were lost after the restore, the attempt is
+    therefore assumed to have trained, as in `inherit`.
+    """
     restored = attempt.restored_step
     if restored is None:
         return False
@@ -202,6 +206,15 @@ def blame_size(
     """Count a failure against the attempt's size, or return ``None`` if it has another cause.
 
     A size can be blamed only if no node was lost, and if the job has a different size to return to.
+    In addition, one of these conditions must hold:
+
+    * The size has already failed or been rejected.
+    * The script has failed before it trained, or in the same way as in its previous failure.
+    * A rank was killed after at least `_KILLS_BY_CHANCE` restarts without progress.
+    * The failure would otherwise end the run.
+
+    Even then, a size that may have trained is not blamed if the job would have to wait for nodes.
+
     `would_end_run` specifies whether the failure ends the run if this function returns ``None``.
     """
     attempts = log_state.attempts
@@ -293,8 +306,8 @@ def _avoid_size(
         entry = _merge_failures(earlier, entry, attempts.worked_seconds)
     failed[size] = entry
 
-    # A temporary rejection keeps the job at the size with which it is reading a data stream. This
-    # attempt has not trained, so such a rejection must not prevent the return to the fallback.
+    # A temporary rejection keeps the job at the size with which it is reading a data stream. That
+    # size is now avoided, so such a rejection must not prevent the return to the fallback.
     limits = sizes.without_temporary(attempts.size_limits)
     # All sizes share one backoff. With separate ones, size A could become usable again while size B
     # is being tried, and the job would alternate between them forever.

@@ -186,8 +186,8 @@ class EventLog:
     ) -> int:
         """Append a message to the event log exactly once, and return its sequence number.
 
-        The message is resent with the same message ID until it is acknowledged. See `Bus.publish`
-        for `expect_last` and the exceptions.
+        `headers` must contain a unique `MSG_ID`, with which the message is resent until it is
+        acknowledged. See `Bus.publish` for `expect_last` and the exceptions.
         """
         if not self.name:
             await self.ensure(deadline)
@@ -387,7 +387,7 @@ class EventLog:
         """Call `sink` with each matching message, starting at sequence number `from_seq`.
 
         To miss no messages, subscribe to the `live.*` subjects, which carry new messages, before
-        calling this method.
+        calling this method. Unlike `read`, it does not resume after a disconnect.
 
         Raises:
             StreamUnavailable: If the event log is replaced meanwhile, so that messages are omitted.

@@ -1,5 +1,15 @@
 """Interprets torchrun's flags with torchrun's precedence. All functions are pure.
 
+The first rule that applies determines torchrun's address:
+
+1. `--standalone` uses no address.
+2. `--rdzv-endpoint` is used if it is given. For a dynamic backend, it defaults to localhost.
+3. The static backend uses `--master-addr` and `--master-port`, if the command has one of them or
+   `--node-rank`, or if it requires several nodes and has no `--job`.
+
+A job that allows several nodes starts its broker at that address, unless `--nats` names a broker. A
+static job with one node has no rendezvous, and uses an explicit port for rank 0's store instead.
+
 See docs/reference/torchrun-flags.md.
 """
 
@@ -93,8 +103,9 @@ def full_name(typed: str) -> str:
     """
     name = typed.replace("_", "-")
     matches = [flag for flag in _TORCHRUN_FLAGS if flag.startswith(name)]
-    is_exact = len(name) == 1 or name.replace("-", "_") in NAMES
-    if is_exact or len(matches) != 1:
+    is_short_flag = len(name) == 1  # For example, -m.
+    is_full_name = name.replace("-", "_") in NAMES
+    if is_short_flag or is_full_name or len(matches) != 1:
         return name
     return matches[0]
 
@@ -137,13 +148,13 @@ def interpret(settings: Settings, *, unique_id: str) -> TorchrunConfig:
     if not settings.given("last_call"):
         last_call = conf.get("last_call_timeout", last_call)
 
-    node_rank = flags.node_rank if _is_static(flags) else _NO_NODE_RANK
-    is_host = conf.get("is_host")
-    if node_rank != _NO_NODE_RANK:
-        is_host = node_rank == 0
+    explicit_rank = flags.node_rank if _is_static(flags) else _NO_NODE_RANK
+    # Only an explicit rank selects the host. The default rank would make every node the host.
+    is_host = conf.get("is_host") if explicit_rank == _NO_NODE_RANK else explicit_rank == 0
     rendezvous = _rendezvous(settings, is_host=is_host, timeout=join_timeout or math.inf)
+    node_rank = explicit_rank
     if rendezvous is not None and _is_static(flags):
-        node_rank = max(node_rank, 0)  # This is torchrun's default.
+        node_rank = max(explicit_rank, 0)  # torchrun's default rank is 0.
 
     job = settings.job.job
     run_id = unique_id if _generates_id(settings) else "none"
@@ -225,9 +236,9 @@ def _address(settings: Settings) -> tuple[str, int] | None:
         return parse_endpoint(flags.rdzv_endpoint or "localhost")
     # Node 0 of a static rendezvous needs no flag except --nnodes. With --job, its nodes meet
     # through the job's name.
-    is_default_node = settings.job.nnodes.minimum > 1 and not settings.job.job
+    needs_address = settings.job.nnodes.minimum > 1 and not settings.job.job
     static_flags = ("node_rank", "master_addr", "master_port")
-    if is_default_node or any(settings.given(name) for name in static_flags):
+    if needs_address or any(settings.given(name) for name in static_flags):
         return flags.master_addr.strip("[]"), flags.master_port
     return None
 

@@ -108,15 +108,15 @@ def locate(
     choose_name: Callable[[], tuple[str, bool]],
     secret: str,
     home: Home,
-    host: str,
+    local_address: str,
 ) -> RendezvousRole:
     """Determine whether this node hosts the rendezvous.
 
     If it does not, wait until the host has started the broker. SIGTERM then raises `SystemExit`,
     from the start of the wait until the launcher installs its handler.
 
-    ``job_id``, ``secret`` and ``host`` are empty unless the user has specified them. The host calls
-    ``choose_name``, which returns the name of the job and whether it resumes.
+    ``job_id``, ``secret`` and ``local_address`` are empty unless the user has specified them. The
+    hosting node calls ``choose_name``, which returns the name of the job and whether it resumes.
     """
     if home.secure.exists():
         raise UsageError(
@@ -148,7 +148,7 @@ def locate(
         job = greeting.job
         resumes = greeting.resumes
 
-    address = host or _own_address(rendezvous)
+    address = local_address or _own_address(rendezvous)
     # Launchers with different state directories or network namespaces can share a host name, so a
     # tag keeps their node names distinct.
     tag = hashlib.sha256(os.fsencode(f"{address} {home.root}")).hexdigest()[:4]
@@ -200,7 +200,7 @@ async def connect(role: RendezvousRole, plane: ControlPlane, source: str) -> Bus
     # host itself.
     everywhere = "::" if ":" in role.address else "0.0.0.0"  # noqa: S104
     interface = rendezvous.host if is_loopback(rendezvous.host) else everywhere
-    plane.use_peer_broker(endpoint)
+    plane.use_peer_broker(endpoint)  # Starting a local broker replaces this selection.
     if role.may_host:
         address = BrokerAddress(interface, rendezvous.port, BrokerIdentity(endpoint, credentials))
         await _start_broker(role, plane, address)

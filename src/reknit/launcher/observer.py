@@ -191,6 +191,14 @@ class RunObserver:
             )
 
         before = self.status
+        self._apply(received)
+        if self.is_live:
+            self._track_own_node(event)
+            self._on_live_event(event, before)
+
+    def _apply(self, received: Received) -> None:
+        """Update the status first, because the timeline and the run's state depend on it."""
+        event = received.event
         self._log.status = apply_event(
             self.status, event, time.monotonic(), received.time, received.seq
         )
@@ -203,9 +211,6 @@ class RunObserver:
             if self.status.finished is not None:
                 self._run.phase = _Phase.FINISHED
                 self.run_finished.set()
-        if self.is_live:
-            self._track_own_node(event)
-            self._on_live_event(event, before)
 
     def _track_own_node(self, event: Event) -> None:
         match event:

@@ -114,7 +114,7 @@ def _identify_job(
         choose_name=reserve_as_host,
         secret=secret,
         home=home,
-        host=settings.node.host,
+        local_address=settings.node.host,
     )
     has_explicit_name = bool(settings.job.job)  # A command with `--job` always resumes.
     return reserved or ReservedName(role.job, resumes=has_explicit_name), role

@@ -88,7 +88,7 @@ async def subscribe(
 
     async with open_job(settings) as reader:
         await reader.bus.follow(on_event, job=reader.job, areas=areas)
-        replaying = False
+        replaying = False  # `follow` returns after it has delivered all stored events.
         while reader.live and not finished:
             if pending:
                 yield pending.popleft()

@@ -238,7 +238,7 @@ def test_host_advertises_external_address_when_its_name_resolves_to_loopback(
         choose_name=lambda: ("j", False),
         secret="s",
         home=Home(tmp_path),
-        host="",
+        local_address="",
     )
     assert (meeting.may_host, meeting.address) == (True, local_addresses.external_address())
 

@@ -77,14 +77,16 @@ def _postpone(state: AgentState, received: EventReceived, handle: Handler) -> Ag
     held = (*state.resize.held_events, received)
     before = _future_workers(state, state.resize.held_events, handle)
     after = _future_workers(state, held, handle)
+    changes_workers = before != after
+    if not changes_workers and not state.resize.held_events:
+        return handle(state, received)
+
     resize = replace(state.resize, held_events=held)
     if not state.resize.held_events:
-        if before == after:
-            return handle(state, received)
         resize = replace(resize, held_until=received.now + _HOLD_TIMEOUT)
 
     decision = AgentDecision(replace(state, resize=resize))
-    if before == after:
+    if not changes_workers:
         return decision
     resizing = NodeResizing(
         node=state.node,
@@ -143,6 +145,7 @@ def reconcile(state: AgentState, now: float, handle: Handler) -> AgentDecision:
         node=state.node, run=state.run, generation=plan.generation, layout=plan.layout
     )
     decision = AgentDecision(replace(state, resize=replace(resize, stage="reported")))
+    # Each plan has a new deadline, so the broker does not drop a later report as a duplicate.
     return decision.then(
         Post(prepared, f"prepared/{state.node}/{state.joined_seq}/{resize.deadline}")
     )

@@ -155,7 +155,7 @@ class AuditState:
     def accept_verdict(self, step: int, verdict: AuditVerdict) -> None:
         """Record that a step passed its comparison, which verifies its epoch's sample order."""
         self._sample_order.mark_verified(self._view.generation, step)
-        self.caught_errors.end_step(was_compared=bool(verdict.num_verified_slots))
+        self.caught_errors.end_step(has_passed_comparison=bool(verdict.num_verified_slots))
 
     def on_committed(self, committed: Committed) -> None:
         """End a step: advance the schedule, and mark this worker as proven if it was compared."""

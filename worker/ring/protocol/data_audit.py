@@ -55,8 +55,8 @@ class CaughtErrors:
         self.latest = error
         return True
 
-    def end_step(self, *, was_compared: bool) -> None:
+    def end_step(self, *, has_passed_comparison: bool) -> None:
         """Accept the latest error if its step has passed a comparison, and otherwise forget it."""
-        if self.latest is not None and was_compared:
+        if self.latest is not None and has_passed_comparison:
             self._accepted.add(self.latest)
         self.latest = None

@@ -2,7 +2,7 @@
 
 A background thread copies the state from the start of a step while that step's forward and backward
 passes run. Checkpoint files are written immediately, but are reported as complete only after the
-step is committed and the copy has been verified against the workers' state digests.
+step is committed and `Checkpointer.confirm` has accepted the copy.
 
 Each worker copies only its share of a checkpoint, and passes it to a `Committer`.
 """
@@ -16,12 +16,8 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from functools import partial
 
-import msgspec
-import xxhash
-
 from reknit._utils.errors import StateError
 from reknit.checkpoint.naming import checkpoint_id, is_final_checkpoint, run_of
-from reknit.checkpoint.policy import metric_of
 from reknit.events import (
     CheckpointCommitted,
     CheckpointFailed,
@@ -35,23 +31,15 @@ from reknit.worker.ring.collective.step_agreement import Committed, SaveActivity
 from reknit.worker.ring.protocol import events as ev
 from reknit.worker.ring.runtime.driver import RingDriver
 from reknit.worker.state.checkpoints.committer import Committer, no_event_log
-from reknit.worker.state.checkpoints.pending import (
-    CheckpointSpec,
-    ManifestFields,
-    PendingCheckpoint,
-    Share,
-    Stage,
-)
-from reknit.worker.state.checkpoints.writer import flat_files
+from reknit.worker.state.checkpoints.pending import PendingCheckpoint, Stage
 from reknit.worker.state.snapshots.buffers import Snapshot
 
 from .background_snapshots import BackgroundSnapshots
+from .checkpoint_shares import ShareBuilder
 from .copy_verification import CopyVerifier
 from .digest import NO_DIGEST, OptimizerDigest, WeightsDigest
-from .file_assignment import FileAssignment, max_writers
+from .file_assignment import max_writers
 from .final_checkpoint import FinalCheckpoint
-from .flat_state import weights_are_finite
-from .ledger_coverage import verified_steps
 from .peer_copies import PeerCopies
 from .periodic_writes import PeriodicWrites
 from .snapshotter import Snapshotter
@@ -130,13 +118,10 @@ class Checkpointer:
         context = driver.context
         self.memory = BackgroundSnapshots(context, tracked, export_ledger, export_script)
         self._peer_copies = PeerCopies(driver, snapshotter, export_ledger, export_script)
-        self._terms = terms
         self._verifier = CopyVerifier(tracked, digests)
         self._export_script = export_script
         self._worker = context.worker
         self._driver = driver
-        self._preloaded_steps = preloaded_steps
-        self._tracked = tracked
         self._snapshotter = snapshotter
 
         self._is_enabled = bool(context.checkpoint_dir)
@@ -147,17 +132,24 @@ class Checkpointer:
             event_log=event_log,
             local_writers=context.local_workers,
         )
+        self._shares = ShareBuilder(
+            driver,
+            tracked,
+            snapshotter,
+            self._verifier,
+            storage=self._committer.writer,
+            terms=terms,
+            preloaded_steps=preloaded_steps,
+        )
         self._final = FinalCheckpoint(driver, self._committer)
         self._writes = PeriodicWrites(context.worker, self._committer, self._verifier)
         self._is_warmed_up = False
-        self._scheduled: _ScheduledCheckpoint | None = None
-        # The latest metric of `--keep-best`, by step.
-        self._evaluations: dict[int, dict[str, float]] = {}
+        self._latest_periodic: _ScheduledCheckpoint | None = None
 
     @property
     def checkpoint_step(self) -> int | None:
         """The step before which the latest periodic checkpoint is taken, if any."""
-        return None if self._scheduled is None else self._scheduled.step
+        return None if self._latest_periodic is None else self._latest_periodic.step
 
     # ---------------------------------------------------------------------------- Events and status
 
@@ -207,29 +199,30 @@ class Checkpointer:
                 if pending.step < committed.step:
                     self._committer.expect_no_more_reports(pending)
         if committed.decision.checkpoint:
-            self._scheduled = _ScheduledCheckpoint(committed)
+            self._latest_periodic = _ScheduledCheckpoint(committed)
 
     def record_evaluation(self, step: int, value: float) -> None:
         """Record the metric of ``--keep-best`` for the state before ``step``."""
-        self._evaluations = {step: {metric_of(self._driver.context.keep_best): value}}
+        self._shares.record_evaluation(step, value)
 
     def save_evaluated(self, committed: Committed, *, next_step_started: bool) -> None:
         """Take a checkpoint of the state that was just evaluated, which may be the best so far."""
         step = committed.step + 1
         if self._is_enabled and self.checkpoint_step != step:
-            self._scheduled = _ScheduledCheckpoint(committed)
+            self._latest_periodic = _ScheduledCheckpoint(committed)
             if next_step_started:
                 self.start_checkpoint(step)
         self.wait()  # The script can modify the weights before its micro-batch loop.
 
     def start_checkpoint(self, step: int) -> None:
         """Start to copy the state before ``step`` if a checkpoint is scheduled for it."""
+        # A worker that has entered a ring (generation 1 or later) also copies for joining workers.
         needs_copies = self._is_enabled or self._driver.state.generation > 0
         # The state has its final size after the first optimizer step.
         if needs_copies and step > 0 and not self._is_warmed_up:
             self._warm_up()
 
-        scheduled = self._scheduled
+        scheduled = self._latest_periodic
         if scheduled is None or not scheduled.is_due:
             return
         scheduled.is_due = False
@@ -243,7 +236,7 @@ class Checkpointer:
         with contextlib.suppress(StateError):
             if self._is_enabled:
                 writers = [owner.worker for owner in self._driver.state.owners] or [self._worker]
-                self._snapshotter.prepare(partial(self._assigned_bytes, writers))
+                self._snapshotter.prepare(partial(self._shares.assigned_bytes, writers))
             else:
                 self._snapshotter.measure()
 
@@ -259,12 +252,11 @@ class Checkpointer:
         committed = scheduled.after
         step = scheduled.step
         checkpoint = checkpoint_id(self._driver.context.run, committed.generation, step)
-        self._committer.cancel_superseded(
-            [pending for pending in self._committer.unfinished if pending.shares]
-        )
+        holding_memory = [pending for pending in self._committer.unfinished if pending.shares]
+        self._committer.cancel_superseded(holding_memory)
         cpu_start = time.thread_time()
         try:
-            future = self._copy(committed, scheduled.owners)
+            future = self._shares.copy(committed, scheduled.owners)
         except StateError as error:
             self._announce(
                 CheckpointFailed(
@@ -294,15 +286,17 @@ class Checkpointer:
             return
 
         snapshot = finished.result()
-        assignment = self._assignment(scheduled.owners, snapshot.layout.total)
+        assignment = self._shares.assignment(scheduled.owners, snapshot.layout.total)
         if self._worker in assignment.writers:
-            pending = self._make_pending(snapshot, scheduled.after, checkpoint, assignment, script)
+            pending = self._shares.make_pending(
+                snapshot, scheduled.after, checkpoint, assignment, script
+            )
             self._writes.start(pending, snapshot.digests)
 
     def add_stall(self, seconds: float) -> None:
         """Add CPU time of the training thread to the cost of the latest checkpoint."""
-        if self._scheduled is not None:
-            self._scheduled.stall_seconds += seconds
+        if self._latest_periodic is not None:
+            self._latest_periodic.stall_seconds += seconds
 
     # --------------------------------------------------------------- Snapshots and copies for peers
 
@@ -342,17 +336,22 @@ class Checkpointer:
         self.memory.wait()
 
     def confirm(self, step: int, weights_digest: int, optimizer_digest: int) -> None:
-        """Verify the copies of the state before ``step`` against the workers' agreed digests."""
-        if self._verifier.was_changed(step):  # The digests then describe a different state.
+        """Verify the copies of the state before ``step`` against the workers' agreed digests.
+
+        If the script modified the state before its first micro-batch, the digests describe a
+        different state. A copy is then accepted without a comparison, unless it is *torn*, which
+        means that the weights may have changed while they were being copied.
+        """
+        if self._verifier.was_changed(step):
             weights_digest = NO_DIGEST
             optimizer_digest = NO_DIGEST
 
-        if self._scheduled is not None:
+        if self._latest_periodic is not None:
             self._writes.verify(
                 step,
                 (weights_digest, optimizer_digest),
-                stall_seconds=self._scheduled.stall_seconds,
-                evaluation=self._evaluations.get(step),
+                stall_seconds=self._latest_periodic.stall_seconds,
+                evaluation=self._shares.evaluation_at(step),
             )
         self.memory.seal_async(step, partial(self._verifier.check_memory_snapshot, weights_digest))
 
@@ -360,7 +359,7 @@ class Checkpointer:
         """Discard pending snapshots and fail their checkpoints, after loading a peer's state."""
         self._snapshotter.wait()
         self.memory.invalidate_if_writer()
-        self._evaluations = {}
+        self._shares.forget_evaluation()
         self._writes.fail_unverified(f"the state of {self._worker} differed from that of its peers")
 
     def close(self) -> None:
@@ -384,8 +383,7 @@ class Checkpointer:
 
         # The script has left its loop before the step that would have verified these copies.
         self._writes.discard_unverified()
-        # A copy is torn if the script modified the weights while they were being copied. The script
-        # cannot run during this method, so the new copy of the same step will be consistent.
+        # The script cannot run during this method, so a new copy of the same step cannot be torn.
         if self._verifier.is_torn(self._driver.state.total):
             self.memory.invalidate_if_writer()
             self._verifier.forget_torn_copy()
@@ -422,71 +420,14 @@ class Checkpointer:
         Raise ``StateError`` if that fails.
         """
         step = last.step + 1
-        snapshot = self._copy(last, writers).result()
+        snapshot = self._shares.copy(last, writers).result()
         self.wait()
         agreed = self._driver.state.digests(step)
+        # `confirm` covers only periodic checkpoints and memory snapshots, not the final copy.
         self.confirm(step, *agreed)
         if problem := self._verifier.describe_mismatch(step, snapshot.digests, agreed):
             raise StateError(problem)
-        assignment = self._assignment(writers, snapshot.layout.total)
-        return self._make_pending(snapshot, last, checkpoint, assignment, self._export_script())
-
-    # ---------------------------------------------------------- This worker's share of a checkpoint
-
-    def _copy(self, committed: Committed, writers: Sequence[str]) -> Future[Snapshot]:
-        """Start to copy and hash this worker's share of the state after ``committed``."""
-        return self._snapshotter.begin(
-            committed.step + 1,
-            chain=committed.chain,
-            generation=committed.generation,
-            part=partial(self._assigned_bytes, writers),
-            digest=self._verifier.make_hasher(),
+        assignment = self._shares.assignment(writers, snapshot.layout.total)
+        return self._shares.make_pending(
+            snapshot, last, checkpoint, assignment, self._export_script()
         )
-
-    def _assignment(self, candidates: Sequence[str], total_bytes: int) -> FileAssignment:
-        """Return this worker's share, which determines both what it copies and what it writes."""
-        return FileAssignment(self._committer.writer, self._worker, candidates, total_bytes)
-
-    def _assigned_bytes(self, candidates: Sequence[str], total_bytes: int) -> range:
-        return self._assignment(candidates, total_bytes).byte_range()
-
-    def _make_pending(
-        self,
-        snapshot: Snapshot,
-        committed: Committed,
-        checkpoint: str,
-        assignment: FileAssignment,
-        script: bytes,
-    ) -> PendingCheckpoint:
-        """Return the checkpoint that the committer writes from this worker's copy."""
-        terms = self._terms()
-        snapshot.script_state = script
-        files = flat_files(snapshot, assignment.files, assignment.chunk_bytes)
-        sizes = [entry.size for entry in snapshot.layout.entries]
-        return PendingCheckpoint(
-            CheckpointSpec(
-                checkpoint=checkpoint,
-                step=snapshot.step,
-                generation=snapshot.generation,
-                writers=assignment.writers,
-                fingerprint=xxhash.xxh3_64_intdigest(
-                    msgspec.msgpack.encode([snapshot.chain, sizes])
-                ),
-                commits_locally=True,
-            ),
-            shares=[Share(files, partial(self._is_finite, snapshot))],
-            cost=snapshot.seconds,
-            manifest_fields=ManifestFields(
-                workers=len(committed.owners),
-                evaluation=self._evaluations.get(snapshot.step),
-                terms=terms,
-                chain=snapshot.chain,
-                verified_steps=partial(
-                    verified_steps, snapshot.step, terms, self._driver.ledger, self._preloaded_steps
-                ),
-            ),
-        )
-
-    def _is_finite(self, snapshot: Snapshot) -> bool:
-        parameters = {name for name, _ in self._tracked.parameters()}
-        return weights_are_finite(snapshot.layout, snapshot.memory, parameters, snapshot.offset)

@@ -76,7 +76,7 @@ class FaultInjector(StepHook):
             gradient = host_buffer(result)
             if result.shape.gradient_bytes:
                 gradient = gradient[: result.shape.gradient_bytes]
-            result.on_device = None
+            result.on_device = None  # Apply the corrupted host buffer, not the device's copy.
             self._record(request, "result", flip(gradient.data, request.bit))
 
     def _take_due(self, step: int, targets: set[str]) -> list[ChaosRequested]:
@@ -91,6 +91,7 @@ class FaultInjector(StepHook):
 
     def _flip(self, request: ChaosRequested) -> None:
         candidates = self._tracked.parameters() if request.target == "weights" else self._moments()
+        # `flip` writes through a memoryview, which cannot refer to device memory.
         tensors = [(name, tensor) for name, tensor in candidates if tensor.is_cpu]
         sizes = [8 * tensor.untyped_storage().nbytes() for _, tensor in tensors]
         if not sum(sizes):

@@ -103,11 +103,12 @@ class LiveTensors:
         # `TensorReader.weight_reader` ignores a target in two cases. A tensor that the module may
         # keep, such as its extra state, gets separate memory. A tensor that is also in a declared
         # container is read into the container's tensor.
-        kept = kept_indices(encoded)
+        kept_by_module = kept_indices(encoded)
         targets = {}
         for index, tensor in self._reader.match(encoded, candidates).items():
             destination = self._reader.container_tensors.get(index, tensor)
-            if index not in kept and shard_identity(destination) == shard_identity(tensor):
+            is_read_elsewhere = shard_identity(destination) != shard_identity(tensor)
+            if index not in kept_by_module and not is_read_elsewhere:
                 targets[index] = tensor
         return targets
 

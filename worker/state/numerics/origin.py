@@ -110,12 +110,12 @@ class OriginTracer:
         The evidence is dropped once no bad value remains, as when a gradient scaler has skipped
         the optimizer step and the script has cleared the gradients.
         """
-        has_bad_gradients = has_non_finite_gradients(self._items)
+        has_bad_accumulation = has_non_finite_gradients(self._items)
         if self.evidence is None:
             self.evidence = self._examine(
-                step, is_state_good=is_state_good, has_bad_gradients=has_bad_gradients
+                step, is_state_good=is_state_good, has_bad_accumulation=has_bad_accumulation
             )
-        if is_state_good and not has_bad_gradients and not self._items.has_unreduced_gradients():
+        if is_state_good and not has_bad_accumulation and not self._items.has_unreduced_gradients():
             self.evidence = None
         self._observed = _StepObservations()
 
@@ -127,12 +127,12 @@ class OriginTracer:
             handle.remove()
 
     def _examine(
-        self, step: int, *, is_state_good: bool, has_bad_gradients: bool
+        self, step: int, *, is_state_good: bool, has_bad_accumulation: bool
     ) -> OriginEvidence | None:
         """Return the evidence of the current step, or None if none of its values is suspect.
 
-        ``has_bad_gradients`` refers to the accumulated ``.grad``, which may include other ranks'
-        values.
+        ``has_bad_accumulation`` refers to ``.grad``, which may include the values of earlier steps
+        and other ranks. The *local* gradients are those that this rank has computed in this step.
         """
         observed = self._observed
         has_bad_local_gradients = None  # Unknown, unless a hook has run.
@@ -143,7 +143,7 @@ class OriginTracer:
         # local gradients therefore decide instead of the batch, if the hooks have seen any.
         may_be_masked = is_state_good and has_bad_local_gradients is not None
         is_batch_suspect = observed.has_bad_batch and not may_be_masked
-        has_bad_results = has_bad_local_gradients or has_bad_gradients or observed.has_bad_loss
+        has_bad_results = has_bad_local_gradients or has_bad_accumulation or observed.has_bad_loss
         if not (has_bad_results or is_batch_suspect):
             return None
 

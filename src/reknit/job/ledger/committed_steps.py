@@ -58,6 +58,12 @@ class StepHistory:
     registers, calls `inherit` if the run resumes an earlier one, and then calls `commit` for each
     record and `restore` for each restore. Invalid records are added to `problems` permanently,
     whereas a later rollback can remove an entry from `steps.contradictions`.
+
+    Args:
+        run: The ID of the run.
+        unmerged_spans: The number of latest step ranges that keep each step's rolling hash. Older
+            ranges are merged to save memory.
+        protected_ranges: The steps `[first, end)` that keep their hashes regardless of their age.
     """
 
     def __init__(
@@ -81,9 +87,10 @@ class StepHistory:
 
         # The origin of the steps that precede this run.
         self.inherited: Inherited | None = None
-        # Number of steps in a state that the script loaded itself.
+        # Number of steps in a state that the script loaded itself. Their samples are unknown.
         self.script_loaded_steps = 0
-        # Number of steps, from step 0 on, that a restored checkpoint records as verified.
+        # Number of steps, from step 0 on, whose sample use was already checked when the restored
+        # checkpoint was written. These steps need no records in this event log.
         self.verified_steps = 0
 
         # The findings.
@@ -147,7 +154,8 @@ class StepHistory:
         """
         restore = LedgerRollback(event.generation, event.step)
         self._restores.append(restore)
-        self.verified_steps = max(min(self.verified_steps, event.step), event.verified_steps)
+        still_verified = min(self.verified_steps, event.step)  # Later steps are computed again.
+        self.verified_steps = max(still_verified, event.verified_steps)
         self.counts.lost_steps += self.steps.roll_back(restore)
         if self.inherited is not None:
             self.inherited = Inherited(self.inherited.history, min(self.inherited.step, event.step))
@@ -181,15 +189,21 @@ class StepHistory:
         batches = {schedule.global_batch_size for schedule in schedules if schedule is not None}
         if step == original_step and len(batches) == 1:
             self.script_loaded_steps = min(earlier.script_loaded_steps, step)
-            return
+        else:
+            self._renumber_inherited(earlier, step, original_step)
 
-        # The batch size changed, so the same samples have different step numbers.
+    def _renumber_inherited(self, earlier: StepHistory, step: int, original_step: int) -> None:
+        """Convert the copied steps to a new batch size, or discard them if that is impossible.
+
+        For example, 100 steps of 32 samples become a single span of 50 steps of 64 samples. That
+        span claims all of those samples, so each old step must have been recorded or verified.
+        """
         first_recorded = max(earlier.script_loaded_steps, earlier.verified_steps)
         if not self.steps.covers(first_recorded, original_step):
-            self.steps.spans.clear()  # Steps with gaps cannot be renumbered.
+            self.steps.discard_spans()  # Steps with gaps cannot be renumbered.
         elif earlier.script_loaded_steps:
-            # The loaded state may end within a new step, so no inherited step counts as verified.
+            # The loaded state may end within a new step, so treat all inherited steps as loaded.
             self.script_loaded_steps = step
-            self.steps.spans.clear()
+            self.steps.discard_spans()
         elif self.steps.spans:
             self.steps.renumber(new_end=step)

@@ -234,6 +234,10 @@ class SpanStore:
             span.part(span.first, min(span.end, end)) for span in earlier.spans if span.first < end
         ]
 
+    def discard_spans(self) -> None:
+        """Discard all stored steps."""
+        self.spans.clear()
+
     def covers(self, first: int, end: int) -> bool:
         """Return whether all steps in `[first, end)` are stored."""
         overlaps = (min(span.end, end) - max(span.first, first) for span in self.spans)

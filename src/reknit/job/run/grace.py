@@ -4,7 +4,8 @@ Up to three checkpoints compete: a periodic one that is in progress, the final o
 that of the *saver*, a process with which the agent saves the latest in-memory snapshot in case the
 ranks do not finish their step in time.
 
-All times are in seconds.
+*Spare* time is what remains of the grace period after reserving time for one checkpoint, including
+the saver's startup if the saver may have to write it. All times are in seconds.
 """
 
 from __future__ import annotations
@@ -34,7 +35,13 @@ def saver_delay(grace: float, checkpoint_seconds: float | None) -> float:
 
     If two checkpoints fit, the first starts early, because a scheduler may allow less time than
     ``grace``. If only one fits, it starts as late as is safe, so that it includes the current step
-    if possible.
+    if possible. For example, with a grace period of 30 s::
+
+        Previous checkpoint   Delay
+        Unknown                 5 s   There is no estimate of how long a wait is safe.
+         4 s                    5 s   Two checkpoints fit.
+        16 s                    8 s   One fits, and needs 22 s with its margin and the startup.
+        40 s                    5 s   No checkpoint is expected to fit.
     """
     early = min(_SAVER_DELAY, _MAX_SAVER_DELAY_FRACTION * grace)
     if checkpoint_seconds is None or checkpoint_seconds > grace:
@@ -51,7 +58,14 @@ def pending_checkpoint_timeout(
 ) -> float | None:
     """Return how long a final checkpoint waits before it cancels a periodic checkpoint.
 
-    None means that it waits without a limit.
+    None means that it waits without a limit. The final checkpoint has priority if it can finish.
+    For example, if 30 s remain and the periodic checkpoint started 4 s ago::
+
+        Previous checkpoint   Timeout
+        Unknown                 2.5 s   The 4 s are only a lower bound, so the wait is short.
+         8 s                     20 s   Both fit, and 10 s are reserved for the final checkpoint.
+        20 s                      0 s   Only one fits, so the periodic checkpoint is canceled.
+        40 s                     None   The final checkpoint cannot finish in time.
 
     Args:
         remaining: The rest of the grace period.

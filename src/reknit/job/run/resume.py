@@ -38,7 +38,7 @@ class RunRecord(msgspec.Struct, frozen=True, kw_only=True):
     first_run: str = ""
     history_request: HistoryRequest | None = None
     completed: bool = False  # Whether the run has completed.
-    term: int = 0
+    term: int = 0  # A fencing token. Only the highest term may write the job's checkpoints.
     event_log: str = ""  # The incarnation of the event log that controls the run in this term.
 
     @classmethod
@@ -86,7 +86,7 @@ def _hash_args(args: tuple[str, ...], salt: str) -> str:
     return hash_command(json.dumps(args).encode(), salt.encode())
 
 
-def is_outdated(run_state: RunState, record: RunRecord | None) -> bool:
+def is_log_outdated(run_state: RunState, record: RunRecord | None) -> bool:
     """Return whether the checkpoint directory and the event log disagree on the latest run.
 
     This happens if a launcher with another event log has started or continued a run in the
@@ -102,7 +102,7 @@ def previous_run(run_state: RunState, record: RunRecord | None) -> RunRecord | N
 
     If the checkpoint directory and the event log disagree, the directory is used.
     """
-    if run_state.spec is None or is_outdated(run_state, record):
+    if run_state.spec is None or is_log_outdated(run_state, record):
         return record
     is_recorded_as_completed = record is not None and record.completed
     completed = run_state.phase == "completed" or is_recorded_as_completed

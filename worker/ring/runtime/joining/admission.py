@@ -19,7 +19,8 @@ class Admission:
     """The state machine of one catch-up. The caller must serialize all calls.
 
     The usual path is FOLLOWING, ADMITTED, COMPLETE, STOPPED. The source can learn of the admitting
-    generation first and end the stream, in which case ADMITTED is skipped.
+    generation first and end the stream, in which case ADMITTED is skipped. For example, after
+    `record_stream_end(5)`, the phase remains COMPLETE through a late `follow(4)` and `admit(5)`.
 
     Attributes:
         phase: The current phase.
