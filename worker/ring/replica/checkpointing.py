@@ -281,7 +281,12 @@ class Checkpointer:
         """Start to write a copy while the step that verifies it is computed."""
         if (error := finished.exception()) is not None:
             self._announce(
-                CheckpointFailed(checkpoint=checkpoint, reason=str(error), worker=self._worker)
+                CheckpointFailed(
+                    checkpoint=checkpoint,
+                    reason=str(error),
+                    step=scheduled.step,
+                    worker=self._worker,
+                )
             )
             return
 

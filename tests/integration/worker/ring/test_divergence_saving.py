@@ -139,6 +139,17 @@ def test_checkpoint_fails_when_copy_differs_from_agreed_state(harness: Harness, 
     assert not harness.written()
 
 
+def test_failed_background_copy_reports_its_step(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def fail(*_args: object) -> None:
+        raise RuntimeError("the copy failed")
+
+    monkeypatch.setattr("reknit.worker.ring.replica.snapshotter.write", fail)
+    harness.take()
+    assert [(event.checkpoint, event.step) for event in harness.failed()] == [("run-g1n1", 1)]
+
+
 def test_resync_discards_pending_checkpoint(harness: Harness) -> None:
     harness.take()
     harness.saving.discard()
