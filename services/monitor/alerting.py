@@ -143,37 +143,37 @@ def reconcile(
     due = _due_findings(detected.values(), found_since, now)
     raised_at = _within_flap_window(pending.raised_at, now)
 
-    timers: dict[AlertKey, _ReleaseTimer] = {}
+    new_timers: dict[AlertKey, _ReleaseTimer] = {}
     cleared = []
-    for key, alert in status.alerts.items():
+    for alert_key, alert in status.alerts.items():
         variant = _TYPES.get((alert.alert, alert.variant))
         if variant is None:
             # Another version of reknit raised it, and no rule of this version would ever clear it.
             cleared.append(_cleared(alert, "resolved"))
-        elif key in due and _PRECEDENCE[due[key].alert] > _PRECEDENCE[variant]:
+        elif alert_key in due and _PRECEDENCE[due[alert_key].alert] > _PRECEDENCE[variant]:
             cleared.append(_cleared(alert, "superseded"))
         else:
             finding_key = (variant, alert.subject)
-            timer = pending.release_timers.get(key, _ReleaseTimer())
+            timer = pending.release_timers.get(alert_key, _ReleaseTimer())
             timer = timer.advance(
                 detected.get(finding_key), now, was_evaluated=variant in evaluated
             )
-            timers[key] = timer
+            new_timers[alert_key] = timer
             # Only the previous evaluation has the start of a finding that has just disappeared.
             found_at = pending.found_since.get(finding_key)
-            has_expired = timer.has_expired(raised_at.get(key, {}), now)
+            has_expired = timer.has_expired(raised_at.get(alert_key, {}), now)
             if has_expired or _is_obsolete(alert, status, timer, found_at):
                 cleared.append(_cleared(alert, "resolved"))
 
     raised = [
-        _raised(finding, status.alert_numbers.get(key, 0) + 1)
-        for key, finding in due.items()
-        if key not in timers  # Otherwise, the active incident covers the finding.
+        _raised(finding, status.alert_numbers.get(alert_key, 0) + 1)
+        for alert_key, finding in due.items()
+        if alert_key not in new_timers  # Otherwise, the active incident covers the finding.
     ]
     # A superseded variant must be cleared before its successor is raised under the same key.
     publications = (Publication(event, alert_id(status.job, event)) for event in cleared + raised)
     new, in_flight = not_yet_requested(publications, pending.in_flight, now)
-    return PendingAlerts(found_since, timers, _with_raised(raised_at, new, now), in_flight), new
+    return PendingAlerts(found_since, new_timers, _with_raised(raised_at, new, now), in_flight), new
 
 
 def _advance_hold_timers(

@@ -121,6 +121,8 @@ def _may_hold_device(table: Table, pid: int) -> bool:
 # --- Killing orphans ---
 
 
+# The bounds of the pause between scans, in seconds. The pause is a tenth of the time waited so far,
+# so that a prompt exit is noticed quickly and a stuck process causes few scans.
 _PAUSE = 0.005
 _LONGEST_PAUSE = 0.25
 _ROOT_PID = 0  # The parent of the processes that have none.
@@ -183,7 +185,7 @@ class OrphanKiller:
 
     def start_killing(self, death: WorkerDeath, *, delay: float = 0.0) -> None:
         """Kill a dead worker's orphans after `delay` seconds, and rescan until none remain."""
-        if not delay:
+        if not delay:  # Do not wait for the event loop to start the task.
             self._scan_and_kill(death)
         self._sweeps[death.worker] = asyncio.get_running_loop().create_task(
             self._sweep(death, delay)

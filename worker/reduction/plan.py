@@ -248,7 +248,10 @@ def count_nodes(offers: Sequence[WorkerOffer]) -> int:
 def candidates(
     offers: Sequence[WorkerOffer], servers: Sequence[str], *, automatic: bool
 ) -> Candidates:
-    """Select the servers that could speed up the all-reduce."""
+    """Select the servers that could speed up the all-reduce.
+
+    With `automatic` (`--reduction auto`), servers that add no network bandwidth are excluded.
+    """
     if not servers:
         return Candidates(obstacle="no reduction server is connected to all workers")
     if len(offers) == 1:
@@ -349,6 +352,9 @@ def _load_without_servers(offers: Sequence[WorkerOffer], workload: ReductionWork
     ranks_per_node = collections.Counter(offer.node for offer in offers).values()
     all_to_all = max(ranks * (size - ranks) / size for ranks in ranks_per_node)
     return all_to_all + (size - 1) / size  # The all-gather follows.
+
+
+# --- Transferring chunks to the selected servers ---
 
 
 def chunk_size(gradient_bytes: int, rates: Collection[float | None]) -> int:

@@ -50,6 +50,7 @@ RECENT_MESSAGES = 256
 """The number of messages at the end of each stream that count as recent."""
 
 _FIRST_SEQ = 1
+# This cut precedes all events, so it omits none.
 _KEEP_ALL_ATTEMPTS = Cut(last_settled=_FIRST_SEQ, first_needed=_FIRST_SEQ)
 # The factor by which each round of the search for a cut extends further into the past.
 _SEARCH_GROWTH = 8
@@ -136,49 +137,58 @@ class Backlog:
     async def read(self, sink: Callable[[StoredMessage], None], *, abridged: bool) -> None:
         """Call `sink` with the messages in order.
 
-        The events are held in memory, but the ledger records are not.
+        The events are held in memory, but the ledger records are not. If the broker loses only its
+        ledger meanwhile, the remaining records are omitted without an error.
 
         Raises:
-            LogReplaced: If the broker loses its event log meanwhile.
+            LogReplaced: If the broker loses its event log meanwhile. `sink` may already have
+                received some messages.
         """
         await self.find_end()
         if abridged and self.log_end.has_old_messages:
             selection = await self._read_abridged_events()
         else:
             selection = await self._read_all_events()
-        self.is_abridged = selection.is_abridged
-        events = deque(_in_order(selection.messages, self.log_end))
-        if self.selects_records and self.ledger_end.seq >= _FIRST_SEQ:
-            await self._merge_ledger(events, sink, abridged=abridged)
+        undelivered_events = deque(_in_order(selection.messages, self.log_end))
+        old_records = await self._read_old_records(undelivered_events, abridged=abridged)
+        self.is_abridged = selection.is_abridged or old_records.is_abridged
+
+        def deliver_through(record: StoredMessage) -> None:
+            """Deliver the events that precede a ledger record, and then the record."""
+            if not self._includes(record):
+                return
+            while undelivered_events and precedes(undelivered_events[0], record):
+                sink(undelivered_events.popleft())
+            sink(record)
+
+        for record in old_records.messages:
+            deliver_through(record)
+        await self._stream_records(deliver_through, abridged=abridged)
 
         if self._event_log.name != self.log_end.stream:
             raise LogReplaced("the broker has lost its event log while it was being read")
-        while events:
-            sink(events.popleft())
+        while undelivered_events:
+            sink(undelivered_events.popleft())
 
-    async def _merge_ledger(
-        self, events: deque[StoredMessage], sink: Callable[[StoredMessage], None], *, abridged: bool
+    async def _read_old_records(
+        self, events: Iterable[StoredMessage], *, abridged: bool
+    ) -> _Selection:
+        """Return the latest record of each job in `events`, if `_stream_records` skips it."""
+        if not (abridged and self.ledger_end.has_old_messages):
+            return _Selection([], is_abridged=False)
+        return await self._latest_if_old(
+            self._ledger, self._record_filters, _jobs_of(events), self.ledger_end.first_recent
+        )
+
+    async def _stream_records(
+        self, sink: Callable[[StoredMessage], None], *, abridged: bool
     ) -> None:
-        """Deliver each ledger record after the events that precede it, and remove those events."""
-
-        def merge(record: StoredMessage) -> None:
-            if not self._includes(record):
-                return
-            while events and precedes(events[0], record):
-                sink(events.popleft())
-            sink(record)
-
-        first = _FIRST_SEQ
-        if abridged and self.ledger_end.has_old_messages:
-            first = self.ledger_end.first_recent
-            old = await self._latest_before(
-                self._ledger, self._record_filters, _jobs_of(events), first
-            )
-            self.is_abridged |= old.is_abridged
-            for record in old.messages:
-                merge(record)
+        """Call `sink` with all ledger records, or in an abridged read with the recent records."""
+        if not self.selects_records or self.ledger_end.seq < _FIRST_SEQ:
+            return
+        first = self.ledger_end.first_recent if abridged else _FIRST_SEQ
         with contextlib.suppress(LogReplaced):  # The events are valid without the ledger.
-            await self._ledger.read(self._record_filters, merge, self._deadline, from_seq=first)
+            await self._ledger.read(self._record_filters, sink, self._deadline, from_seq=first)
 
     def _includes(self, record: StoredMessage) -> bool:
         """Return whether a record is within the incarnations and bounds of this read."""
@@ -205,10 +215,10 @@ class Backlog:
                 periodic, events.append, self._deadline, from_seq=first_recent
             )
         standing = narrow(self._filters, STANDING_KINDS)
-        old = await self._latest_before(self._event_log, standing, _jobs_of(events), first_recent)
+        old = await self._latest_if_old(self._event_log, standing, _jobs_of(events), first_recent)
         return _Selection(events + old.messages, is_abridged or old.is_abridged)
 
-    async def _latest_before(
+    async def _latest_if_old(
         self, stream: EventLog, filters: Sequence[str], jobs: Iterable[str], first_recent: int
     ) -> _Selection:
         """Return the latest message per filter and job, if it precedes `first_recent`."""
@@ -217,7 +227,7 @@ class Backlog:
         latest = [message for message in replies if message is not None]
         old = [message for message in latest if message.seq < first_recent]
         old.sort(key=lambda message: message.seq)
-        # Any matching message may have predecessors that the read omits.
+        # Even if the latest message is recent, it may have old predecessors that the read omits.
         return _Selection(old, is_abridged=bool(latest))
 
 
@@ -255,7 +265,11 @@ class _LastingEventReader:
     async def _fetch_attempts(
         self, filters: Sequence[str], job: str, cut: Cut
     ) -> list[StoredMessage]:
-        """Return the events of a job's attempts that `cut` keeps."""
+        """Return the events of a job's attempts that `cut` keeps.
+
+        These start at `cut.first_needed`. Nodes announce their processes one attempt in advance, so
+        the events about idle processes start earlier, at `cut.last_settled`.
+        """
         attempt_filters = _for_job(narrow(filters, ATTEMPT_KINDS), job)
         events = await self._fetch(attempt_filters, cut.last_settled)
         for subject in _for_job(narrow(filters, ["node.ready"]), job):

@@ -152,7 +152,7 @@ class StreamVerifier:
                 info = await self._setup.create()
             self._setup.check_version(info)
             if await self._has_lost_events(info, known_seq):
-                info = await self._replace()
+                info = await self._replace_or_raise()
             info = await self._setup.upgrade(info)
             self._has_opened = True
             state = self._adopt(info)
@@ -206,10 +206,10 @@ class StreamVerifier:
         except JetStreamError as refused:
             if refused.transient:
                 raise
-            return False
+            return False  # The event may have been purged, which is no evidence of an old copy.
         return abs(parse_timestamp(message["time"]) - stored_at) > _TIMESTAMP_TOLERANCE
 
-    async def _replace(self) -> dict[str, Any]:
+    async def _replace_or_raise(self) -> dict[str, Any]:
         """Replace an outdated copy, which would reuse the numbers of acknowledged events."""
         # In a cluster, the leader may only be slow, or another broker may still have the events.
         if is_restricted(self._connection) or self._connection.clustered:

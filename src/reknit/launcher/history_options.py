@@ -53,10 +53,12 @@ def select_run(
     """Select the run that `--rollback-to` refers to.
 
     A command that repeats the options of the unfinished previous run, as a requeue does, inherits
-    that run's request. For a rollback, the first matching case determines `resume_run`:
+    that run's request. A rollback always sets `resume`, and the first matching case determines
+    `resume_run`:
 
     - If the job has no previous run, `resume_run` is unchanged.
-    - If `--resume RUN` is combined with a new rollback, `resume_run` remains RUN.
+    - If `--resume RUN` is combined with a new rollback, `resume_run` remains RUN. A rollback is new
+      unless the command is a repetition, or the checkpoint directory already records the rollback.
     - Otherwise, `resume_run` is the first run in `last.runs` (the previous run and its
       predecessors) that has a checkpoint. It is empty if no such run exists.
 
@@ -73,16 +75,18 @@ def select_run(
     if request is None:
         return spec
 
-    named_run = spec.resume_run or None
-    if last is not None and _repeats_request(last, request):
+    is_repetition = last is not None and _repeats_request(last, request)
+    if last is not None and is_repetition:
         spec = replace(spec, history_request=last.history_request)
-        named_run = None  # The previous run has already resumed the run that `--resume` names.
     if request.rollback_to is None:
         return spec
+
     if last is None:
         return replace(spec, resume=True)
-    if named_run is not None and not _has_applied_rollback(spec, job, last, request):
-        return replace(spec, resume=True)
+    if spec.resume_run:
+        is_new_rollback = not is_repetition and not _has_applied_rollback(spec, job, last, request)
+        if is_new_rollback:
+            return replace(spec, resume=True)
 
     # This overrides `--resume`. If `--resume A --rollback-to 500` has already started run B,
     # resuming A again would lose the progress of B.
@@ -93,6 +97,7 @@ def select_run(
 def _has_applied_rollback(
     spec: JobSubmitted, job: str, last: RunRecord, request: HistoryRequest
 ) -> bool:
+    # The new run has no lineage until its checkpoint is chosen, so use that of the previous run.
     changes = _read_changes(spec, job, (last.first_run, *last.runs))
     return history.without_repeated_rollback(request, changes) != request
 
@@ -107,12 +112,14 @@ def with_history(
     """Add the recorded skips and the command's request to a new run.
 
     Returns:
-        The updated event, and the updated `notice` about the run's starting point.
+        The updated event, and the message about the run's starting point. The message extends
+        `notice`, unless a pending rollback selects a different checkpoint and thus replaces it.
 
     Raises:
         UsageError: If the ranks would have to refuse the request.
     """
     request = spec.history_request
+    # A run from scratch has no lineage, and only restart mode records rollbacks and skips.
     if not spec.resume or spec.mode == "ring":
         return replace(spec, history=_pending_history(request)), notice
 
@@ -127,23 +134,33 @@ def with_history(
         )
         notice += f"; {repetition}"
 
-    # Validate the pending requests now, so that an invalid one fails before any rank starts.
-    for pending in run_history.pending:
+    if run_history.pending:
+        pending = run_history.pending[0]  # A command has at most one request.
         usable = candidates(listed, RunSelection(resume_from=spec.resume_run or Resume.LATEST))
+        # Both calls reject an invalid request, so that the command fails before any rank starts.
         if pending.rollback_to is not None:
-            target = rollback_target(usable, pending.rollback_to)
-            notice = (
-                f"rolling back run {spec.resume_run} to step {target.step}, checkpoint "
-                f"{target.checkpoint}"
-            )
-        try:
-            history.check_skips(pending, run_history.skipped_steps, _latest_finite_step(usable))
-        except UsageError as error:
-            raise UsageError(str(error), hint=repetition or error.hint) from None
+            notice = _rollback_notice(spec.resume_run, usable, pending.rollback_to)
+        _check_skips(pending, run_history.skipped_steps, usable, hint=repetition)
 
     if run_history.skipped_steps:
         notice += f"; recorded steps to skip: {run_history.skipped_steps}"
     return replace(spec, history=run_history), notice
+
+
+def _rollback_notice(run: str, usable: Sequence[Listed], step: int) -> str:
+    """Describe a rollback to `step`, or raise an error if that step has no usable checkpoint."""
+    target = rollback_target(usable, step)
+    return f"rolling back run {run} to step {target.step}, checkpoint {target.checkpoint}"
+
+
+def _check_skips(
+    request: HistoryRequest, skipped: StepRanges, usable: Sequence[Listed], *, hint: str | None
+) -> None:
+    """Reject skips that the run would never reach. A `hint` replaces the hint of that error."""
+    try:
+        history.check_skips(request, skipped, _latest_finite_step(usable))
+    except UsageError as error:
+        raise UsageError(str(error), hint=hint or error.hint) from None
 
 
 def _pending_history(request: HistoryRequest | None) -> History:

@@ -24,7 +24,7 @@ class BatchUnits:
     """Converts between planned batches and batches at the current world size.
 
     Attributes:
-        run_plan: The world size and the batch settings that define the steps of the run.
+        run_plan: The world size and the batch settings that define the run and its planned batches.
         script_plan: The script's settings at the current world size.
     """
 
@@ -73,6 +73,13 @@ class ValidationSchedule:
 
     def apply(self, trainer: Any) -> None:
         """Make Lightning validate after the next batch if it completes an interval's samples."""
+        before, after = self._planned_batches_around_next(trainer)
+        is_due = ends_interval(self.interval, before=before, after=after)
+        # Lightning validates when the batch number is a multiple of this: always, or never.
+        trainer.val_check_batch = 1 if is_due else sys.maxsize
+
+    def _planned_batches_around_next(self, trainer: Any) -> tuple[int, int]:
+        """Return the number of planned batches before and after the trainer's next batch."""
         started = _compat.started_batches(trainer)
         # With `check_val_every_n_epoch=None`, Lightning counts the interval across epochs.
         spans_epochs = trainer.check_val_every_n_epoch is None
@@ -91,10 +98,7 @@ class ValidationSchedule:
             if spans_epochs:
                 before += trainer.current_epoch * epoch_length
                 after += trainer.current_epoch * epoch_length
-
-        is_due = ends_interval(self.interval, before=before, after=after)
-        # Lightning validates when the batch number is a multiple of this: always, or never.
-        trainer.val_check_batch = 1 if is_due else sys.maxsize
+        return before, after
 
 
 def _divide(count: int, divisor: int, *, drop_last: bool) -> int:

@@ -12,10 +12,14 @@ from . import _compat
 
 
 def match_world_size(trainer: Any) -> int | None:
-    """Adapt the strategy to the job, before its setup.
+    """Change the strategy's numbers of nodes and devices to those of the job, before its setup.
+
+    For example, ``Trainer(num_nodes=4, devices=8)`` in a job with 2 nodes of 8 ranks is changed to
+    ``num_nodes=2``. The result is 32, so that the run can keep the intended global batch size.
 
     Returns:
-        The world size that the script has declared, if an explicit layout was replaced.
+        The world size for which the script has chosen its batch settings, or None if the script
+        names no size that overrides the job's. None does not imply that the strategy is unchanged.
     """
     strategy = trainer.strategy
     package = _compat.package_of(trainer)
@@ -29,11 +33,15 @@ def match_world_size(trainer: Any) -> int | None:
     has_mesh = isinstance(strategy, package.strategies.ModelParallelStrategy)
     mesh = _compat.mesh_shape(strategy) if has_mesh else _compat.MeshShape()
     declared = _declared_world_size(trainer, mesh)
-    if declared == world_size or world_size % devices:
+    if declared == world_size:
         return None
+    if world_size % devices != 0:
+        return None  # The nodes differ in size, which `num_nodes * devices` cannot express.
 
-    # One node is only Lightning's default.
-    is_deliberate = trainer.num_nodes > 1 or mesh.data_parallel is not None
+    # `num_nodes=1` is Lightning's default, so it does not show which size the script intends.
+    is_explicit = trainer.num_nodes > 1 or mesh.data_parallel is not None
+    intended_world_size = declared if is_explicit else None
+
     _compat.set_num_nodes(strategy, world_size // devices, devices)
     if devices > trainer.num_devices:
         parsed = trainer.accelerator.parse_devices(devices)
@@ -49,7 +57,7 @@ def match_world_size(trainer: Any) -> int | None:
             f"set the Trainer's num_nodes to {trainer.num_nodes} and its devices to {devices}, to "
             "match the job"
         )
-    return declared if is_deliberate else None
+    return intended_world_size
 
 
 def _declared_world_size(trainer: Any, mesh: _compat.MeshShape) -> int:

@@ -4,8 +4,10 @@ This check (an *audit*) runs at the start of a run and after a worker joins, the
 intervals, and also once every `AUDIT_INTERVAL` steps. In an audited step, each worker recomputes
 one micro-batch of another worker. Both workers report their digests (an `AuditAttempt`) in the
 step's control message, so the comparison happens before the step is committed. If the digests
-differ, the step is not committed. All workers then compute that micro-batch `RECOMPUTE_ATTEMPTS`
-times, and `evaluate` determines the cause.
+differ, the commit is postponed. All *voters*, the workers with nonempty slots, then compute that
+micro-batch `RECOMPUTE_ATTEMPTS` times. `evaluate` determines the cause, and `AuditVerdict.commits`
+decides whether the step is committed. A worker that has joined is *unverified* until one of its
+slots has been compared.
 
 A joining worker performs its first checks while it catches up, so that they do not delay the ring.
 The member that has copied its state publishes the digests of one of its micro-batches (a
@@ -120,11 +122,11 @@ class SampleOrder:
     is_unverified: bool  # See `AuditAttempt`.
 
     def encode(self) -> AuditAttempt:
-        """Return the entry that represents this order in a control message."""
+        """Return the control message's entry for this order, for `_compare_sample_orders`."""
         return AuditAttempt(
             SAMPLE_ORDER_SLOT,
             self.worker,
-            self.digest,
+            batch_digest=self.digest,
             gradient=0,
             is_unverified=self.is_unverified,
         )
@@ -177,9 +179,9 @@ AGREED = AuditVerdict()
 def is_audit_due(step: int, start_step: int | None = 0) -> bool:
     """Return whether a step includes redundant computation.
 
-    `start_step` is the first step of the worker that joined most recently, if it is known. The
-    interval between checks doubles after the initial steps, because differences in a script's
-    untracked state can take many steps to appear.
+    `start_step` is the step from which the intervals of the latest join count, if it is known: the
+    step of the state copy or of the worker's first slot. The interval doubles after the initial
+    steps, because differences in a script's untracked state can take many steps to appear.
     """
     if step % AUDIT_INTERVAL == 0:
         return True
@@ -221,10 +223,21 @@ def evaluate(
 ) -> AuditVerdict:
     """Compare the digests of redundantly computed micro-batches, and identify any faulty workers.
 
+    If any digests differ, the first matching row determines the cause:
+
+        The sample orders differ.                              DIFFERENT_DATA
+        A voter has not finished repeating the slot.           CONTESTED
+        Some voters, but not all, have skipped the slot.       SKIPPED
+        One worker's data varies between its attempts.         NONDETERMINISTIC
+        The data differs between workers.                      DIFFERENT_DATA
+        A majority agrees on the gradient (see `_majority`).   FAULTY_WORKER (the minority)
+        One worker's gradient varies between its attempts.     NONDETERMINISTIC
+        Some voters, but not all, are unverified.              FAULTY_WORKER (the unverified)
+        None of these applies.                                 NO_MAJORITY
+
     Args:
-        voters: The workers that computed micro-batches, in ring order. If they have different data
-            and there is no majority, the first one that has not joined recently is considered
-            correct.
+        voters: The workers that own nonempty slots, in ring order. If they have different data and
+            there is no majority, the first verified voter is considered correct.
         exact_gradients: Whether healthy workers always compute bitwise identical gradients. If they
             do not, the values of the gradients are no evidence against any worker. A missing
             gradient still is.
@@ -271,17 +284,21 @@ def _compare(attempts: Sequence[AuditAttempt], voters: Sequence[str]) -> AuditVe
     if not contested:
         return _agreement(by_slot.values())
 
-    # Prefer a slot for which all voters have made enough attempts.
-    for slot in contested:
-        counts = collections.Counter(attempt.worker for attempt in by_slot[slot])
-        if any(counts[worker] < RECOMPUTE_ATTEMPTS for worker in voters):
-            continue
-        if any(worker not in voters for worker in counts):
-            # A worker that has lost its slots during this step still reports its attempts. It does
-            # not repeat them and adds no gradient, so it can neither vote nor be blamed.
-            return _compare([attempt for attempt in attempts if attempt.worker in voters], voters)
-        return _judge(slot, by_slot[slot], voters)
-    return AuditVerdict(Cause.CONTESTED, contested[0])
+    repeated = [slot for slot in contested if _is_fully_repeated(by_slot[slot], voters)]
+    if not repeated:
+        return AuditVerdict(Cause.CONTESTED, contested[0])
+
+    slot = repeated[0]
+    if any(attempt.worker not in voters for attempt in by_slot[slot]):
+        # A worker that has lost its slots during this step still reports its attempts. It does not
+        # repeat them and adds no gradient, so the comparison starts again without that worker.
+        return _compare([attempt for attempt in attempts if attempt.worker in voters], voters)
+    return _judge(slot, by_slot[slot], voters)
+
+
+def _is_fully_repeated(attempts: Sequence[AuditAttempt], voters: Sequence[str]) -> bool:
+    counts = collections.Counter(attempt.worker for attempt in attempts)
+    return all(counts[worker] >= RECOMPUTE_ATTEMPTS for worker in voters)
 
 
 def _compare_sample_orders(
@@ -340,13 +357,13 @@ def _find_different_data(
     """Identify the workers whose data differs. Any dataset is acceptable if all workers use it."""
     correct_digest = _majority(digests, voters, attempts)
     if correct_digest is None:
-        correct_digest = digests[_first_established_voter(attempts, voters)]
+        correct_digest = digests[_first_verified_voter(attempts, voters)]
     wrong = [worker for worker in voters if digests[worker] != correct_digest]
     return _blame(Cause.DIFFERENT_DATA, slot, wrong, voters)
 
 
-def _first_established_voter(attempts: Iterable[AuditAttempt], voters: Sequence[str]) -> str:
-    """Return the first voter that has not joined recently, or else the first voter."""
+def _first_verified_voter(attempts: Iterable[AuditAttempt], voters: Sequence[str]) -> str:
+    """Return the first verified voter, or else the first voter."""
     unverified = {attempt.worker for attempt in attempts if attempt.is_unverified}
     return next((worker for worker in voters if worker not in unverified), voters[0])
 
@@ -356,8 +373,8 @@ def _find_faulty_workers(
 ) -> AuditVerdict:
     """Identify the faulty workers when the same micro-batch has produced different gradients.
 
-    A worker whose gradient varies between attempts is excluded from the vote. Without a majority, a
-    joining worker whose results have never matched those of another worker is considered faulty.
+    A worker whose gradient varies between attempts is excluded from the vote. Without a majority,
+    unverified workers are considered faulty.
     """
     gradients = _by_worker(attempts, lambda attempt: attempt.gradient)
     stable = {worker: next(iter(group)) for worker, group in gradients.items() if len(group) == 1}
@@ -397,8 +414,8 @@ def _majority(
 ) -> int | None:
     """Return the digest that more than half of the voters have computed, if any.
 
-    Joining workers alone cannot outvote the workers that have trained so far, because they may all
-    lack the same untracked state.
+    Unverified workers alone cannot outvote verified workers, because they may all lack the same
+    untracked state.
     """
     if not digests:
         return None
@@ -406,101 +423,8 @@ def _majority(
     if 2 * count <= len(voters):
         return None
 
-    established = {attempt.worker for attempt in attempts if not attempt.is_unverified}
-    established_digests = {digest for worker, digest in digests.items() if worker in established}
-    if established_digests and winner not in established_digests:
+    verified = {attempt.worker for attempt in attempts if not attempt.is_unverified}
+    verified_digests = {digest for worker, digest in digests.items() if worker in verified}
+    if verified_digests and winner not in verified_digests:
         return None
     return winner
-
-
-NO_MAJORITY_HINT = (
-    "use at least three workers so that a majority can identify the faulty one; the run resumes "
-    "from its latest checkpoint"
-)
-_MAX_SAMPLES_SHOWN = 8
-_GRADIENT_HINT = (
-    "Check whether the script depends on untracked state (declare it in State), a file, the "
-    "time, an environment variable or ring.id. If it does not, test the CPU and memory of that "
-    "machine"
-)
-_KERNELS_HINT = (
-    "This is expected with nondeterministic kernels or different hardware. Training continues, "
-    "but faulty gradients cannot be detected. For bitwise reproducible results, call "
-    "torch.use_deterministic_algorithms(True) and set torch.backends.cudnn.benchmark = False "
-    "before the training loop, and do not use --numerics relaxed"
-)
-
-
-def describe(
-    verdict: AuditVerdict, step: int, samples: Sequence[int], *, compared: int = NO_STEP
-) -> str:
-    """Return a message that explains why redundant computations of a micro-batch differed.
-
-    Args:
-        compared: The latest earlier step in which slots were compared.
-    """
-    ids = ", ".join(map(str, samples[:_MAX_SAMPLES_SHOWN]))
-    if len(samples) > _MAX_SAMPLES_SHOWN:
-        ids += ", …"
-    slot = f"slot {verdict.slot} of step {step} (samples {ids})"
-    wrong = ", ".join(verdict.wrong)
-    if verdict.is_about_sample_order:
-        return (
-            f"the sampler of {wrong} yields the samples of this epoch (step {step}) in a "
-            f"different order than the sampler of {verdict.reporter}. Check whether it depends on "
-            "the time, a process ID, hash(), the order of a set, or untracked state."
-        )
-    if verdict.cause == Cause.DIFFERENT_DATA:
-        return (
-            f"the data or labels of {wrong} differ from those of {verdict.reporter} in {slot}. "
-            "Check for different files or file order, an unseeded split (see --seed), and values "
-            "from hash() or a set" + _unverified_steps(verdict, step, compared)
-        )
-    if verdict.cause == Cause.FAULTY_WORKER:
-        return (
-            f"{wrong} computes a different gradient than {verdict.reporter} from the same weights "
-            f"and data in {slot}. " + _GRADIENT_HINT + _unverified_steps(verdict, step, compared)
-        )
-    if verdict.cause == Cause.SKIPPED:
-        return (
-            f"{wrong} skipped a micro-batch that {verdict.reporter} computed, {slot}, because its "
-            "script caught an exception"
-        )
-    if verdict.cause == Cause.NO_MAJORITY:
-        return (
-            f"{wrong} compute different gradients from the same weights and data in {slot}, and "
-            "no majority shows which is correct"
-        )
-    return _describe_nondeterminism(verdict, slot)
-
-
-def _describe_nondeterminism(verdict: AuditVerdict, slot: str) -> str:
-    """Return the message for a difference that no worker is at fault for."""
-    if verdict.cause == Cause.INEXACT_KERNELS:
-        return f"the same weights and data gave different gradients in {slot}. {_KERNELS_HINT}"
-
-    if verdict.in_batch:
-        subject = "micro-batches"
-        kernels = ""
-    else:
-        subject = "gradients"
-        kernels = (
-            ". If the script does neither, one of its operations has a nondeterministic kernel"
-        )
-
-    return (
-        f"{subject} are not reproducible: {slot} differs each time it is computed. The script uses "
-        "its own random generator or keeps its own state. Create the generator for each sample or "
-        "micro-batch from the slot's seed: "
-        f"numpy.random.default_rng(torch.initial_seed()){kernels}"
-    )
-
-
-def _unverified_steps(verdict: AuditVerdict, step: int, compared: int) -> str:
-    """Return a sentence that lists the committed steps with unverified, suspect gradients."""
-    if step - compared < 2:
-        return ""
-    return (
-        f". The gradients that {', '.join(verdict.wrong)} computed in steps {compared + 1} to "
-        f"{step - 1} were not verified"
-    )

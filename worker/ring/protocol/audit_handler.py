@@ -11,7 +11,7 @@ from typing import Literal
 
 from reknit._utils.errors import RefusedByJob, UsageError
 from reknit.events import JobInexact, Member, WorkerDiverged, WorkerRefused
-from reknit.worker.ring.collective import redundant_computation
+from reknit.worker.ring.collective import audit_messages
 from reknit.worker.ring.collective.redundant_computation import AuditVerdict, Cause
 
 from . import events as ev
@@ -94,7 +94,7 @@ class AuditHandler:
                 worker="",  # The finding concerns the whole run.
                 incarnation=self._membership.incarnation,
                 node=config.node,
-                difference=redundant_computation.describe(verdict, step, samples),
+                difference=audit_messages.describe(verdict, step, samples),
             )
         )
 
@@ -120,9 +120,9 @@ class AuditHandler:
 
         verified_step = self._audit.last_verified_step(verdict.wrong, step)
         samples = self._log.data.samples(step, verdict.slot)
-        reason = redundant_computation.describe(verdict, step, samples, compared=verified_step)
+        reason = audit_messages.describe(verdict, step, samples, compared=verified_step)
         if verdict.cause == Cause.NO_MAJORITY:
-            self._stages.abort(Diverged(reason, hint=redundant_computation.NO_MAJORITY_HINT))
+            self._stages.abort(Diverged(reason, hint=audit_messages.NO_MAJORITY_HINT))
         elif verdict.cause == Cause.SKIPPED:
             self._handle_skipped_slot(verdict, reason)
         else:

@@ -130,7 +130,7 @@ class Handshaking:
             return
 
         # In the first two cases the handshake is repeated. The members that have nothing to do
-        # enter it immediately, and wait there.
+        # remain in the stage `HANDSHAKE`, and wait for their peers in the next exchange.
         if isinstance(plan, ColdStart):
             self._start_from_leader(plan.leader)
         elif isinstance(plan, UndecidedVote):
@@ -194,7 +194,8 @@ class Handshaking:
             self._joining.add_restorable(event.restorable_step)
         # Otherwise the training thread would compute slots of the old assignment in vain.
         log.clear_assignment()
-        if self._joining.provide_state():
+        continues_from_memory = self._joining.provide_state()
+        if continues_from_memory:
             self._output.publish(
                 CheckpointRestored(
                     run=self._config.run,

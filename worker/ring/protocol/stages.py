@@ -18,7 +18,9 @@ from .weights_check import WeightsCheck
 class RingStage(enum.Enum):
     """The states of the ring thread.
 
-    A failed or canceled operation returns to `IDLE` from any state.
+    A ring forms in `CONNECTING` and `HANDSHAKE`, trains in `REDUCING`, and completes the run in
+    `FINISHING`, `FINAL_CHECK` and `CLOSING`. A failed or canceled operation normally returns to
+    `IDLE`, and a fatal error leads to `STOPPED`.
     """
 
     IDLE = enum.auto()  # Waiting for a running generation that includes this worker.

@@ -239,6 +239,8 @@ class ProtocolStatus:
         """Return the seconds left for checkpoints, or infinity unless this worker is leaving."""
         return self._protocol.checkpoints.remaining_grace(now)
 
+    # The following queries combine several values, so the driver's lock must be held.
+
     def surviving_members(self) -> list[Member]:
         """Return the members of the current ring that have neither failed nor been removed."""
         membership = self._protocol.membership
@@ -256,8 +258,6 @@ class ProtocolStatus:
             for member in membership.ring_world.members
             if (member.worker, member.incarnation) in present
         ]
-
-    # The following queries combine several values, so the driver's lock must be held.
 
     @property
     def has_slots(self) -> bool:

@@ -165,7 +165,8 @@ class PendingCheckpoint:
     ENDED         NO_KNOWN_COMMIT  Failed, cancelled, or left to the first writer to commit.
     ============  ===============  =========================================================
 
-    The four flags are independent of each other. After the start, none changes from false to true.
+    ``awaits_commit``, ``awaits_verification``, ``retries_errors`` and ``expects_reports`` are
+    independent of each other. After the start, none changes from false to true.
 
     Attributes:
         awaits_commit: Whether this process watches for the manifest if another writer commits.

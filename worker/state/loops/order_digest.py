@@ -65,15 +65,14 @@ class OrderDigest:
     unused. The positions are never reset, so each epoch needs a new instance.
 
     Args:
-        generators: Returns the states of the generators from which a training step can draw too. A
-            resume does not repeat those draws, so it cannot compare items once skipping has
-            advanced these generators.
+        read_rng_states: Returns the states of the RNGs that the data and the training steps share.
+            A resume omits the steps, so later items that draw from these RNGs cannot be compared.
         only_first_item: Whether later items may depend on the training state, and therefore cannot
             be compared.
     """
 
-    def __init__(self, generators: Callable[[], object], *, only_first_item: bool) -> None:
-        self._verifier = _Verifier(generators)
+    def __init__(self, read_rng_states: Callable[[], object], *, only_first_item: bool) -> None:
+        self._verifier = _Verifier(read_rng_states)
         self._indices = _IndexRecorder(self._verifier)
         self._items = _ItemRecorder(self._verifier, only_first_item=only_first_item)
         self._has_indices = False
@@ -124,7 +123,10 @@ class OrderDigest:
         return self._verifier.conclude(has_indices=self._has_indices, ended_early=ended_early)
 
     def has_drawn_since_first_item(self) -> bool:
-        """Return whether replaying items has advanced the generators after the first item."""
+        """Return whether skipping items has advanced the shared RNGs after the first item.
+
+        This reads the current RNG states, so call it directly after :meth:`conclude`.
+        """
         return not self._has_indices and self._verifier.has_drawn_since_first_item()
 
     def _end(self) -> None:
@@ -141,18 +143,24 @@ class _Verifier:
 
     def __init__(self, read_rng_states: Callable[[], object]) -> None:
         self._read_rng_states = read_rng_states
-        # This is `None` except between `start` and `conclude`. Only this class assigns it.
-        self.expected: SavedOrder | None = None
+        # This is `None` except between `start` and `conclude`.
+        self._expected: SavedOrder | None = None
         # This outlasts `conclude`, because `has_drawn_since_first_item` is called after it.
         self._rng_states_after_first_item: object = None
         self._comparable: Marks = {}
 
     def start(self, expected: SavedOrder) -> None:
-        self.expected = expected
+        self._expected = expected
+
+    def needs_mark(self, position: int) -> bool:
+        """Return whether a running comparison needs the mark at ``position``."""
+        if self._expected is None:
+            return False
+        return position == 1 or position in self._expected["marks"]
 
     def add(self, position: int, fields: dict[str, int]) -> None:
         """Record a mark if a comparison is running. The first call must have position 1."""
-        if self.expected is None:
+        if self._expected is None:
             return
         rng_states = self._read_rng_states()
         if position == 1:
@@ -161,8 +169,8 @@ class _Verifier:
             self._comparable[position] = fields
 
     def conclude(self, *, has_indices: bool, ended_early: bool) -> Outcome:
-        expected = self.expected
-        self.expected = None
+        expected = self._expected
+        self._expected = None
         if expected is None or expected["has_indices"] != has_indices:
             return Outcome.UNKNOWN
         if ended_early:
@@ -201,11 +209,9 @@ class _IndexRecorder:
         if self._recent_indices is not None:
             self._recent_indices.append(indices)
 
-        is_first = self.position == 1
-        if is_first:
+        if self.position == 1:
             self._first_hash = running_hash
-        expected = self._verifier.expected
-        if expected is not None and (is_first or self.position in expected["marks"]):
+        if self._verifier.needs_mark(self.position):
             self._verifier.add(self.position, {_INDICES_FIELD: running_hash})
 
     def marks(self, consumed: int) -> Marks:
@@ -248,7 +254,7 @@ class _ItemRecorder:
         self._verifier = verifier
         self._only_first_item = only_first_item
         self.position = 0
-        self._next_marked_position = 1
+        self._next_marked_position: int | None = 1
         self._marks: Marks = {}
 
     def add(self, item: Any) -> None:
@@ -258,8 +264,10 @@ class _ItemRecorder:
         fields = _field_digests(item)
         self._marks[self.position] = fields
         self._verifier.add(self.position, fields)
-        if not self._only_first_item:
-            self._next_marked_position *= _SAMPLING_FACTOR
+        if self._only_first_item:
+            self._next_marked_position = None
+        else:
+            self._next_marked_position = self.position * _SAMPLING_FACTOR
 
     def marks(self, consumed: int) -> Marks:
         return {
@@ -275,7 +283,8 @@ def compare(saved: Marks, replayed: Marks) -> Outcome:
     * ``EQUAL`` if all three match at every saved position.
     * ``PARTLY_EQUAL`` if only the images differ. The labels vary between batches, so their match
       shows that the order is the same.
-    * ``DIFFERENT`` if only the mask matches, which it would in any order.
+    * ``DIFFERENT`` if only the mask matches, which it would in any order. A single saved mark
+      cannot show that the mask is constant, so the outcome is then ``PARTLY_EQUAL``.
     * ``UNKNOWN`` if nothing differs, but a saved position could not be compared.
     """
     matches: dict[str, bool] = {}

@@ -1,7 +1,7 @@
 """The sample ledger, which builds each run's history of committed steps from the event log.
 
-Each run has one history of committed steps, which is built from `shards.committed` events
-(*records*):
+`Ledger` routes each event to its run's `StepHistory`, which applies these rules to the
+`shards.committed` events (*records*):
 
 * A `checkpoint.restored` event rolls the history back. Later steps from earlier generations are
   discarded, even if their records arrive afterward.
@@ -47,8 +47,8 @@ LEDGER_AREAS = ("checkpoint", "job", "shards", "worker", "world")
 class Ledger:
     """Builds the history of committed steps for each run in an event log.
 
-    With a finite `unmerged_spans`, memory use does not grow with the length of a run. See
-    `SpanStore` for details.
+    A *span* is a range of consecutive steps with the same micro-batch assignment. With a finite
+    `unmerged_spans`, `SpanStore` merges older spans, so memory use does not grow with the run.
     """
 
     def __init__(

@@ -98,7 +98,7 @@ class SampleSchedule(abc.ABC):
         """Return the number of samples that are scheduled for a step."""
 
     @abc.abstractmethod
-    def _has_same_batching(self, earlier: SampleSchedule) -> bool:
+    def _has_compatible_batching(self, earlier: SampleSchedule) -> bool:
         """Return whether the batching permits resuming within an epoch of `earlier`."""
 
     @property
@@ -164,7 +164,7 @@ class SampleSchedule(abc.ABC):
         same_samples = (
             self.order == earlier.order and self.dropped_samples == earlier.dropped_samples
         )
-        if steps and not (same_samples and self._has_same_batching(earlier)):
+        if steps and not (same_samples and self._has_compatible_batching(earlier)):
             raise UsageError(
                 "the data loader samples or batches differently than in the earlier run, which "
                 f"stopped in the middle of epoch {epoch + 1}",
@@ -173,6 +173,7 @@ class SampleSchedule(abc.ABC):
                     "checkpoint at the end of an epoch"
                 ),
             )
+        # Only two indexed schedules can differ in their batch size within an epoch.
         if isinstance(self, IndexedSchedule) and isinstance(earlier, IndexedSchedule):
             steps = self._convert_steps(earlier, epoch, steps)
         return epoch * self.steps_per_epoch + steps
@@ -216,7 +217,7 @@ class IndexedSchedule(SampleSchedule):
         """Number of samples used per epoch, after `drop_last`."""
         return self.samples - self.dropped_samples
 
-    def _has_same_batching(self, earlier: SampleSchedule) -> bool:
+    def _has_compatible_batching(self, earlier: SampleSchedule) -> bool:
         # `_convert_steps` handles a different batch size.
         return isinstance(earlier, IndexedSchedule)
 
@@ -373,7 +374,7 @@ class CountedSchedule(SampleSchedule):
         """Return the number of samples in a step, assuming that its micro-batches are full."""
         return self.used_slots(step) * self.micro_batch
 
-    def _has_same_batching(self, earlier: SampleSchedule) -> bool:
+    def _has_compatible_batching(self, earlier: SampleSchedule) -> bool:
         if not isinstance(earlier, CountedSchedule):
             return False
         has_same_length = self.micro_batches_per_epoch == earlier.micro_batches_per_epoch

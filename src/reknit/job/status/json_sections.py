@@ -32,7 +32,7 @@ class ProgressSection(StatusSection):
     epoch: int | None = None
     epochs: int | None = None
     samples: int | None = None
-    rate: float | None = None
+    rate: float | None = None  # Samples per second of the whole job.
     step_seconds: float | None = None
     seconds_left: float | None = None
     loss: float | None = None
@@ -40,7 +40,7 @@ class ProgressSection(StatusSection):
     # Number of recomputed micro-batches.
     computed_again: int | None = None
     snapshot_step: int | None = None
-    collective_rate: float | None = None
+    collective_rate: float | None = None  # Collectives per second.
     metrics: dict[str, float | None] = dataclasses.field(default_factory=dict)
 
 
@@ -78,7 +78,7 @@ class NodeSection(StatusSection):
     node: str
     host: str
     up: bool
-    load: float | None = None
+    load: float | None = None  # The load average over one minute.
     standbys: str | None = None
     restarts: int = 0
     # How often the node has joined again.
@@ -93,8 +93,8 @@ class ServerSection(StatusSection):
     address: str
     pid: int
     state: str
-    share: float = 0.0
-    bandwidth: float = 0.0
+    share: float = 0.0  # The fraction of the chunks that this server adds.
+    bandwidth: float = 0.0  # Bytes per second.
     chunks: int = 0
     received_bytes: int = 0
     failed_rounds: int = 0
@@ -106,7 +106,7 @@ class HeartbeatSection(StatusSection):
     """The keys that a worker's entry has only after its first heartbeat."""
 
     phase: str
-    rss: int
+    rss: int  # Resident memory in bytes.
     # Seconds since the phase started.
     in_phase: float | None
     # Seconds since the heartbeat arrived.
@@ -114,7 +114,7 @@ class HeartbeatSection(StatusSection):
     # The remaining values are known only in ring mode.
     step: int | None = None
     slots: int | None = None
-    rate: float | None = None
+    rate: float | None = None  # Samples per second of the whole job.
     step_seconds: float | None = None
     compute_seconds: float | None = None
     loss: float | None = None

@@ -33,8 +33,8 @@ def liveness_without_heartbeats(
 ) -> Liveness:
     """Return the liveness of a job from which no heartbeat or reply was received.
 
-    The job is `absent` only if each node has left according to the event log, or its launcher is
-    known to have exited.
+    An unfinished job is `absent` only if each node has left according to the event log, or its
+    launcher is known to have exited.
 
     Args:
         status: The job's status according to the event log.

@@ -12,6 +12,7 @@ was published.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from typing import Any
 
 from reknit._utils import frozen
 from reknit.events import (
@@ -38,10 +39,12 @@ from .worker_states import apply_worker_event
 
 def apply_ring_change(status: Status, world: WorldChanged, now: float, wall: float) -> Status:
     """Apply a membership change in ring mode, and update the state of each worker."""
-    if world.run != status.run:
+    if world.run != status.run:  # Only the nodes and the alerts outlast a run.
         status = Status(status.job, run=world.run, nodes=status.nodes, **alerts_of(status))
     if _is_stale(status, world):
         return status
+
+    # `status.world` must remain the previous membership until the `replace` below.
     status = _with_removals(status, world)
     workers = dict(status.workers)
     workers.update(_updated_members(workers, world, now))
@@ -92,11 +95,11 @@ def _with_removals(status: Status, world: WorldChanged) -> Status:
 
 def _unreplaced_losses(status: Status, world: WorldChanged) -> dict[str, str]:
     """Return the lost workers that have neither rejoined nor been replaced in `world`."""
-    members = {member.worker for member in world.members}
-    is_full = 0 < status.requested_workers <= len(members)
+    member_names = {member.worker for member in world.members}
+    is_full = 0 < status.requested_workers <= len(member_names)
     if is_full or world.status == "finished":
         return {}
-    return {name: reason for name, reason in status.lost.items() if name not in members}
+    return {name: reason for name, reason in status.lost.items() if name not in member_names}
 
 
 def _extend_records(
@@ -123,32 +126,42 @@ def _updated_members(
 
     If no worker has the training state yet, all start together and none needs to sync.
     """
-    members = [
+    previous = [
         _status_of_member(workers.get(member.worker), member, now) for member in world.members
     ]
-    any_has_state = any(worker.has_current_state for worker in members)
+    any_has_state = any(worker.has_current_state for worker in previous)
     start_together = not any_has_state and world.status == "running"
     updated = {}
-    for member, worker in zip(world.members, members, strict=True):
-        has_current_state = worker.has_current_state or start_together
-        state = worker.state
-        if state not in ("leaving", "finished"):
-            must_sync = any_has_state and not has_current_state
-            state = "syncing" if must_sync else member.role
-        note = "" if state in (member.role, "syncing") else worker.note
-        updated[member.worker] = worker
-        # Most members are unchanged, and copying all of them would be slow in a large job.
-        before = (worker.node, worker.pid, worker.state, worker.has_current_state, worker.note)
-        if before != (member.node, member.pid, state, has_current_state, note):
-            updated[member.worker] = frozen.replace(
-                worker,
-                node=member.node,
-                pid=member.pid,
-                state=state,
-                has_current_state=has_current_state,
-                note=note,
-            )
+    for member, worker in zip(world.members, previous, strict=True):
+        state, note = _state_and_note(worker, member, any_has_state=any_has_state)
+        updated[member.worker] = _replace_if_changed(
+            worker,
+            node=member.node,
+            pid=member.pid,
+            state=state,
+            has_current_state=worker.has_current_state or start_together,
+            note=note,
+        )
     return updated
+
+
+def _state_and_note(
+    worker: WorkerStatus, member: Member, *, any_has_state: bool
+) -> tuple[WorkerState, str]:
+    """Return a member's state after a membership change, and the note that explains the state."""
+    if worker.state in ("leaving", "finished"):
+        return worker.state, worker.note
+    if any_has_state and not worker.has_current_state:
+        return "syncing", ""
+    return member.role, ""
+
+
+def _replace_if_changed(worker: WorkerStatus, **fields: Any) -> WorkerStatus:
+    # Most members are unchanged, and copying all of them would be slow in a large job.
+    for name, value in fields.items():
+        if getattr(worker, name) != value:
+            return frozen.replace(worker, **fields)
+    return worker
 
 
 def _status_of_member(worker: WorkerStatus | None, member: Member, now: float) -> WorkerStatus:
@@ -159,11 +172,11 @@ def _status_of_member(worker: WorkerStatus | None, member: Member, now: float) -
 
 def _update_joining_workers(status: Status) -> Status:
     """Mark joining workers as `syncing` if the ring can provide the state, or else as `ready`."""
-    members = status.member_names
+    member_names = status.member_names
     state: WorkerState = "syncing" if status.has_state_source else "ready"
     workers = dict(status.workers)
     for name, worker in status.workers.items():
-        is_joining = name not in members and worker.state in ("ready", "syncing")
+        is_joining = name not in member_names and worker.state in ("ready", "syncing")
         if is_joining and not worker.has_current_state:
             workers[name] = frozen.replace(worker, state=state)
     return frozen.replace(status, workers=workers)
@@ -203,6 +216,7 @@ def apply_attempt_change(status: Status, world: WorldChanged, now: float, wall: 
         status = _with_state(status, idle, "spare")
         status = _with_state(status, world.members, "active", revive=True)
         status = frozen.replace(status, running_since=now)
+        # A failure resets this field, which thus identifies the first attempt after the failure.
         if status.restart.recovery_generation is None:
             status = status.with_restart(recovery_generation=world.generation)
 

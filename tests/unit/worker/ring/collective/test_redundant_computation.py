@@ -9,6 +9,7 @@ from hypothesis import strategies as st
 from reknit.events import Range
 from reknit.job.sampling.micro_batch_assignment import split
 from reknit.worker.ring.collective import redundant_computation, step_agreement
+from reknit.worker.ring.collective.audit_messages import describe
 from reknit.worker.ring.collective.redundant_computation import (
     AUDIT_INTERVAL,
     NO_GRADIENT,
@@ -16,7 +17,6 @@ from reknit.worker.ring.collective.redundant_computation import (
     SAMPLE_ORDER_SLOT,
     AuditAttempt,
     AuditVerdict,
-    describe,
     evaluate,
     is_audit_due,
     select_checks,
