@@ -22,7 +22,7 @@ NODE_REQUEST_RETRY = 300.0
 NODE_RELEASE_DELAY = 60.0
 
 
-def _scales_nodes(view: View, goal: Goal) -> bool:
+def _is_node_scaling_active(view: View, goal: Goal) -> bool:
     """Return whether the autoscaler currently controls the number of the job's nodes."""
     status = view.status
     # While the nodes shut down, an additional node would start a new run.
@@ -41,24 +41,19 @@ def nodes_due(view: View, now: float) -> tuple[Publication, ...]:
     goal = goal_of(view)
     scaling = view.scaling
     spec = view.status.spec
-    if goal is None or spec is None or not _scales_nodes(view, goal):
+    if goal is None or spec is None or not _is_node_scaling_active(view, goal):
         return ()
 
     current_nodes = len(node_capacities(view))
-    requested_nodes = scaling.request.nodes if scaling.request is not None else current_nodes
+    previous_request = scaling.request.nodes if scaling.request is not None else current_nodes
     workers = _workers_to_provide(view, now)
     # Without any node, the capacity of a node is unknown, so keep the previous request.
-    desired_nodes = requested_nodes
+    desired_nodes = previous_request
     if current_nodes and workers is not None:
         desired_nodes = min(nodes_for(workers, bounds_of(view, goal), view), spec.max_nodes)
-
-    request_age = view.broker_time(now) - scaling.requested_at
-    is_overdue = request_age > NODE_REQUEST_RETRY and desired_nodes != current_nodes
-    if desired_nodes == requested_nodes and not is_overdue:
-        return ()
-    # A node that has just joined may have no workers yet, and must not be released for that reason.
-    may_release = request_age >= NODE_RELEASE_DELAY and is_steady(view, now)
-    if desired_nodes < current_nodes and not may_release:
+    if not _is_request_due(
+        view, now, desired=desired_nodes, current=current_nodes, previous_request=previous_request
+    ):
         return ()
 
     reason = (
@@ -72,18 +67,35 @@ def nodes_due(view: View, now: float) -> tuple[Publication, ...]:
     return (Publication(event, message_id, expect_last=scaling.request_seq),)
 
 
+def _is_request_due(
+    view: View, now: float, *, desired: int, current: int, previous_request: int
+) -> bool:
+    """Return whether to request `desired` nodes now, for a job that has `current` nodes."""
+    request_age = view.broker_time(now) - view.scaling.requested_at
+    needs_retry = request_age > NODE_REQUEST_RETRY and desired != current
+    if desired == previous_request and not needs_retry:
+        return False
+    if desired >= current:
+        return True
+    # A node that has just joined may have no workers yet, and must not be released for that reason.
+    return request_age >= NODE_RELEASE_DELAY and is_steady(view, now)
+
+
 def _workers_to_provide(view: View, now: float) -> int | None:
-    """Return the number of workers that need nodes, or None to keep the previous request."""
+    """Return the number of workers that need nodes, or None to keep the previous request.
+
+    Ring mode follows the wanted size directly. Restart mode releases a node only after the job has
+    trained without it: while 8 ranks run and 4 are wanted, the result remains 8.
+    """
     wanted = view.scaling.wanted
     if view.status.mode == "ring":
         return wanted
     if not is_steady(view, now):
-        return None
-    # A node is released only after the job has trained without it.
+        return None  # The number of running ranks may still change.
     running = len(view.status.members)
-    if wanted in usable_sizes(view, now):
-        return max(wanted, running)
-    return running
+    if wanted not in usable_sizes(view, now):
+        return running  # The job cannot restart at the wanted size, so new nodes would stay idle.
+    return max(wanted, running)
 
 
 def provider_requests(view: View, event: object) -> tuple[ProviderRequest, ...]:

@@ -22,13 +22,17 @@ from reknit.job.status.status import Status
 
 
 SAMPLE_INTERVAL = 2.0  # Minimum number of seconds between two samples.
-MAX_SAMPLES = 90
+MAX_SAMPLES = 90  # A full window covers about three minutes.
 MIN_TREND_SECONDS = 8.0  # Seconds that the samples must span before a slope is estimated.
 _MIN_TREND_SAMPLES = 4
 # The recent slope is estimated from the last third of the samples, but from at least this many.
 _MIN_RECENT_SAMPLES = 3
 # Growth has leveled off if the recent slope is at most this fraction of the overall slope.
 _LEVELED_OFF_RATIO = 0.5
+# A trend of fewer seconds may be a temporary burst, so its extrapolation is limited.
+_ESTABLISHED_TREND_SECONDS = 60.0
+# That limit, as a multiple of the trend's span.
+_SHORT_TREND_HORIZON_FACTOR = 3.0
 
 
 class Sample(NamedTuple):
@@ -69,7 +73,8 @@ class Trend:
         """Return the trend's growth per second by linear regression.
 
         The result is 0 if there are too few measurements or the growth has leveled off. For
-        example, a cache that fills as 1, 2, 3, 4, 4, 4 has grown overall, but not recently.
+        example, a cache that fills as 1, 2, 3, 4, 4, 4 has grown overall, but not recently. For a
+        falling trend, the result is 0 or negative, and does not measure the decline.
         """
         if self.span < MIN_TREND_SECONDS or len(self.samples) < _MIN_TREND_SAMPLES:
             return 0.0
@@ -85,8 +90,9 @@ def is_exhaustion_imminent(seconds_left: float, span: float, max_horizon: float)
     A trend observed for a `span` of at least a minute is extrapolated `max_horizon` seconds ahead.
     A shorter trend is extrapolated for only three times its span.
     """
-    horizon = max_horizon if span >= 60.0 else 3.0 * span
-    return seconds_left < horizon
+    if span >= _ESTABLISHED_TREND_SECONDS:
+        return seconds_left < max_horizon
+    return seconds_left < _SHORT_TREND_HORIZON_FACTOR * span
 
 
 def _slope(samples: tuple[Sample, ...]) -> float:
@@ -225,7 +231,7 @@ def _is_training(heartbeat: NodeHeartbeat) -> bool:
 def _broken_links(
     world: WorldChanged, nodes: Mapping[str, str], at: float
 ) -> tuple[LinkFailure, ...]:
-    """Return the broken links that caused a membership change in which no worker was removed."""
+    """Return the broken links that caused an unplanned membership change without removals."""
     if world.removed or world.planned:
         return ()
 
@@ -241,7 +247,9 @@ def _broken_links(
 
 
 def _was_slow(event: DrainRequested) -> bool:
-    return event.alert.partition("/")[0] == AlertType.STRAGGLER_WORSENING.value.name
+    """Return whether the drain is the remediation for a worker that kept slowing down."""
+    alert_name = event.alert.partition("/")[0]  # The format is "name/subject/number".
+    return alert_name == AlertType.STRAGGLER_WORSENING.value.name
 
 
 def _incarnation(status: Status, worker: str) -> int | None:

@@ -144,8 +144,9 @@ class Standbys:
     A standby normally has its worker's current role. Before a planned resize from 4 to 6 ranks,
     :meth:`plan_roles` requests standbys with ``WORLD_SIZE=6`` instead.
 
-    :attr:`status` alternates between ``preparing`` and ``ready``. ``off`` is final: preloading is
-    disabled, memory has run low, or :meth:`close` was called.
+    Only :meth:`maintain` sets :attr:`status` to ``ready``. A new role or a missing standby returns
+    it to ``preparing``. ``off`` is final: preloading is disabled, memory has run low, or
+    :meth:`close` was called.
     """
 
     def __init__(self, context: AgentContext, agent: AgentCallbacks) -> None:
@@ -266,6 +267,9 @@ class Standbys:
 
     async def maintain(self, measure_free_bytes: Callable[[], int], total_bytes: int) -> None:
         """Start and stop standbys as needed, and update :attr:`status`.
+
+        A fork needs known imports, enough memory and a ready forkserver. A lack of memory turns the
+        standbys off, whereas the next call checks the other conditions again.
 
         Cancel a running call before :meth:`close`, because it would complete its fork.
         """

@@ -202,8 +202,8 @@ class _OfferAgreement:
             return transfer
 
         for server in shares:
-            share = transfer.chunks_of({server})
-            if not share:
+            server_chunks = transfer.chunks_of({server})
+            if not server_chunks:
                 continue
 
             terms, receivers = self._participants(server, roles)
@@ -212,11 +212,11 @@ class _OfferAgreement:
                 block_size=block_size,
                 terms=tuple(terms),
                 receivers=tuple(receivers),
-                chunks=tuple((chunk.dtype, chunk.nbytes) for chunk in share),
+                chunks=tuple((chunk.dtype, chunk.nbytes) for chunk in server_chunks),
                 probe=probe,
             )
-            window = plan.window(max(chunk.nbytes for chunk in share), measured.get(server))
-            transfer.begin(self.connections[server], round_spec, share, result, window)
+            window = plan.window(max(chunk.nbytes for chunk in server_chunks), measured.get(server))
+            transfer.begin(self.connections[server], round_spec, server_chunks, result, window)
         return transfer
 
     def _participants(
@@ -346,7 +346,8 @@ class ServerExchange:
         self._bandwidths = _Bandwidths()
         # The selected and the available servers in the latest report.
         self._reported_servers: tuple[frozenset[str], frozenset[str]] | None = None
-        # True during server probes, and from `start` until the next `agree`, `confirm` or `cancel`.
+        # Whether a server may still write to a result, so that `cancel` must disconnect. This holds
+        # during server probes, and from `start` until the next `agree`, `confirm` or `cancel`.
         self._in_flight = False
 
     def use(self, peers: PeerCollectives, monitor: LinkMonitor) -> None:
@@ -359,7 +360,7 @@ class ServerExchange:
         self._current_group = _WorkerGroup(peers, monitor)
         self._pool.set_wake_callback(monitor.wake)
         # The new group must agree again, unless there were no servers to agree on.
-        if self.has_servers:
+        if self.has_available_servers:
             self._needs_agreement = True
         self._shares = {}
         self._current_agreement = None
@@ -401,7 +402,7 @@ class ServerExchange:
         return self._pool.usable() != self._agreed_connections or bool(self._pool.draining())
 
     @property
-    def has_servers(self) -> bool:
+    def has_available_servers(self) -> bool:
         """Whether any server was available at the latest agreement.
 
         The answer is the same on all workers.
@@ -437,8 +438,8 @@ class ServerExchange:
         )
         offers = self._group.peers.all_gather(offer, WorkerOffer)
 
-        # Closing a connection earlier could abort a round whose sums another worker is still
-        # receiving.
+        # The all-gather proves that no worker is still receiving sums, so closing a connection can
+        # no longer abort a round.
         self._in_flight = False
         failed_anywhere = plan.failed_servers(offers)
         self._pool.disconnect(failed_anywhere)

@@ -10,7 +10,9 @@ A node can be in several of these sets:
     lost          The service has stopped waiting for it. `Attempt.lost` records this for the ranks
                   of one attempt, and `Node.lost` for the node itself.
     unresponsive  Lost, gone or late with its heartbeats, but its agent may still be running.
-    usable        Live, joined and not unresponsive. Only these nodes count toward ``--nnodes``.
+    usable        Live, joined and not unresponsive. Once no rank has run for `RETURN_TIMEOUT`, the
+                  node must also be ready to start ranks. Only these nodes count toward
+                  ``--nnodes``.
 """
 
 from __future__ import annotations
@@ -34,7 +36,7 @@ def joined_nodes(log_state: LogState) -> set[str]:
 
 
 def live_nodes(log_state: LogState, local: LocalObservations, now: float) -> set[str]:
-    """Return the nodes that respond and may run ranks."""
+    """Return the nodes that may run ranks and are not gone. Their heartbeats may be late."""
     healthy = log_state.staying_nodes.keys() - log_state.attempts.unhealthy
     wanted = {name for name in healthy if log_state.targets.get(name) != 0}
     return {name for name in wanted if not node_is_gone(local, name, now)}
@@ -64,7 +66,7 @@ def _lags_behind(local: LocalObservations, node: str) -> bool:
 
 
 def last_heartbeat_at(local: LocalObservations, node: str) -> float | None:
-    """Return when a node's latest heartbeat arrived, or ``None`` if it has sent too few."""
+    """Return when a node's latest heartbeat arrived, or ``None`` until an interval is recorded."""
     window = local.liveness.heartbeat_windows.get(node_key(node))
     if window is None or not window.intervals:
         return None
@@ -73,9 +75,11 @@ def last_heartbeat_at(local: LocalObservations, node: str) -> float | None:
 
 def usable_nodes(log_state: LogState, local: LocalObservations, now: float) -> set[str]:
     """Return the nodes that count toward the minimum of ``--nnodes``."""
-    usable = live_nodes(log_state, local, now) - unresponsive_nodes(log_state, local, now)
+    usable = live_nodes(log_state, local, now) & joined_nodes(log_state)
+    usable -= unresponsive_nodes(log_state, local, now)
     # An agent can send heartbeats although it never starts a process, for example if an import
-    # hangs.
-    if local.restart.idle_since is not None and now - local.restart.idle_since > RETURN_TIMEOUT:
+    # hangs. Such a node stops counting after the timeout, so that the job does not wait forever.
+    idle_since = local.restart.idle_since
+    if idle_since is not None and now - idle_since > RETURN_TIMEOUT:
         usable.intersection_update(log_state.attempts.ready)
-    return usable - log_state.attempts.dead_agents
+    return usable

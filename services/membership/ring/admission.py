@@ -102,7 +102,10 @@ def is_admission_due(local: LocalObservations, now: float, *, has_syncing_worker
 
 
 def admission_deadlines(local: LocalObservations) -> list[float]:
-    """Return the ends of the windows in which joining workers are batched."""
+    """Return the ends of the windows in which joining workers are batched.
+
+    An admission that `QUIET_AFTER_WORLD` delays further is decided at a regular tick.
+    """
     if local.ring.joins_since is None:
         return []
     return [local.ring.joins_since + JOIN_WINDOW, local.ring.joins_since + JOIN_SYNC_WINDOW]
@@ -143,17 +146,18 @@ def has_starting_workers(log_state: LogState) -> bool:
     return bool(starting) and len(nodes) >= log_state.settings.min_nodes
 
 
-def _is_complete(log_state: LogState, workers: Collection[Worker]) -> bool:
+def _have_all_registered(log_state: LogState, workers: Collection[Worker]) -> bool:
     """Return whether all expected workers have registered."""
     if log_state.is_paused and log_state.has_committed:
         # All members were lost. Only the nodes that are still present will start new workers.
         expected = sum(node.nproc for node in log_state.present_nodes.values())
-        return 0 < expected <= len(workers) or len(workers) >= log_state.max_active
+        have_all_returned = 0 < expected <= len(workers)
+        is_ring_full = len(workers) >= log_state.max_active
+        return have_all_returned or is_ring_full
 
     # A rejected worker will not join, so the start does not wait for it.
-    refused = {worker for worker, _ in log_state.compatibility.refusals} - {
-        worker.worker for worker in workers
-    }
+    accepted = {worker.worker for worker in workers}
+    refused = {name for name, _ in log_state.compatibility.refusals} - accepted
     return len(workers) + len(refused) >= log_state.max_active + log_state.settings.spares
 
 
@@ -163,7 +167,7 @@ def may_start(
     """Return whether enough workers have registered for training to start now."""
     if not has_quorum(log_state, workers):
         return False
-    if _is_complete(log_state, workers):
+    if _have_all_registered(log_state, workers):
         return True
     return has_elapsed(local.ready_since, log_state.settings.last_call, now)
 

@@ -122,9 +122,10 @@ def _is_planned(log_state: LogState, verdict: Verdict, status: str) -> bool:
     if verdict.dead or log_state.breaks:
         return False  # The current step cannot complete.
 
+    # These members have finished their loop or have left, without a failure.
     done = [member for member in log_state.members if member.worker in verdict.done]
     if len(done) == len(log_state.members):
-        return False
+        return False  # No member remains to switch at a step boundary.
     return all(_has_left_gracefully(log_state, member) for member in done)
 
 

@@ -72,7 +72,9 @@ LATEST_RUN = RunSelection(resume_from=Resume.LATEST)
 
 
 def candidates(listed: Sequence[Listed], selection: RunSelection = LATEST_RUN) -> list[Listed]:
-    """Return the checkpoints that a run may start from, latest first and unreadable ones last.
+    """Return the checkpoints that a run may start from, in order of preference.
+
+    Within each run, the latest checkpoint is first. Unreadable checkpoints are last.
 
     A run's own checkpoints always precede those of the runs that it was resumed from. An earlier
     run may still be training under another launcher, and its later checkpoints must not replace
@@ -86,7 +88,7 @@ def candidates(listed: Sequence[Listed], selection: RunSelection = LATEST_RUN) -
         UnsupportedFormat: If one of those runs has a checkpoint of another format.
     """
     eligible = [item for item in listed if not item.is_excluded]
-    # A checkpoint that a rollback has abandoned is never loaded. Its manifest is still needed,
+    # A checkpoint that a rollback has abandoned is not eligible. Its manifest is still needed,
     # because it may be the only one that names the ancestors of its run.
     abandoned = [item for item in listed if item.is_abandoned]
     manifests = readable_manifests(eligible + abandoned)

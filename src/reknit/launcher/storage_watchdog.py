@@ -28,6 +28,8 @@ async def stop_if_storage_stalls(
         wait = wait.after(heartbeat, time.monotonic())
 
     while not wait.has_expired(time.monotonic()):
+        # Each subscription lasts one interval, so that this task receives the heartbeats of the
+        # whole job only while the storage is failing.
         async with contextlib.AsyncExitStack() as sampling:
             if plane.storage_problem is not None and bus.connected:
                 listener = await bus.subscribe_heartbeats(on_heartbeat, job=job)

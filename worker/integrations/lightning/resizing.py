@@ -9,6 +9,9 @@ that counts batches must double::
     limit_train_batches       100                 200
     batches per validation    10                  20
 
+``run_plan`` holds the left column. ``script_plan`` holds the settings that the script has passed at
+the current world size, before any conversion.
+
 Some scripts cannot be converted, such as those with manual optimization. The ranks then report
 which world sizes are usable. See `batch_units` and docs/design/resizing.md.
 """
@@ -65,9 +68,13 @@ class _Override:
 class BatchSettings:
     """Overrides a Trainer's settings during one ``fit``, so that each step keeps its samples.
 
-    :meth:`estimate_accumulation` runs before the ``setup`` hooks, and :meth:`adapt_to` for each new
-    training loader. Both override settings of the Trainer. :meth:`check_accumulation` and
-    :meth:`schedule_validation` run before each batch, and :meth:`restore` runs after ``fit``.
+    The methods are called in this order:
+
+    1. :meth:`estimate_accumulation`, before the ``setup`` hooks.
+    2. :meth:`adapt_to` inside :meth:`creating_loader`, and again for each new training loader.
+    3. :meth:`start_training`, once the schedulers exist.
+    4. :meth:`check_accumulation` and :meth:`schedule_validation`, before each batch.
+    5. :meth:`restore`, after ``fit``.
 
     Args:
         trainer: The ``Trainer``, before its ``setup`` hooks.
@@ -103,8 +110,12 @@ class BatchSettings:
         plan = self._estimate.run_plan
         script = self._estimate.script_plan
         steps, remainder = divmod(plan.global_batch_size, script.samples_per_batch)
-        is_unadapted = script.accumulation_steps == plan.accumulation_steps
-        if is_unadapted and not remainder and self._trainer.lightning_module.automatic_optimization:
+        keeps_global_batch = remainder == 0
+        is_adapted_by_script = script.accumulation_steps != plan.accumulation_steps
+        if is_adapted_by_script or not keeps_global_batch:
+            return
+        # Lightning rejects accumulation with manual optimization.
+        if self._trainer.lightning_module.automatic_optimization:
             self._accumulation_override.apply(steps)
 
     def restore(self) -> None:
@@ -221,7 +232,7 @@ class _Adaptation:
 
     @property
     def changes_batch_counts(self) -> bool:
-        """Whether a batch of all ranks has another size than planned."""
+        """Whether a batch of all ranks has a different size than planned."""
         return self._units.run_plan.samples_per_batch != self._units.script_plan.samples_per_batch
 
     def plan_epoch(self, loader: Any) -> _PlannedEpoch:

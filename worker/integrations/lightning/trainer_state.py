@@ -47,6 +47,8 @@ class TrainerState:
     them in ``saved``. ``Fit`` then calls :meth:`load_callbacks` before ``on_fit_start``,
     :meth:`load_objects` before the hooks of the saved epoch, and :meth:`load_all` before its next
     batch. Each stage repeats the earlier ones, which undoes the effects of the hooks between them.
+    These methods do not restore the entries "position" and "csv_logs", which the caller reads from
+    ``saved``.
 
     Args:
         trainer: The ``Trainer``.

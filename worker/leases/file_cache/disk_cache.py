@@ -3,6 +3,8 @@
     <directory>/data/cd/cd34…          A complete file, named after its hash.
     <directory>/names/RUN/ab/RUNab12…  A symbolic link from a file's URL in a run to its content.
     <directory>/new/                   The files that are being written.
+    <directory>/lock                   The byte-range locks of the files that are being fetched.
+    <directory>/size                   The total size of the complete files.
 
 The directory can be deleted at any time, because an open file remains readable. Writes are not
 synced, so a power failure can corrupt a file. Each process therefore verifies a file's hash before
@@ -36,12 +38,19 @@ _LOCK_TIMEOUT = 30.0
 _ABANDONED_AFTER_SECONDS = 3600.0
 # Resolution of a file's last-used time, in seconds.
 _LAST_USE_RESOLUTION_SECONDS = 60.0
-# Number of runs whose links are kept. Links are small, but a run can have a million.
-_MAX_KEPT_RUNS = 4
+# Number of earlier runs whose links are kept. Links are small, but a run can have a million.
+_MAX_EARLIER_RUNS = 3
+# Old links that are deleted for each new link. With more than one, the total number shrinks.
+_DELETIONS_PER_LINK = 2
+# The part of the disk that a cache without a size limit leaves free.
+_FREE_DISK_PERCENT = 10
+# An eviction shrinks the cache to this part of its limit, so that evictions remain rare.
+_EVICTION_TARGET_PERCENT = 90
 # A cache key consists of a hash of the run, followed by a hash of the URL.
 _RUN_DIGITS = 8
 _ADDRESS_DIGITS = 24
-# Replaces the run in the keys that identify a version of a file.
+# The run ID of keys that remain valid across runs, because they also hash the file's version, such
+# as its ETag.
 ANY_RUN = "any run"
 
 
@@ -176,8 +185,9 @@ class DiskCache:
         """Hold a lock so that only one process of this node fetches a file.
 
         The lock is released if the process dies. It belongs to the process, so a thread that leaves
-        this context also releases the locks of other threads. That can only cause a duplicate
-        download, because :meth:`add` is atomic.
+        this context also releases the locks of other threads. If locking fails or times out, the
+        body runs without the lock. Both cases can only cause a duplicate download, because
+        :meth:`add` is atomic.
         """
         try:
             self._directory.mkdir(parents=True, exist_ok=True)
@@ -200,29 +210,32 @@ class DiskCache:
     def _content_path(self, digest: str) -> Path:
         return self._directory / "data" / _validate_key(digest)[:2] / digest
 
-    def _delete_old_links(self, run: str) -> None:
-        """Delete up to two keys of the oldest run, which outpaces the creation of new ones."""
-        protected = {run, digest_of_text(ANY_RUN)[:_RUN_DIGITS]}
-        runs = [
+    def _delete_old_links(self, current_run_hash: str) -> None:
+        """Delete a few links of the oldest run, if too many earlier runs have links.
+
+        Deleting a whole run would stall the caller, so the work is spread over many calls.
+        """
+        protected = {current_run_hash, digest_of_text(ANY_RUN)[:_RUN_DIGITS]}
+        earlier_runs = [
             Path(entry)
             for entry in os.scandir(self._directory / "names")
             if entry.name not in protected
         ]
-        if len(runs) < _MAX_KEPT_RUNS:
+        if len(earlier_runs) <= _MAX_EARLIER_RUNS:
             return
 
-        oldest = min(runs, key=lambda run: run.stat().st_mtime)
+        oldest = min(earlier_runs, key=lambda directory: directory.stat().st_mtime)
         stat_result = oldest.stat()
-        for part in os.scandir(oldest):
-            links = list(itertools.islice(os.scandir(part), 2))
-            for link in links:
-                Path(link).unlink()
+        for subdirectory in os.scandir(oldest):
+            links = list(itertools.islice(os.scandir(subdirectory), _DELETIONS_PER_LINK))
             if links:
+                for link in links:
+                    Path(link).unlink()
                 return
-            Path(part).rmdir()
+            Path(subdirectory).rmdir()  # Earlier calls have emptied it.
             # Preserve the time, so that this run remains the oldest.
             os.utime(oldest, ns=(stat_result.st_atime_ns, stat_result.st_mtime_ns))
-        oldest.rmdir()
+        oldest.rmdir()  # The run has no links left.
 
     def _add_size_and_evict(self, size: int) -> None:
         """Add ``size`` bytes to the recorded cache size, and evict files if it is too large."""
@@ -230,15 +243,15 @@ class DiskCache:
             _lock(file)
             file.seek(0)
             recorded = file.read()
+            # If the record is missing or damaged, a sweep without a target measures the cache.
             total = int(recorded) + size if recorded.isdigit() else self._sweep(target_bytes=None)
 
             max_bytes = self._max_bytes
             if not max_bytes:
                 disk = shutil.disk_usage(self._directory)
-                max_bytes = total + disk.free - disk.total // 10
+                max_bytes = total + disk.free - disk.total * _FREE_DISK_PERCENT // 100
             if total > max_bytes:
-                # Evicting a tenth more than necessary keeps sweeps rare.
-                total = self._sweep(max_bytes * 9 // 10)
+                total = self._sweep(max_bytes * _EVICTION_TARGET_PERCENT // 100)
             file.truncate(0)
             file.write(b"%d" % total)
 

@@ -170,7 +170,7 @@ class ServerTransport:
         # A step that is not committed may be repeated with other owners than those in the control
         # message.
         keeps_owners = decision.commits and decision.owners == self._owners
-        roles_change = self._exchange.has_servers and not keeps_owners
+        roles_change = self._exchange.has_available_servers and not keeps_owners
         self._must_agree = decision.servers_changed or roles_change
         self._owners = decision.owners if decision.commits else ()
 

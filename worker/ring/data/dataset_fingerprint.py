@@ -32,25 +32,31 @@ WALL_TIME_FACTOR = 4.0
 """Wall time limit for the dataset fingerprint, as a multiple of its CPU time budget."""
 _CHUNK = 64
 """The number of samples whose indices are computed together, and that share one seed."""
+_SEED = 0
+"""Seeds the order and the samples. Fingerprints are comparable only if they use the same value."""
 
 
 def compute(
-    dataset: Any, samples: int, seed: Callable[[int], None], *, seconds: float = CPU_BUDGET
+    dataset: Any, num_samples: int, set_seed: Callable[[int], None], *, seconds: float = CPU_BUDGET
 ) -> DatasetFingerprint:
     """Fetch samples in a fixed pseudorandom order, and return their digests.
 
     Args:
         dataset: A map-style dataset.
-        samples: The length of the dataset.
-        seed: Seeds all random generators that a sample may use.
+        num_samples: The length of the dataset.
+        set_seed: Seeds all random generators that a sample may use.
         seconds: The CPU time budget.
+
+    Returns:
+        The fingerprint. It is empty if a sample cannot be hashed, or if the first sample is not
+        deterministic.
     """
 
-    def fetch_digest(sample: int, *, reseed: bool) -> int:
+    def fetch_digest(index: int, *, reseed: bool) -> int:
         if reseed:
-            seed(slot_seed(0, sample, 0))
+            set_seed(slot_seed(_SEED, step=index, slot=0))  # Each index has a distinct seed.
         try:
-            return content_digest.digest(dataset[sample])
+            return content_digest.digest(dataset[index])
         except Exception as error:  # noqa: BLE001
             # A bad sample fails on every worker, and the step that uses it reports the error.
             return content_digest.digest(type(error).__name__)
@@ -59,31 +65,31 @@ def compute(
     wall_deadline = time.monotonic() + WALL_TIME_FACTOR * seconds
     # Workers hash different numbers of samples in their time. Sums at fixed counts (tiers) make
     # their fingerprints comparable nevertheless.
-    tier_sizes = {*CHECKSUM_SAMPLE_COUNTS, samples}
+    tier_sizes = {*CHECKSUM_SAMPLE_COUNTS, num_samples}
     digests: list[tuple[int, int]] = []
     sums: dict[str, tuple[int, ...]] = {}
-    for position, sample in enumerate(_shuffled_indices(samples)):
-        # Seeding for every sample would take longer than fetching it.
-        digest = fetch_digest(
-            sample, reseed=position < INDIVIDUAL_DIGESTS or position % _CHUNK == 0
-        )
-        if digest == 0:
-            return DatasetFingerprint()  # The sample cannot be hashed.
-        if position == 0 and fetch_digest(sample, reseed=True) != digest:
+    for position, index in enumerate(_shuffled_indices(num_samples)):
+        # Seeding takes longer than fetching, so a chunk shares one seed. A sample whose digest is
+        # reported individually is seeded separately, so that earlier samples do not affect it.
+        reseed = position < INDIVIDUAL_DIGESTS or position % _CHUNK == 0
+        digest = fetch_digest(index, reseed=reseed)
+        if digest == content_digest.UNREADABLE:
+            return DatasetFingerprint()
+        if position == 0 and fetch_digest(index, reseed=True) != digest:
             return DatasetFingerprint()  # The dataset is not deterministic.
 
-        digests.append((sample, digest))
+        digests.append((index, digest))
         if len(digests) in tier_sizes:
-            sums[str(len(digests))] = combine(digests, samples)
+            sums[str(len(digests))] = combine(digests, num_samples)
         if time.thread_time() > cpu_deadline or time.monotonic() > wall_deadline:
             break
 
     return DatasetFingerprint(
-        samples={str(sample): digest for sample, digest in digests[:INDIVIDUAL_DIGESTS]}, sums=sums
+        samples={str(index): digest for index, digest in digests[:INDIVIDUAL_DIGESTS]}, sums=sums
     )
 
 
-def _shuffled_indices(samples: int) -> Iterator[int]:
-    for start in range(0, samples, _CHUNK):
-        end = min(start + _CHUNK, samples)
-        yield from shuffled(start, end, samples, 0, 0).tolist()
+def _shuffled_indices(num_samples: int) -> Iterator[int]:
+    for start in range(0, num_samples, _CHUNK):
+        end = min(start + _CHUNK, num_samples)
+        yield from shuffled(start, end, num_samples, seed=_SEED, epoch=0).tolist()

@@ -41,6 +41,8 @@ _ROW_WISE_THRESHOLD = 1 << 16
 """For module buffers with more elements than this, updates are counted per row to save memory."""
 _MAX_EXACT_INTEGER = 2**50
 """The largest integer for which the fp64 mean of equal values is exact."""
+_MIN_DIVISOR = 1e-30
+"""Avoids 0 / 0 for unwritten elements. A weighted count of writers can be less than 1."""
 _MERGE_HINT = (
     "if the buffer is a cache, register it with persistent=False; otherwise declare how to combine "
     'its values: ring.merge("{}", "last"), or "sum", "min", "max", or a function; see '
@@ -121,7 +123,7 @@ class Strategy(abc.ABC):
         _changed: bool,
         /,
     ) -> None:
-        """Write the part of a slot's value that is then weighted by the slot's samples."""
+        """Write a slot's value. The caller then weights the summed cells by the slot's samples."""
         [value] = views
         value.copy_(as_real(current))
 
@@ -215,17 +217,15 @@ class MeanOfWriters(Strategy):
         changed: bool,
         /,
     ) -> None:
-        """Write the elements or rows that a slot has changed, with a count of 1 for each.
+        """Store the elements or rows that `_written_elements` selects, with a count of 1 for each.
 
-        Everything else is zero, so the summed values divided by the summed counts are the mean over
-        the slots that wrote them.
+        Everything else is zero. The caller weights both values and counts, so the quotient of their
+        sums is the weighted mean over the slots that wrote an element.
         """
         total, writers = views
         if changed and self.needs_declaration:
-            if previous is None or not _is_equal_with_nans(current, previous):
-                raise UndeclaredBufferError(self.name)
-            changed = False  # A constant NaN compares as unequal to itself.
-        if not changed:
+            self._check_unchanged(current, previous)
+        if not changed or self.needs_declaration:
             total.zero_()
             writers.zero_()
             return
@@ -236,22 +236,24 @@ class MeanOfWriters(Strategy):
                 hint=_MERGE_HINT.format(self.name),
             )
 
-        written = torch.ones_like(current, dtype=torch.bool)
-        if previous is not None:
-            written = current != previous
-            if _is_rewritten_entirely(previous, current, written):
-                written = torch.ones_like(written)
-        if writers.numel() != current.numel():
+        written = _written_elements(previous, current)
+        counts_rows = writers.numel() != current.numel()
+        if counts_rows:
             written = written.reshape(len(writers), -1).any(1).view(writers.shape)
         total.copy_(torch.where(written, current, torch.zeros_like(current)))
         writers.copy_(written)
+
+    def _check_unchanged(self, current: torch.Tensor, previous: torch.Tensor | None) -> None:
+        """Raise unless the buffer only appears changed, because a NaN is unequal to itself."""
+        if previous is None or not _is_equal_with_nans(current, previous):
+            raise UndeclaredBufferError(self.name)
 
     def combine(self, reduced: Reduced) -> torch.Tensor:
         """Average the written elements. The remaining ones keep their previous value."""
         dtype = self.form.dtype
         previous = reduced.previous_on_host()
         total, writers = reduced.views
-        combined = total / writers.clamp(min=1e-30)
+        combined = total / writers.clamp(min=_MIN_DIVISOR)
         if not dtype.is_floating_point:
             combined = combined.round()
         if previous is None:
@@ -319,7 +321,8 @@ def choose_strategy(
 
     A merge function takes precedence. Buffers of normalization layers and non-persistent buffers
     are treated as a whole: floats are averaged, and counters are taken from slot 0. Large masks and
-    dtypes that cannot be summed are also taken from slot 0.
+    dtypes that cannot be summed are also taken from slot 0. Complex buffers get `Mean`, and all
+    remaining buffers get `MeanOfWriters`.
     """
     dtype, shape = form
     merge = tracked.merge_of(name)
@@ -353,15 +356,25 @@ def _is_torch_layer(module: torch.nn.Module) -> bool:
     return origin.startswith("torch.") and origin not in containers
 
 
-def _is_rewritten_entirely(
-    previous: torch.Tensor, current: torch.Tensor, changed: torch.Tensor
-) -> bool:
-    """Return whether every nonzero element has changed, as in a statistic with some zeros.
+def _written_elements(previous: torch.Tensor | None, current: torch.Tensor) -> torch.Tensor:
+    """Return a mask of the elements that a slot has written, as inferred from their values.
 
-    This holds from [1, 0, 2] to [3, 0, 4], but not to [3, 0, 2]. The values cannot distinguish such
-    a statistic from a memory bank in which one slot overwrites all populated rows.
+    Normally, these are the changed elements. If every nonzero element has changed, the buffer is
+    treated as a statistic that was rewritten entirely, so that its zeros also enter the mean:
+
+        previous   current    mask
+        [1, 0, 2]  [3, 0, 2]  [1, 0, 0]
+        [1, 0, 2]  [3, 0, 4]  [1, 1, 1]
+        [0, 0, 0]  [3, 0, 0]  [1, 0, 0]  (The first entry of an empty memory bank.)
+
+    The values cannot distinguish such a statistic from a memory bank in which one slot overwrites
+    all populated rows.
     """
-    return bool(previous.any()) and bool((changed | (current == 0)).all())
+    if previous is None:
+        return torch.ones_like(current, dtype=torch.bool)
+    changed = current != previous
+    is_rewritten_entirely = bool(previous.any()) and bool((changed | (current == 0)).all())
+    return torch.ones_like(changed) if is_rewritten_entirely else changed
 
 
 def _is_equal_with_nans(left: torch.Tensor, right: torch.Tensor) -> bool:

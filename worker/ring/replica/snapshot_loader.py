@@ -54,7 +54,9 @@ class SnapshotLoader:
                 snapshot, ledger = self._read(part)
             except (CheckpointError, OSError) as error:
                 if (file := self._files.pair.find(part)) is not None:
-                    file.invalidate()  # The next snapshot would otherwise overwrite the intact one.
+                    # Snapshots alternate between two files. The next snapshot must overwrite this
+                    # damaged file, because the second file may hold the only intact state.
+                    file.invalidate()
                 raise UnusableSnapshot(str(error)) from error
 
             try:

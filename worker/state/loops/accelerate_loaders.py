@@ -168,8 +168,8 @@ class AccelerateIterator:
             1      1 and 2   1         batch 1
             2      3         2         batch 3
 
-        After the first call, no saved state directly precedes the prefetched batch. That call is
-        therefore repeated if possible, which loads both batches.
+        With ``count=2``, the saved RNG state reproduces batch 3 directly. With ``count=1``, no
+        saved state directly precedes batch 2, so call 1 is repeated if possible.
         """
         can_reload = not self._loader.num_workers and not self._loader.use_stateful_dataloader
         if count == 1 and can_reload:

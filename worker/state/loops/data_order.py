@@ -17,9 +17,11 @@ Consider this script, whose loader shuffles with a private generator::
 
 A resume within epoch 3 returns the generator to the start of that epoch, skips the consumed
 batches, and compares them with a saved digest. After a resume between epochs 3 and 4, the site
-restores the generator when epoch 4 starts. That loop *claims* the saved value. After epoch 9, no
-loop at the site does so. If a later training's loader matches the unclaimed value, it may be the
-same loader with a generator that was not restored, which causes a warning.
+restores the generator when epoch 4 starts, and thereby *claims* the saved value.
+
+After a resume that follows the last epoch, the inner loop never starts, so the value remains
+unclaimed. If the script then reuses the loader for a second training, its generator has not been
+restored. reknit therefore warns about a loader that matches an unclaimed value.
 
 ``order_diagnostics.py`` has all reports to the user. See also docs/design/data-order.md.
 """
@@ -148,15 +150,17 @@ class DataOrder:
         for site in self._inner_sites.values():
             self._context.histories.add_unclaimed(site.kept_variables())
 
-        # Starting the workers can advance the variables. The decision must see the values that
-        # the script has set, so it precedes the start. The restore follows it, to undo its draws.
+        # Starting the workers can advance the variables. `may_restore` runs first to see the values
+        # that the script has set, and `restore` runs last to undo that advance.
         pairs = self._context.histories.match(self._pipeline, saved["variables"])
         restorable = [
-            pair for pair in pairs if pipeline_state.may_restore(*pair, rank_is_new=rank_is_new)
+            (reading, saved_variable)
+            for reading, saved_variable in pairs
+            if pipeline_state.may_restore(reading, saved_variable, rank_is_new=rank_is_new)
         ]
         self._start_persistent_workers(saved["running_loaders"])
-        for pair in restorable:
-            pipeline_state.restore(*pair)
+        for reading, saved_variable in restorable:
+            pipeline_state.restore(reading, saved_variable)
         self._record_start(self._site.resume_loop(self._pipeline, self._dataset_lengths))
 
     def check_lengths(self, saved: SavedLoop, step: int, *, may_depend_on_world_size: bool) -> None:

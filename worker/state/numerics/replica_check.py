@@ -77,27 +77,33 @@ class ReplicaCheck:
         baseline of the next call.
         """
         group = self._group
-        previous = dict(self._current)  # A model that is new in this check is its own baseline.
-        previous.update(self._previous)
+        baseline = dict(self._current)  # A model that is new in this check is its own baseline.
+        baseline.update(self._previous)
         self._previous = self._current
         # Three replicas with the digests a, b and c contribute -2a, b and c, which cancel if equal.
         if group.total(rules.imbalance(self._current.values(), group.rank)) == 0:
             return None
-        return self._find_new_difference(previous)
+        return self._find_new_difference(baseline)
 
-    def _find_new_difference(self, previous: dict[str, ReplicaDigest]) -> ReplicaDifference | None:
-        """Gather all digests, and stop reading the models that already differed in ``previous``.
+    def _find_new_difference(self, baseline: dict[str, ReplicaDigest]) -> ReplicaDifference | None:
+        """Gather all digests, and stop reading the models that already differed in ``baseline``.
 
         This is collective. All ranks receive the same digests, so they take the same branches.
         """
         group = self._group
-        before = rules.find_divergences(group.all_gather(previous, dict[str, ReplicaDigest]))
-        now = rules.find_divergences(group.all_gather(self._current, dict[str, ReplicaDigest]))
-        self._unequal.update(
-            path for path, replica in self._current.items() if (path, replica.first_rank) in before
+        old_divergences = rules.find_divergences(
+            group.all_gather(baseline, dict[str, ReplicaDigest])
         )
-        for key, divergence in now.items():
-            if key not in before:
+        divergences = rules.find_divergences(
+            group.all_gather(self._current, dict[str, ReplicaDigest])
+        )
+        self._unequal.update(
+            path
+            for path, replica in self._current.items()
+            if (path, replica.first_rank) in old_divergences
+        )
+        for key, divergence in divergences.items():
+            if key not in old_divergences:
                 return self._locate(divergence)
         return None
 

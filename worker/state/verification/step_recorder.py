@@ -163,9 +163,10 @@ class StepRecorder:
     def needs_confirmation(self, step: int) -> bool:
         """Return whether the digests of a step may be stored only once all ranks have completed it.
 
-        The result of a collective that has failed on another rank can reach this rank through a
-        second process group. The digests would then describe corrupt weights, and a correct resume
-        would be reported as different.
+        An accelerator runs collectives asynchronously, so the result of a collective that has
+        failed on another rank can reach this rank through a second process group. The digests would
+        then describe corrupt weights, and a correct resume would be reported as different. On CPUs,
+        the other rank raises first, so only the digests for a checkpoint's record are confirmed.
         """
         # Unlike `_should_record`, this is equal on all ranks, as the collective requires.
         if not self._is_due(step):

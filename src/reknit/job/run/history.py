@@ -61,6 +61,8 @@ def with_event(history: History, run: str, event: Event) -> History:
     """Return the history of a run after one event."""
     match event:
         case JobSubmitted() if event.run == run:
+            # A continuation resubmits the run after the loss of its event log, so its history may
+            # lack the latest changes.
             return replace(event.history, may_be_stale=event.continuation is not None)
         case JobRestartRequested(request=HistoryRequest() as request) if event.run == run:
             return replace(history, pending=(*_without_request(history, request).pending, request))
@@ -124,8 +126,10 @@ def without_repeated_rollback(
 
     Suppose that `--rollback-to 100` remains in a batch script, and the scheduler requeues the job
     at step 500. A second rollback would discard 400 good steps, so it is removed from the request.
-    The result is then None, unless the request has new steps to skip. To repeat a rollback on
-    purpose, the user passes `--resume RUN` with a run that no such rollback has named.
+    The result is then None, unless the request has new steps to skip.
+
+    To repeat the rollback on purpose, the user adds `--resume RUN`. This works once for each run
+    ID, because that command may be requeued too.
     """
     if request.rollback_to is None:
         return request
