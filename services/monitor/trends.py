@@ -181,6 +181,13 @@ class HealthSignals:
         """
         if after.run != before.run:
             return HealthSignals()
+        signals = self._with_event(event, after, at)
+        if after.mode != "ring":
+            return signals  # In restart mode, each membership change resets `memory`.
+        memory = _without_restarted(signals.memory, before, after)
+        return dataclasses.replace(signals, memory=memory)
+
+    def _with_event(self, event: Event, after: Status, at: float) -> HealthSignals:
         match event:
             case WorldChanged(mode="restart"):
                 return dataclasses.replace(self, memory={})
@@ -194,7 +201,7 @@ class HealthSignals:
             case DrainRequested(replace=True) if _was_slow(event) and event.target in after.workers:
                 node = after.workers[event.target].node
                 return dataclasses.replace(self, replaced=self.replaced | {node})
-        return self._without_restarted(before, after)
+        return self
 
     def with_slowness(self, ratios: Mapping[str, float], now: float) -> HealthSignals:
         """Record each slow worker's relative compute time, and forget all other workers."""
@@ -207,15 +214,15 @@ class HealthSignals:
             return self
         return dataclasses.replace(self, slowness=slow)
 
-    def _without_restarted(self, before: Status, after: Status) -> HealthSignals:
-        if after.mode != "ring":
-            return self  # In restart mode, each membership change resets `memory`.
-        memory = {
-            worker: trend
-            for worker, trend in self.memory.items()
-            if _incarnation(before, worker) == _incarnation(after, worker)
-        }
-        return dataclasses.replace(self, memory=memory)
+
+def _without_restarted(
+    trends: Mapping[str, Trend], before: Status, after: Status
+) -> dict[str, Trend]:
+    return {
+        worker: trend
+        for worker, trend in trends.items()
+        if _incarnation(before, worker) == _incarnation(after, worker)
+    }
 
 
 def _is_training(heartbeat: NodeHeartbeat) -> bool:

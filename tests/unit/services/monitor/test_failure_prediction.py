@@ -9,7 +9,10 @@ from typing import Any
 
 import pytest
 
-from reknit.events import DrainRequested, Evidence, NodeQuarantined
+from reknit.events import DrainRequested, Evidence, Member, NodeQuarantined, WorldChanged
+from reknit.job.status.reducer import apply_event
+from reknit.job.status.status import Status, WorkerStatus
+from reknit.services.monitor.trends import HealthSignals, Trend
 from support.services.watched import MonitoredJob
 
 MIB = 1 << 20
@@ -206,3 +209,20 @@ def test_no_predictive_alerts_under_normal_noise() -> None:
             1, compute_seconds=busy, rss={w: (500 + rng.randrange(100)) * MIB for w in job.workers}
         )
     assert job.alert_log() == []
+
+
+@pytest.mark.parametrize(("incarnation", "keeps_trend"), [(1, True), (2, False)])
+def test_membership_change_resets_memory_trend_of_restarted_worker(
+    incarnation: int, keeps_trend: bool
+) -> None:
+    """The membership change reveals a restart if the monitor has missed the worker's events."""
+    before = Status("job", run="run", workers={"w1-0": WorkerStatus("w1-0", 1)})
+    member = Member(
+        worker="w1-0", incarnation=incarnation, node="w1", pid=1, address="w1:1", role="active"
+    )
+    event = WorldChanged(generation=2, run="run", status="running", members=(member,))
+    signals = HealthSignals(memory={"w1-0": Trend().add(0.0, 500 * MIB)})
+
+    signals = signals.apply(event, before, apply_event(before, event, now=1.0), at=1.0)
+
+    assert ("w1-0" in signals.memory) == keeps_trend
