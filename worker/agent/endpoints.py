@@ -16,7 +16,8 @@ from reknit._utils.worker_log_tail import service_of
 from reknit.bus.bus import Bus
 from reknit.events.subjects import valid_name
 
-from .decision.state import AgentState, WorkerRecord
+from .decision.state import AgentState
+from .decision.worker_record import WorkerRecord
 from .worker_logs import WorkerLogs
 
 # --- Health probes (--health-port) ---

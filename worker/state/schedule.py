@@ -30,7 +30,8 @@ _DIGEST_SHARE = 0.003
 _MIN_STEP_SECONDS = 1e-9
 # Bounds the time until the ranks notice a request to stop.
 _COORDINATION_SECONDS = 1.0
-_MAX_COORDINATION_INTERVAL = 200
+# Limits that delay if the steps become much slower than the measured ones.
+_MAX_COORDINATION_STEPS = 200
 # Seconds for which training waits for storage that completes no file.
 STALL_TIMEOUT = 5.0
 # Seconds for which workers that need a checkpoint wait for storage that makes no progress.
@@ -93,7 +94,15 @@ class SavePlan:
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class Restrictions:
-    """The obstacles to a save that the ranks have derived. :func:`plan` describes each one."""
+    """The obstacles to a save, which ``SavePlanner`` derives identically on all ranks.
+
+    Attributes:
+        must_postpone_save: Any save or stop waits for the next step. For example, the script
+            could not resume after the last iteration of a loop.
+        suspect_gradients: Accumulated gradients are not finite, as after an overflow.
+        incomplete_update: An optimizer step may have the wrong number of samples, as after a
+            resize inside a gradient accumulation.
+    """
 
     must_postpone_save: bool = False
     suspect_gradients: bool = False
@@ -164,35 +173,24 @@ def superseded(values: Sequence[float | None], goal: str) -> list[int]:
 def plan(
     intervals: Intervals,
     measured: Measurements,
-    restrictions: Restrictions | None = None,
+    restrictions: Restrictions,
     *,
     snapshot_step: int,
     checkpoint_step: int,
 ) -> SavePlan:
     """Decide whether the ranks save or stop now, and when they next communicate.
 
-    ``snapshot_step`` and ``checkpoint_step`` are the steps of the latest snapshot and checkpoint.
-
     The first applicable rule decides: a postponement, a stop, an evaluation for ``--keep-best``, a
     reason to keep the previous snapshot, and finally the regular intervals.
 
-    ``restrictions`` replaces the flags of the same names in ``measured``, and defaults to them. The
-    caller can thus add an obstacle, or ask what would be due without one. Its three flags and
-    ``measured.is_snapshot_pinned`` can prevent a save:
-
-    * ``must_postpone_save``: Any save or stop waits for the next step. For example, the script
-      could not resume after the last iteration of a loop.
-    * ``is_snapshot_pinned``: The latest snapshot is still needed, for example by a resume test
-      that will restart from it. Only a stop or an evaluation replaces it.
-    * ``suspect_gradients``: Accumulated gradients are not finite, as after an overflow.
-    * ``incomplete_update``: An optimizer step may have the wrong number of samples, as after a
-      resize inside a gradient accumulation.
+    Args:
+        intervals: The configured intervals.
+        measured: The all-reduced measurements. If the latest snapshot is *pinned*, for example
+            because a resume test will restart from it, only a stop or an evaluation replaces it.
+        restrictions: The obstacles to a save.
+        snapshot_step: The step of the latest snapshot.
+        checkpoint_step: The step of the latest checkpoint.
     """
-    if restrictions is None:
-        restrictions = Restrictions(
-            must_postpone_save=measured.must_postpone_save,
-            incomplete_update=measured.incomplete_update,
-        )
     step = measured.step
     step_seconds = max(measured.step_seconds, _MIN_STEP_SECONDS)
     digest_interval = max(1, math.ceil(measured.digest_seconds / (step_seconds * _DIGEST_SHARE)))
@@ -233,7 +231,8 @@ def _is_left_to_agents(intervals: Intervals, measured: Measurements) -> bool:
     """Return whether the agents write the checkpoint of a stop.
 
     Two checkpoints would delay each other, so agents that are already saving continue with the new
-    snapshot if there is time.
+    snapshot. The ranks still write the checkpoint if the job keeps no snapshots in memory for the
+    agents, or if the checkpoint must record an evaluation for ``--keep-best``.
     """
     if not measured.saver_running:
         return False
@@ -267,4 +266,4 @@ def _steps_until_coordination(intervals: Intervals, step: int, step_seconds: flo
     for interval in (intervals.snapshot_steps, intervals.checkpoints.every_steps):
         if interval:
             steps = min(steps, interval - step % interval)
-    return min(steps, _MAX_COORDINATION_INTERVAL)
+    return min(steps, _MAX_COORDINATION_STEPS)

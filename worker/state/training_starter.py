@@ -43,8 +43,7 @@ class TrainingStarter:
         snapshotter: Schedules the next snapshot and checkpoint.
         losses: Continues the saved loss history.
         resume_check: Compares the repeated steps with a *trace*, which has their hashes from before
-            the restart. An empty trace leaves nothing to compare. It is used after a resize, which
-            changes the results.
+            the restart. A resize changes the results, so the check then receives an empty trace.
         step_recorder: Records the trace for the next restart.
         guard: Rolls back to the latest good step after a numerical fault.
         milestones: Knows the highest step before the restart.

@@ -73,7 +73,8 @@ def _has_bit(bits: int, position: int) -> bool:
 def reachable_sizes(ranks_per_node: set[int], permitted: Sequence[int]) -> Iterable[int]:
     """Return the sizes of a permitted number of nodes, each with any of the given rank counts.
 
-    For example, two nodes with 2 or 4 ranks each give the sizes 4, 6 and 8.
+    For example, two nodes with 2 or 4 ranks each give the sizes 4, 6 and 8. `permitted` must be in
+    ascending order.
     """
     sums = 1  # Zero nodes have the size 0.
     possible = 0

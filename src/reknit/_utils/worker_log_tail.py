@@ -17,7 +17,7 @@ def service_of(job: str) -> str:
 
 
 def read_tail(directory: str | Path, worker: str) -> bytes:
-    """Return the last complete lines of a worker's log, or empty bytes if the log does not exist.
+    """Return the last lines of a worker's log, or empty bytes if the log cannot be read.
 
     `worker` must be a validated worker name, so that the path cannot escape `directory`.
     """

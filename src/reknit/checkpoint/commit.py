@@ -51,6 +51,7 @@ def commit(
         on_checked: Receives the name of each file that has been checked.
 
     Raises:
+        Superseded: If the run has already committed a later state.
         CheckpointError: If a file is missing or has the wrong size, or another event log has taken
             over the job.
     """
@@ -73,19 +74,17 @@ def _commit_manifest(
     """Check a draft, assign its number in the commit order, and write its manifest.
 
     Several processes may commit the same checkpoint, so an existing manifest is reused. It is
-    replaced only if it is damaged, or if it was written after its term had ended. For example, a
-    run continues in term 4 after the loss of its broker, and a delayed commit of term 3 then writes
-    the manifest. Readers ignore that manifest, so term 4 has to write it again.
+    replaced only if it is damaged and on a disk, or if it was written after its term had ended. For
+    example, a run continues in term 4 after the loss of its broker, and a delayed commit of term 3
+    then writes the manifest. Readers ignore that manifest, so term 4 has to write it again.
     """
     path = root / draft.job / draft.directory
-    if (path / MANIFEST).exists():
-        # A damaged manifest is rewritten on a disk. In an object store, it fails the commit below.
-        with contextlib.suppress(CheckpointError):
-            existing = read_manifest(path)
-            is_same_term = existing.ownership_term == draft.ownership_term
-            if is_same_term or not was_committed_late(path, existing):
-                return sync_and_clean(path, existing)
-            (path / MANIFEST).unlink(missing_ok=True)
+    existing = _read_existing(path)
+    if existing is not None:
+        is_same_term = existing.ownership_term == draft.ownership_term
+        if is_same_term or not was_committed_late(path, existing):
+            return sync_and_clean(path, existing)
+        (path / MANIFEST).unlink(missing_ok=True)
 
     _check_files(path, draft, on_checked)
     older = _older_directories(path.parent, draft) if isinstance(path, Path) else set()
@@ -100,8 +99,21 @@ def _commit_manifest(
     return sync_and_clean(path, _write_to_directory(path, manifest))
 
 
+def _read_existing(path: StoragePath) -> Manifest | None:
+    """Return a checkpoint's manifest, or None if it is missing or damaged."""
+    if not (path / MANIFEST).exists():
+        return None
+    try:
+        return read_manifest(path)
+    except CheckpointError:
+        return None
+
+
 def _write_to_object_store(path: ObjectPath, manifest: Manifest) -> Manifest:
-    """Claim a number, create the manifest, and return the one that is stored."""
+    """Claim a number, create the manifest, and return the one that is stored.
+
+    An existing manifest is never overwritten, so a damaged one raises `CheckpointError`.
+    """
     number = claim(path.parent, path.name, manifest.number)
     (path / MANIFEST).create(encode_manifest(msgspec.structs.replace(manifest, number=number)))
     return read_manifest(path)  # Another process may have committed it first.

@@ -248,7 +248,7 @@ class ObjectPath:
                     f"{text}",
                     hint="use a local directory or an s3:// or gs:// URL",
                 ) from error
-            if isinstance(error, FileNotFoundError) and "bucket does not exist" not in text.lower():
+            if isinstance(error, FileNotFoundError) and not _is_missing_bucket(error):
                 raise FileNotFoundError(errno.ENOENT, "no such object", self._address) from error
             if hint := _configuration_hint(error):
                 raise StoreUnreachable(
@@ -260,9 +260,15 @@ class ObjectPath:
             raise _TransientError(text) from error
 
 
+def _is_missing_bucket(error: Exception) -> bool:
+    # Only the message distinguishes a missing bucket from a missing object.
+    text = " ".join(str(error).lower().split())
+    return isinstance(error, FileNotFoundError) and "bucket does not exist" in text
+
+
 def _configuration_hint(error: Exception) -> str | None:
     """Return how to correct the configuration that caused an error, or None for other errors."""
-    if isinstance(error, FileNotFoundError):
+    if _is_missing_bucket(error):
         return "create the bucket or correct its name"
     # For example, NoCredentialsError or DefaultCredentialsError.
     if "Credential" in type(error).__name__:

@@ -25,12 +25,8 @@ from reknit.worker.agent.decision.inputs import (
     StartupCompleted,
     Ticked,
 )
-from reknit.worker.agent.decision.state import (
-    AgentConfig,
-    WorkerRecord,
-    initial_state,
-    next_incarnation,
-)
+from reknit.worker.agent.decision.state import AgentConfig, initial_state, next_incarnation
+from reknit.worker.agent.decision.worker_record import WorkerRecord
 
 T = TypeVar("T")
 JOINED = 10

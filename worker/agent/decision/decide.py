@@ -58,7 +58,8 @@ from .inputs import (
     StartupCompleted,
     Ticked,
 )
-from .state import AgentDecision, AgentState, WorkerRecord
+from .state import AgentDecision, AgentState
+from .worker_record import WorkerRecord
 
 _SIGNAL_REASON = "requested by a signal"
 """The reason that is recorded when a node leaves the job because its agent received a signal."""

@@ -9,7 +9,7 @@ from __future__ import annotations
 import itertools
 from collections.abc import Iterable
 
-from .state import WorkerRecord
+from .worker_record import WorkerRecord
 
 
 def lease_device(records: Iterable[WorkerRecord], worker: str) -> int:

@@ -19,7 +19,8 @@ from reknit.job.status.exit_status import describe_exit_code, signal_name
 
 from .actions import Post, PrintMessage
 from .inputs import Dying, Exited, ForkFailed
-from .state import AgentDecision, AgentState, ProcessParticipation, WorkerRecord
+from .state import AgentDecision, AgentState
+from .worker_record import ProcessParticipation, WorkerRecord
 
 # --- Restart backoff ---
 

@@ -35,15 +35,17 @@ def note_event(state: AgentState, event: Event) -> AgentState:
     match event:
         case WorldChanged(run=state.run, status="running"):
             health = replace(health, latest_attempt=max(health.latest_attempt, event.generation))
-        case WorkerFailed() if _is_suspected(state, event):
+        case WorkerFailed() if _may_host_failed_rank(state, event):
             health = replace(health, required_generation=health.latest_attempt)
-        case NumericalFaultReported(run=state.run) if _may_have_caused(state, event):
+        case NumericalFaultReported(run=state.run) if _may_have_caused_numerical_fault(
+            state, event
+        ):
             attempt = min(event.generation, health.latest_attempt)
             health = replace(health, required_generation=max(health.required_generation, attempt))
     return replace(state, health=health)
 
 
-def _is_suspected(state: AgentState, failure: WorkerFailed) -> bool:
+def _may_host_failed_rank(state: AgentState, failure: WorkerFailed) -> bool:
     """Return whether the failed rank is local, or is unknown and could be local."""
     if failure.rank < 0:  # Only the failures of restart mode have a rank.
         return False
@@ -52,7 +54,7 @@ def _is_suspected(state: AgentState, failure: WorkerFailed) -> bool:
     return state.record(failure.worker) is not None
 
 
-def _may_have_caused(state: AgentState, report: NumericalFaultReported) -> bool:
+def _may_have_caused_numerical_fault(state: AgentState, report: NumericalFaultReported) -> bool:
     return not state.saving.was_excluded_from_attempt and report.requires_health_check(state.node)
 
 
@@ -91,13 +93,15 @@ def on_checked(state: AgentState, checked: HealthChecked) -> AgentDecision:
         return AgentDecision(
             replace(state, health=health), (PrintMessage("the health check passed"),)
         )
+
+    was_already_failing = state.is_health_check_failing
     event = NodeUnhealthy(
         node=state.node, run=state.run, error=checked.error, output=checked.output
     )
     post = Post(event, f"unhealthy/{state.node}/{state.joined_seq}/{checked.now}")
     health = replace(health, running_generation=None, retry_at=checked.now + RETRY_SECONDS)
     decision = AgentDecision(replace(state, health=health), (post,))
-    if state.is_health_check_failing:
+    if was_already_failing:
         return decision  # The quarantine has already been reported.
     message = (
         f"{state.node} is quarantined, because its health check {checked.error}; the check is "

@@ -32,7 +32,8 @@ from reknit.events import (
 
 from .actions import PrintMessage, Watch
 from .shutdown import kill, request_exit, request_exit_all
-from .state import AgentDecision, AgentState, WorkerRecord, add_worker
+from .state import AgentDecision, AgentState, add_worker
+from .worker_record import WorkerRecord
 
 # --- Admission, eviction and scaling ---
 

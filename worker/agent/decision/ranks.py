@@ -41,7 +41,8 @@ from reknit.job.status.exit_status import signal_name
 from . import shutdown
 from .actions import Post, StartRanks
 from .inputs import Blocked, Exited, RankConnecting, RestartRequested
-from .state import NO_ATTEMPT, AgentDecision, AgentState, WorkerRecord
+from .state import NO_ATTEMPT, AgentDecision, AgentState
+from .worker_record import WorkerRecord
 
 _RESTART_REASON = "the ranks restart"
 _RESPAWN_PAUSE = 0.5  # Seconds before an idle process that died is replaced.

@@ -13,7 +13,8 @@ from reknit.events import WorkerStarted
 
 from .actions import Post
 from .inputs import Registered, RegistrationSent
-from .state import AgentDecision, AgentState, WorkerRecord
+from .state import AgentDecision, AgentState
+from .worker_record import WorkerRecord
 
 
 def started(state: AgentState, record: WorkerRecord) -> Post:

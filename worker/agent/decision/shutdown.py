@@ -21,7 +21,8 @@ from reknit.events import AgentLeft, JobFinished
 from . import saving
 from .actions import End, Kill, Post, PrintMessage, RequestExit
 from .inputs import Ticked
-from .state import AgentDecision, AgentState, WorkerRecord
+from .state import AgentDecision, AgentState
+from .worker_record import WorkerRecord
 
 REAP_SECONDS = 120.0
 """Seconds after SIGKILL before a process is considered stuck in the kernel.

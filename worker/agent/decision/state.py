@@ -8,31 +8,20 @@ from __future__ import annotations
 import dataclasses
 import signal
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Any, Concatenate, Literal, ParamSpec
 
 from reknit import events
 from reknit.events.node import NEVER_CHECKED
 
 from .actions import Action
-from .frozen_process import StallState
 from .inputs import EventReceived
+from .worker_record import WorkerPhase, WorkerRecord
 
 _P = ParamSpec("_P")
 
 NO_ATTEMPT = 0
 """A generation that precedes those of all attempts."""
-NO_STEP = -1
-"""A step that precedes all real ones. Events use the same value."""
-
-
-WorkerPhase = Literal["waiting", "forking", "alive", "ending", "killed", "empty"]
-"""The lifecycle phase of a worker process.
-
-`waiting`: will be forked at `fork_at`. `ending`: was asked to exit, and is killed at `deadline`.
-`killed`: was sent SIGKILL, and is abandoned if it does not exit. `empty`: no process exists or is
-scheduled.
-"""
 
 AgentPhase = Literal["starting", "running", "draining", "finishing", "failing", "ended"]
 """The lifecycle phase of the agent.
@@ -40,127 +29,6 @@ AgentPhase = Literal["starting", "running", "draining", "finishing", "failing", 
 `starting`: reading the event log. `draining`: the node is leaving. `finishing`: the run completed,
 and scripts may run to their end. `failing`: the run failed.
 """
-
-
-@dataclass(frozen=True, slots=True)
-class ProcessParticipation:
-    """The part that a worker's current process has in the job. A restart resets all fields.
-
-    A ring worker registers, and then receives a role. An eviction clears the role and sets
-    `evicted_at` until the worker rejoins. A rank receives its role without registering. The
-    remaining flags record separate events, so they can occur in any combination.
-
-    Attributes:
-        registered: Whether the current process has requested admission.
-        role: The process's role in the latest membership, or None if it is not a member.
-        evicted_at: Monotonic time at which the running process was evicted.
-        leasing: Whether the process works on leased shards, which other workers retry if it fails.
-        finished: Whether the process left the training loop after applying the last step.
-        leaving: Whether the process is leaving gracefully.
-        dying: Whether the process is terminating, but its exit status is not available yet.
-    """
-
-    registered: bool = False
-    role: Literal["active", "spare"] | None = None
-    evicted_at: float | None = None
-    leasing: bool = False
-    finished: bool = False
-    leaving: bool = False
-    dying: bool = False
-
-    @property
-    def is_member(self) -> bool:
-        """Whether the process is in the latest membership."""
-        return self.role is not None
-
-
-@dataclass(frozen=True, slots=True)
-class WorkerRecord:
-    """The agent's bookkeeping for one worker, which persists across restarts of its process.
-
-    Attributes:
-        worker: The worker ID, `<node>-<index>`.
-        wanted: False after this worker was drained or removed by a scale-down.
-        fork_at: Monotonic time of the next fork, in phase `waiting`.
-        deadline: Monotonic time of the next escalation, in phases `forking` and `ending`.
-        killed_at: Monotonic time of the SIGKILL, in phase `killed`.
-        fork_count: Number of processes forked so far.
-        incarnation: Incarnation of the current or most recent process.
-        pid: PID of the current or most recent process.
-        device: The device index that the process leases while it is living.
-        forked_at: Monotonic time of the latest fork.
-        ever_registered: Whether any process with this ID has requested admission.
-        stall: How long the process has not been running.
-        step: Latest reported step, or `NO_STEP`.
-        successor: The worker that replaces this one. This worker leaves once the successor is a
-            member.
-        refusal_reason: Why the job rejected this worker.
-        error: One-line summary of the exception that the script raised.
-        stop_reason: Why the agent is stopping the process.
-        respawn: Whether to start a new process after the agent has killed this one.
-        stderr_tail: The last stderr lines of the latest failure.
-        log_path: Path of the worker's log file.
-        result: Outcome of the most recent process.
-        address: The ``host:port`` that is reserved for a rank process. Ring mode leaves it empty.
-        rank: The rank that the process was started with; None while it is idle.
-        rank_error: Why the agent killed the rank, if that counts as its failure.
-    """
-
-    # The worker, across all of its processes.
-    worker: str
-    phase: WorkerPhase = "waiting"
-    wanted: bool = True
-    fork_count: int = 0
-    consecutive_failures: int = 0
-    ever_registered: bool = False
-    step: int = NO_STEP
-    successor: str | None = None
-    refusal_reason: str | None = None
-    stderr_tail: str = ""
-    log_path: str | None = None
-
-    # Each of these times is valid only in certain phases.
-    fork_at: float = 0.0
-    deadline: float = 0.0
-    killed_at: float = 0.0
-
-    # The current or most recent process.
-    incarnation: int = 0
-    pid: int = 0
-    device: int = 0
-    forked_at: float = 0.0
-    participation: ProcessParticipation = ProcessParticipation()
-    stall: StallState = field(default_factory=StallState)
-    error: str | None = None
-    stop_reason: str | None = None
-    respawn: bool = False
-    result: Literal["ok", "failed"] | None = None
-
-    # The same process in restart mode.
-    address: str = ""
-    rank: int | None = None
-    rank_error: events.RankError | None = None
-
-    def with_participation(self, **changes: Any) -> WorkerRecord:
-        """Return a copy in which fields of `participation` are replaced."""
-        return dataclasses.replace(
-            self, participation=dataclasses.replace(self.participation, **changes)
-        )
-
-    @property
-    def has_process(self) -> bool:
-        """Whether the worker has a process, or one is being forked."""
-        return self.phase in {"forking", "alive", "ending", "killed"}
-
-    @property
-    def is_living_or_scheduled(self) -> bool:
-        """Whether the worker has a process or is scheduled to get one."""
-        return self.phase != "empty"
-
-    @property
-    def is_departing(self) -> bool:
-        """Whether the process has finished training or is leaving gracefully."""
-        return self.participation.finished or self.participation.leaving
 
 
 @dataclass(frozen=True, slots=True)
@@ -228,7 +96,8 @@ class Saving:
         ranks_are_saving: The workers are writing a checkpoint, so the agent does not start one.
         after_failure: A rank has made the run fail, so the snapshot may contain the cause.
         resume_differed: A resume check of this run has found a difference.
-        was_excluded_from_attempt: The latest attempt was started without this node.
+        was_excluded_from_attempt: The latest attempt was started without this node. `health.py`
+            also reads this flag, because such a node cannot have caused the attempt to fail.
         checkpoint_seconds: The duration of the job's latest checkpoint.
         exiting_since: When the agent started to exit. The save's timeouts count from here.
     """
@@ -311,6 +180,9 @@ class RestartState:
 class AgentState:
     """The state of the agent's reducer: the status of the node and of each local worker.
 
+    A worker is *living* if `WorkerRecord.has_process` is true. Unlike the phase `alive`, this
+    includes a process that is being forked or stopped.
+
     Attributes:
         node: Name of the node.
         job: Name of the job.
@@ -372,7 +244,7 @@ class AgentState:
 
     @property
     def can_stop_gracefully(self) -> bool:
-        """Whether no rank has failed since the last restart, so all ranks can stop gracefully."""
+        """Whether neither the run nor, in restart mode, the latest attempt has failed."""
         return not self.restart.attempt_failed and self.phase != "failing"
 
     @property
@@ -402,7 +274,7 @@ class AgentState:
 
     @property
     def is_spare(self) -> bool:
-        """Whether the job is training without this node."""
+        """Whether the job is training without this node. It is always False in ring mode."""
         return self.restart.is_job_running and not self.in_attempt
 
     @property
@@ -450,7 +322,7 @@ class AgentState:
         return record
 
     def with_record(self, record: WorkerRecord) -> AgentState:
-        """Return a copy of the agent state in which one worker's record is replaced."""
+        """Return a copy of the state in which a worker's record is replaced, or added if new."""
         records = {existing.worker: existing for existing in self.records}
         records[record.worker] = record
         return dataclasses.replace(self, records=tuple(records.values()))
@@ -478,7 +350,10 @@ def initial_state(node: str, job: str, run: str, nproc: int, config: AgentConfig
 
 
 def add_worker(state: AgentState, now: float) -> tuple[AgentState, str]:
-    """Schedule the start of an additional worker. Returns the new state and the worker's ID."""
+    """Schedule the start of an additional worker, and return the new state and the worker's ID.
+
+    The ID of a drained or removed worker is reused, unless the job has rejected that worker.
+    """
     for record in state.records:
         if record.wanted or record.refusal_reason:
             continue

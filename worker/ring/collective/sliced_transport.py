@@ -115,15 +115,7 @@ class SlicedTransport:
 
     def reduce(self, work: Reduction) -> tuple[StepDecision, int]:
         """All-reduce one step, and return the step's decision and the new rolling hash."""
-        if work.previous is self._agreement.link:
-            self._retired_memories = {}
-        else:
-            # This step ends a recovery, so it must not wait until a dead worker's memory is freed.
-            self._retired_memories = self._agreement.memories
-            self._agreement = _negotiate(work, self._buffers, mapped=self._retired_memories)
-            if self._agreement.is_layout_known:
-                work.announce_shape = False
-
+        self._update_agreement(work)
         if self._agreement.mode is not _Mode.SHARED_MEMORY or work.route.has_single_owner:
             return work.run()
 
@@ -148,6 +140,20 @@ class SlicedTransport:
         """
         self._agreement = _NO_AGREEMENT
         self._retired_memories = {}
+
+    def _update_agreement(self, work: Reduction) -> None:
+        """Negotiate in the first step of a ring, and release the old mappings in the second.
+
+        If the negotiation shows that all layouts are equal, this clears `work.announce_shape`.
+        """
+        if work.previous is self._agreement.link:
+            self._retired_memories = {}
+        else:
+            # This step ends a recovery, so it must not wait until a dead worker's memory is freed.
+            self._retired_memories = self._agreement.memories
+            self._agreement = _negotiate(work, self._buffers, mapped=self._retired_memories)
+            if self._agreement.is_layout_known:
+                work.announce_shape = False
 
     def _wait_for_own_offer(self, work: Reduction) -> _Offer:
         """Wait for this worker's sums, and describe where its peers can read them."""

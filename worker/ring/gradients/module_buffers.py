@@ -293,7 +293,7 @@ class ModuleBuffers:
         return list(zip(before, after, strict=True))
 
     def write(self, values: BufferValues, views: Sequence[Sequence[torch.Tensor]]) -> list[float]:
-        """Copy the module buffers into the flat buffer after a micro-batch, without weighting them.
+        """Copy the module buffers of a slot into the flat buffer, where the caller weights them.
 
         Args:
             values: The result of :meth:`download`.
@@ -318,7 +318,10 @@ class ModuleBuffers:
     def write_merged(
         self, values: BufferValues, views: Sequence[Sequence[torch.Tensor]], slot: int
     ) -> None:
-        """Copy the module buffers that have a ``ring.merge`` function into the flat buffer."""
+        """Copy the module buffers that have a ``ring.merge`` function into the flat buffer.
+
+        These functions need unweighted values, so call this after weighting those of :meth:`write`.
+        """
         for entry, (_, current), slices in zip(self.entries, values, views, strict=True):
             if current is not None:
                 entry.strategy.write_unweighted(slices, current, slot)

@@ -30,6 +30,8 @@ from .buffer_strategies import as_real
 from .flat_buffer import FlatPacker
 from .slot_sums import GradientBuffer, SlotSums
 
+# The warm-up detects most incompatible scripts before they cost a repeated all-reduce. Its length
+# does not affect the result, because of the third rule.
 DRY_RUNS = 3
 STABLE_SLOTS = 3
 _SAME_SIZE_INTEGERS = {
@@ -68,9 +70,14 @@ class _SlotCopy:
 class BackwardOverlap:
     """Copies each gradient to the flat buffer when it is ready, and releases it to the all-reduce.
 
-    For each slot, the training thread calls `begin`, autograd runs the gradient hooks, and the
-    training thread calls `end`, or `cancel` if the script has abandoned the slot. The hooks always
-    count their calls. They copy the gradients only if `begin` has created a `_SlotCopy`.
+    A *slot* is one micro-batch of a step. Each slot passes through these calls:
+
+    1. `begin` creates a `_SlotCopy` if the slot's gradients should be copied.
+    2. Autograd runs the hooks, which count their calls and fill any `_SlotCopy`.
+    3. `end` verifies the copies, and passes their buffer to the caller.
+    4. `submitted` follows once the ring thread has the complete sum.
+
+    If the script abandons the slot, `cancel` replaces the last two calls.
 
     Only a worker's last slot of a step is ever copied. A layout change restarts the warm-up, and a
     failed comparison disables overlap for the rest of the run.
@@ -143,11 +150,14 @@ class BackwardOverlap:
             self._register_hooks()
         self._calls = [0] * len(self._calls)
 
-        if not last or self._stable_slots < STABLE_SLOTS or not self._flat.is_current:
-            return
+        if last and self._stable_slots >= STABLE_SLOTS and self._flat.is_current:
+            self._prepare_copy(step, slot, full=full)
+
+    def _prepare_copy(self, step: int, slot: int, *, full: bool) -> None:
+        """Start a dry run during the warm-up, and afterward a copy that is sent, if possible."""
         verified = self._verified_slots >= DRY_RUNS
         if verified and not full:
-            return
+            return  # The gradients of a partial batch must be scaled before they are sent.
 
         buffer = self._sums.allocate(self._driver.state.slot_shape)
         if verified:
@@ -177,8 +187,8 @@ class BackwardOverlap:
         """Check that the gradients that were copied during the backward pass are unchanged.
 
         Args:
-            scaled: Whether the gradients still have to be multiplied by a weight, which invalidates
-                the copies.
+            scaled: Whether the gradients still have to be multiplied by a weight, so that they
+                cannot be sent during the backward pass.
         """
         if not self._hooks:
             return CopiedGradients(buffer=None, copied=[])
@@ -194,7 +204,7 @@ class BackwardOverlap:
         if copy.is_sending and copy.released_bytes:
             self.overlapped_slots += 1
 
-        reason = self._find_obstacle(copy, scaled=scaled)
+        reason = self._find_incompatibility(copy, scaled=scaled)
         if reason is None:
             self._verified_slots += 1
             return CopiedGradients(copy.buffer, copied=copy.copied)
@@ -202,14 +212,20 @@ class BackwardOverlap:
         self.close()
         self._warn(f"{reason}, so --overlap is disabled for the rest of this run")
         message = f"overlap: {reason}; repeating the all-reduce without overlap"
-        if copy.is_sending and self._partial_slot.invalidate(message):
-            # The ring thread may still be sending the buffer.
-            return CopiedGradients(buffer=None, copied=[])
-        return CopiedGradients(copy.buffer, copied=[])
+        return CopiedGradients(self._retract(copy, message), copied=[])
 
-    def _find_obstacle(self, copy: _SlotCopy, *, scaled: bool) -> str | None:
-        """Return why the copies of this micro-batch's gradients are unusable, or None."""
-        # A partial batch is scaled even without a weight from the script, and is never sent early.
+    def _retract(self, copy: _SlotCopy, reason: str) -> GradientBuffer | None:
+        """Retract the released chunks, and return the buffer if it can be reused.
+
+        An all-reduce that has already used a chunk is aborted, but may still be sending the buffer.
+        """
+        was_used = copy.is_sending and self._partial_slot.invalidate(reason)
+        return None if was_used else copy.buffer
+
+    def _find_incompatibility(self, copy: _SlotCopy, *, scaled: bool) -> str | None:
+        """Return why this micro-batch shows that the script is incompatible, or None."""
+        # A partial batch is scaled even without a weight from the script. It is copied only in a
+        # dry run, and the caller of `end` scales those copies.
         if scaled and copy.is_full_batch:
             return "the script passes a weight to step.backward"
         mismatch = self._first_mismatch(copy)
@@ -234,10 +250,9 @@ class BackwardOverlap:
         self._reset()
         if copy is None:
             return
-        message = "overlap: the set of trained parameters has changed"
-        if copy.is_sending and self._partial_slot.invalidate(message):
-            return  # The ring thread may still be sending the buffer.
-        self._sums.release(copy.buffer)
+        buffer = self._retract(copy, "overlap: the set of trained parameters has changed")
+        if buffer is not None:
+            self._sums.release(buffer)
 
     def submitted(self) -> None:
         """Record that the complete gradient of the micro-batch was passed to the ring thread."""

@@ -25,7 +25,8 @@ class CheckpointRequests:
 
     A checkpoint is identified by the number of steps that it contains. It is *taken* when the ring
     decides to write it, and *saved* once it is durable. In each step, `begin_step` supplies this
-    worker's view, and `follow` adopts the ring's decision.
+    worker's view, and `follow` adopts the ring's decision. `Committed` describes a completed step,
+    whereas "commit" in a method name refers to a checkpoint.
 
     With a grace period of 100 s, a leaving worker waits for a ring that can save until 50 s have
     passed (`waits_for_ring`), and for the commit until 90 s have passed (`waits_for_commit`).
@@ -115,17 +116,17 @@ class CheckpointRequests:
         # A checkpoint of 10 steps contains the steps 0 to 9, and is copied during step 10.
         return training_step <= self._taken_steps
 
-    def follow(self, now: float, commit: Committed) -> None:
+    def follow(self, now: float, completed: Committed) -> None:
         """Record what the ring has reported and decided in a step."""
-        decision = commit.decision
+        decision = completed.decision
         self.record_commit(decision.saving.saved)
         if self._in_progress is not None and decision.saving.activity is SaveActivity.IDLE:
-            self._conclude(self._in_progress, commit)
+            self._conclude(self._in_progress, completed)
 
         taken = decision.saving.taken
         if decision.checkpoint:
-            self._in_progress = commit
-            taken = commit.step + 1
+            self._in_progress = completed
+            taken = completed.step + 1
         if taken > self._taken_steps:
             self._taken_steps = taken
             self._taken_at = now
@@ -177,9 +178,9 @@ class CheckpointRequests:
         return deadline - now
 
 
-def _writers(commit: Committed) -> tuple[int, list[str]]:
+def _writers(completed: Committed) -> tuple[int, list[str]]:
     """Identify the processes that have computed a step.
 
     A replacement has the same name, but a later generation.
     """
-    return commit.generation, [owner.worker for owner in commit.owners]
+    return completed.generation, [owner.worker for owner in completed.owners]

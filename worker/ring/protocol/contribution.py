@@ -26,6 +26,23 @@ class Contribution:
 
     On a worker with slots, the all-reduce waits for `computed_slots` and `requests_ready`, and then
     calls `prepare_requests`. A member without slots only provides `idle_weights_digest`.
+
+    A *slot* is one micro-batch of a step. A worker's *vote* is the digest of its weights, which the
+    workers compare to detect corruption. Both threads call this class under the lock of
+    `RingDriver`. All mutable state belongs to the objects below.
+
+    Args:
+        output: Provides the time, and wakes the waiting threads.
+        membership: Has any pending membership change.
+        log: Has the current step and its computed slots.
+        stages: Shows whether the all-reduce has started.
+        joining: Shows whether this worker has the weights of the current step.
+        source: Shows whether a joining worker needs this worker's state.
+        leaving: Has the requests to leave or stop.
+        checkpoints: Proposes checkpoints.
+        weights: Has this worker's vote.
+        audit: Has the digests of redundantly computed slots.
+        exact_gradients: The value of `StepRequests.exact_gradients`.
     """
 
     def __init__(
@@ -76,6 +93,8 @@ class Contribution:
     def on_slots_computed(self, event: ev.SlotsComputed) -> None:
         """Pass a sum of slots to the all-reduce."""
         is_stored = self._log.add_slots(event, valid=not self._joining.awaits_weights)
+        # The all-reduce also needs the digest of the weights, so one wake-up can serve both. The
+        # training thread sets `urgent` if the sum must not wait for that digest.
         digest_follows = self._weights.enabled and not event.urgent
         if is_stored and not digest_follows:
             self._output.wake()
@@ -92,7 +111,7 @@ class Contribution:
             return None
         if any(slot not in computed for slot in slots):
             return None
-        return list(dict.fromkeys(computed[slot] for slot in slots))
+        return list(dict.fromkeys(computed[slot] for slot in slots))  # Slots can share one sum.
 
     def requests_ready(self) -> bool:
         """Return whether the training thread has computed all digests for the control message."""
@@ -114,13 +133,15 @@ class Contribution:
         pending_world = self._membership.pending_world
         switch = NO_SWITCH if pending_world is None else pending_world.generation
         loop = leaving.loop_status()
+        leaving_workers = leaving.leaving_workers()
+        saving = self._checkpoints.begin_step(
+            now, log.step, observed.saving, training_step=log.training_step
+        )
 
         return StepRequests(
             plan=log.plan,
-            leaving=leaving.leaving_workers(),
-            saving=self._checkpoints.begin_step(
-                now, log.step, observed.saving, training_step=log.training_step
-            ),
+            leaving=leaving_workers,
+            saving=saving,
             ledger_stored=observed.last_stored_step,
             chain=log.chain,
             weights_digest=weights_digest,
@@ -142,11 +163,12 @@ class Contribution:
         return self._vote() if self._joining.can_vote else ABSTENTION
 
     def _vote(self) -> int | None:
+        """Return the vote, None until it is computed, or `ABSTENTION` if the check is disabled."""
         return self._weights.vote(self._log.step, training_at_step=self._joining.training_at_step)
 
     def _digests(self) -> tuple[int, int]:
         """Return the digests of the weights and of the optimizer state that the step compares."""
         weights_digest = self._vote()
-        if weights_digest and self._log.own_slots():
+        if weights_digest is not None and weights_digest != ABSTENTION and self._log.own_slots():
             return weights_digest, self._weights.optimizer_digest
         return NO_DIGEST, NO_DIGEST

@@ -67,13 +67,13 @@ class PeriodicWrites:
             self._committer.mark_verified(pending)
 
     def fail_unverified(self, reason: str) -> None:
-        """Fail all unverified checkpoints."""
+        """Discard all unverified checkpoints, and publish `CheckpointFailed` for each."""
         while self._unverified_digests:
             pending, _ = self._unverified_digests.popitem()
             self._committer.fail(pending, reason)
 
     def discard_unverified(self) -> None:
-        """Discard all unverified checkpoints."""
+        """Discard all unverified checkpoints without reporting a failure."""
         while self._unverified_digests:
             pending, _ = self._unverified_digests.popitem()
             self._committer.discard(pending)

@@ -41,6 +41,7 @@ def further_pass(step: Step, slots: SlotRunner, flat: FlatPacker) -> Generator[A
     flat.commit_buffers()
 
     contributed = False
+    # For each slot so far, whether the script has processed or explicitly skipped its micro-batch.
     were_processed: list[bool] = []
     try:
         for slot in range(used):
@@ -59,6 +60,7 @@ def further_pass(step: Step, slots: SlotRunner, flat: FlatPacker) -> Generator[A
             slots.sums.add(index, recorder, SlotNote(slot), samples=slots.lifecycle.samples)
     except BaseException:
         slots.sums.discard()
+        # If the script has left a pass that computed results, `Step.check_finished` must raise.
         step.broken = contributed or any(p.grad is not None for p in flat.parameters_in_model_order)
         flat.set_gradients(previous)
         raise

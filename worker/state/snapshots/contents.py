@@ -32,7 +32,7 @@ from .parts import Part
 
 
 class _PieceKey(NamedTuple):
-    """Identifies the bytes of a piece of a tensor, and their place in a buffer."""
+    """Identifies a *piece*, the bytes of a tensor within one slice, and its place in a buffer."""
 
     tensor_checksum: int
     tensor_size: int

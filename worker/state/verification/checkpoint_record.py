@@ -150,7 +150,8 @@ def read_trace(context: RunContext, directory: str, group: Group) -> Trace:
     """Return the steps that this rank has recorded after a checkpoint, if they are available.
 
     This is collective. ``directory`` is the checkpoint's name within the job's directory. The
-    result is empty if the record is missing or unreadable.
+    result is empty if the record is missing or unreadable. The digests are valid only at the saved
+    world size, so do not call this after a resize.
     """
     traces = _read_traces(context, directory, group.size) if group.rank == 0 else []
     trace: Trace = group.scatter(traces, dict[int, StepDigests])
@@ -168,7 +169,7 @@ def _read_traces(context: RunContext, directory: str, world_size: int) -> Sequen
             return traces
         record: _Record = msgpack_codec.decode(data, _Record)
         for step, by_rank in record.items():
-            # The lengths differ if the world size has changed, in which case no step is compared.
+            # The record is optional, so an unexpected number of ranks must not fail the resume.
             for trace, encoded in zip(traces, by_rank, strict=False):
                 digests: StepDigests | None = msgpack_codec.decode(encoded, StepDigests | None)
                 if digests is not None:

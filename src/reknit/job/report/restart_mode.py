@@ -17,7 +17,11 @@ For example, a crash of one rank causes these events::
     WorldChanged       starts the next attempt
     MilestoneReached   ends the incident once the lost steps have been repeated
 
-The events of the two stages can overlap, so a late milestone amends the previous incident.
+The two stages can overlap, because rank 0 may reach a milestone after another rank has failed.
+`_recovery_index` therefore locates the incident that the milestones amend::
+
+    before `disrupt`   [..., recovery]
+    after `disrupt`    [..., recovery, end of the attempt]
 """
 
 from __future__ import annotations
@@ -104,6 +108,7 @@ def _apply_to_attempt(
             timeline = _apply_rank_exit(disrupt(timeline, at), event, at)
         case LastStepReported(run=status.run, generation=attempt.generation):
             timeline = _apply_last_step(disrupt(timeline, at), attempt, event, at)
+        # This event has no generation. A rank outside the attempt cannot have caused its end.
         case WorkerFailed(is_root_cause=True) if event.rank < len(attempt.nodes):
             timeline = _apply_root_cause(disrupt(timeline, at), event, attempt, at)
         case MilestoneReached(run=status.run, generation=attempt.generation):
@@ -148,9 +153,13 @@ def conclude_attempt(timeline: Timeline) -> Timeline:
     return dataclasses.replace(timeline, attempt=None, progress_at=None)
 
 
+def _overrides(evidence: _Evidence, incident: Incident) -> bool:
+    return incident.kind in _OVERRIDES[evidence]
+
+
 def _relabel(timeline: Timeline, evidence: _Evidence, kind: Kind, **details: Any) -> Timeline:
     """Set the kind and the details of the latest incident, if the evidence takes precedence."""
-    if timeline.incident.kind not in _OVERRIDES[evidence]:
+    if not _overrides(evidence, timeline.incident):
         return timeline
     return timeline.amend(kind=kind, **details)
 
@@ -289,18 +298,26 @@ def _apply_numerical_fault(
 def _apply_history_change(
     timeline: Timeline, attempt: TimelineAttempt, event: HistoryChanged, at: float
 ) -> Timeline:
-    """Show an operator's rollback, without hiding a failure or a stop that has preceded it."""
+    """Show an operator's rollback, without hiding a failure or a stop that has preceded it.
+
+    An attempt applies the rollback while it restores its state, so the event describes its
+    recovery. A graceful restart is relabeled. After any other incident, the rollback is inserted
+    as the new recovery, and receives the remaining milestones::
+
+        [planned restart]               ->  [rollback]
+        [failure]                       ->  [failure, rollback]
+        [failure, end of the attempt]   ->  [failure, rollback, end of the attempt]
+    """
     if (step := event.request.rollback_to) is None:
         return timeline
     cause = f"an operator rolled back from step {event.previous_step} to step {step}"
     abandoned = range(step, event.previous_step)
     index = _recovery_index(attempt)
-    if timeline.incidents[index].kind in _OVERRIDES[_Evidence.OPERATOR_ROLLBACK]:
+    if _overrides(_Evidence.OPERATOR_ROLLBACK, timeline.incidents[index]):
         return timeline.amend(
             index, kind="rollback", cause=cause, node="", abandoned_steps=abandoned
         )
 
-    # The rollback is a separate incident, which precedes the end of the attempt.
     start = min(at, timeline.incident.start) if attempt.disrupted else at
     rollback = Incident("rollback", start, start, cause=cause, abandoned_steps=abandoned)
     incidents = list(timeline.incidents)
@@ -318,25 +335,13 @@ def _apply_milestone(
     `restore` returns to the rest of the script's setup. The recovery ends after the repeated steps,
     or with the first step if there are none.
     """
-    # Rank 0 may reach a milestone after another rank has failed.
     incident = timeline.incidents[_recovery_index(attempt)]
     match event.milestone:
         case "setup":
+            # The script uses `State`, so undo any `recovered_at` that `_start_attempt` has assumed.
             incident = dataclasses.replace(incident.enter("restoring", at), recovered_at=None)
         case "restore":
-            # If no rank has reported its last step, a count of 0 does not prove that none was lost.
-            has_last_step = incident.last_step is not None or incident.kind == "start"
-            is_known = has_last_step or event.repeated_steps > 0
-            repeated_steps = event.repeated_steps if is_known else None
-            verdict = None
-            if event.step and event.repeated_steps:
-                verdict = "not compared"
-            incident = dataclasses.replace(
-                incident.enter("setup", at),
-                repeated_steps=repeated_steps,
-                reached_step=event.step + event.repeated_steps,
-                verdict=verdict,
-            )
+            incident = _with_restored_step(incident.enter("setup", at), event)
         case "first_step":
             incident = dataclasses.replace(
                 incident, first_step_at=at, step_seconds=timeline.step_seconds
@@ -346,6 +351,24 @@ def _apply_milestone(
     is_first_new_step = event.milestone == "first_step" and not incident.repeated_steps
     if event.milestone == "repeated_steps" or is_first_new_step:
         incident = dataclasses.replace(incident, recovered_at=at)
+        # This also makes `attempt.has_recovered` true.
         attempt = dataclasses.replace(attempt, saving_in_recovery=event.saving_seconds)
     timeline = timeline.with_incident(incident, _recovery_index(attempt))
     return dataclasses.replace(timeline, attempt=attempt, counts_steps=True, progress_at=at)
+
+
+def _with_restored_step(incident: Incident, event: MilestoneReached) -> Incident:
+    """Record how many steps the recovery must repeat, according to the milestone `restore`."""
+    # If no rank has reported its last step, a count of 0 does not prove that none was lost.
+    has_last_step = incident.last_step is not None or incident.kind == "start"
+    is_known = has_last_step or event.repeated_steps > 0
+    repeated_steps = event.repeated_steps if is_known else None
+    verdict = None
+    if event.step and event.repeated_steps:
+        verdict = "not compared"  # A later `ResumeChecked` replaces this verdict.
+    return dataclasses.replace(
+        incident,
+        repeated_steps=repeated_steps,
+        reached_step=event.step + event.repeated_steps,
+        verdict=verdict,
+    )

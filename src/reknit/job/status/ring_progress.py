@@ -1,4 +1,11 @@
-"""Updates the committed steps and the losses in a job's status. All functions are pure."""
+"""Updates the committed steps and the losses in a job's status. All functions are pure.
+
+Progress arrives from two sources, in any order. Heartbeats show the current step, and
+`StepsCommitted` events supply the loss curve. Both report whether the loss is finite.
+
+`committed` and `finite_steps` are counts, whereas `LossPoint.step` and `non_finite_since` are
+indexes. For example, a heartbeat with `committed=10` has the loss of step 9.
+"""
 
 from __future__ import annotations
 
@@ -23,6 +30,7 @@ def apply_progress(status: Status, heartbeat: WorkerHeartbeat, now: float) -> St
     """Update the run's progress from the heartbeat of the most advanced worker."""
     progressed_at = now if heartbeat.committed > 0 else status.progressed_at
     losses = status.losses
+    # `loss_finite` is also true if the worker has no loss to report.
     if heartbeat.loss_finite and finite_or_none(heartbeat.loss) is not None:
         losses = frozen.replace(losses, non_finite_since=None, finite_steps=heartbeat.committed)
     elif not heartbeat.loss_finite and losses.non_finite_since is None:
@@ -36,7 +44,10 @@ def apply_progress(status: Status, heartbeat: WorkerHeartbeat, now: float) -> St
 
 
 def apply_recovery(status: Status, event: RingRecovered) -> Status:
-    """Record how long the ring took to commit a step after a membership change."""
+    """Record how long the ring took to commit a step after a membership change.
+
+    From then on, `apply_committed_steps` ignores the events of earlier generations.
+    """
     records = list(status.worlds)
     for index, record in enumerate(records):
         if record.generation == event.generation:
@@ -46,7 +57,10 @@ def apply_recovery(status: Status, event: RingRecovered) -> Status:
 
 
 def apply_restore(status: Status, event: CheckpointRestored) -> Status:
-    """Roll back the step count and the loss curve after a worker has loaded a checkpoint."""
+    """Roll back the step count and the loss curve after a worker has loaded a checkpoint.
+
+    If that worker was syncing, it now has the current state and assumes its role.
+    """
     worker = status.workers.get(event.worker)
     member = status.find_member(event.worker)
     workers = dict(status.workers)
@@ -87,6 +101,7 @@ def apply_committed_steps(status: Status, event: StepsCommitted, now: float) -> 
 
 
 def _with_loss(losses: LossStatus, point: LossPoint) -> LossStatus:
+    """Record the loss of a `StepsCommitted` event. Only finite losses enter the curve."""
     if finite_or_none(point.loss) is None:
         is_stale = point.step + 1 < losses.finite_steps  # A later loss was finite.
         if losses.non_finite_since is None and not is_stale:

@@ -112,9 +112,13 @@ def aggregate_reports(
 ) -> Reachability:
     """Decide which nodes are unreachable, given the unresponsive peers that each node reports.
 
-    Nodes that are cut off themselves (`isolated`) do not vote, and the thresholds shrink
-    accordingly. This matters when many nodes fail together, because some healthy nodes then lose
-    most of the peers that they monitor.
+    Args:
+        reports: The unresponsive subjects of each observer, excluding isolated observers. An empty
+            entry confirms that all subjects respond, whereas a missing entry is no report.
+        watched_by: The result of `observers`.
+        preset: Provides the thresholds.
+        isolated: The nodes that cannot reach most of their subjects, for example because many nodes
+            have failed together. They do not count as observers, which lowers the thresholds.
     """
     preset = preset.for_size(len(watched_by))
     if isolated:

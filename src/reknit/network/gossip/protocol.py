@@ -60,6 +60,11 @@ class Gossip:
     `_anti_entropy` repairs the list if updates were lost.
 
     The class is not thread-safe. After `leave`, it ignores packets and timer calls.
+
+    Args:
+        seed: The seed of the random number generator.
+        seeds: The addresses of the nodes to contact first. See `join`.
+        roster: The initial members, if they are known.
     """
 
     def __init__(
@@ -293,7 +298,10 @@ class Gossip:
     # Time
 
     def _extend_timeouts(self, seconds: float) -> None:
-        """Extend all timeouts, because this process was suspended and has missed replies."""
+        """Delay failure detection, because this process was suspended and has missed replies.
+
+        Relayed pings keep their deadlines, because their requesters have kept running.
+        """
         self.observer.extend(seconds)
         self._handler.extend(seconds)
         self._prober.extend(seconds)

@@ -6,12 +6,8 @@ from dataclasses import replace
 
 import pytest
 
-from reknit.worker.agent.decision.state import (
-    AgentConfig,
-    AgentPhase,
-    AgentState,
-    WorkerRecord,
-)
+from reknit.worker.agent.decision.state import AgentConfig, AgentPhase, AgentState
+from reknit.worker.agent.decision.worker_record import WorkerRecord
 from reknit.worker.agent.endpoints import probe_response
 
 MEMBER = WorkerRecord("n-0", phase="alive").with_participation(registered=True, role="active")

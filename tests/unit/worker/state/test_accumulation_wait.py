@@ -128,6 +128,10 @@ def test_late_stop_keeps_previous_snapshot_when_job_may_be_resized() -> None:
     ):
         assert not wait.abandons_accumulation(replace(inside, **change))
     planned = plan(
-        Intervals(), replace(inside, incomplete_update=1), snapshot_step=8, checkpoint_step=0
+        Intervals(),
+        inside,
+        Restrictions(incomplete_update=True),
+        snapshot_step=8,
+        checkpoint_step=0,
     )
     assert (planned.stop, planned.snapshot) == (True, False)

@@ -10,6 +10,7 @@ from reknit.checkpoint.policy import SNAPSHOT_SHARE, CheckpointSchedule
 from reknit.worker.state.measurements import Measurements, ResizeWindow, pack, unpack
 from reknit.worker.state.schedule import (
     Intervals,
+    Restrictions,
     Wait,
     keeps_waiting,
     plan,
@@ -31,9 +32,10 @@ MEASURED = Measurements(
 )
 
 
-def planned(intervals: Intervals, **changes: float):
+def planned(intervals: Intervals, restrictions: Restrictions | None = None, **changes: float):
+    measured = dataclasses.replace(MEASURED, **changes)
     return plan(
-        intervals, dataclasses.replace(MEASURED, **changes), snapshot_step=4, checkpoint_step=0
+        intervals, measured, restrictions or Restrictions(), snapshot_step=4, checkpoint_step=0
     )
 
 
@@ -61,12 +63,12 @@ def test_ranks_coordinate_at_multiples_of_the_intervals() -> None:
 def test_stop_saves_but_not_after_the_last_iteration_of_a_loop() -> None:
     stop = planned(Intervals(), stop_requested=1)
     assert (stop.snapshot, stop.checkpoint, stop.stop) == (True, True, True)
-    postponed = planned(Intervals(), stop_requested=1, must_postpone_save=1)
+    postponed = planned(Intervals(), Restrictions(must_postpone_save=True), stop_requested=1)
     assert (postponed.snapshot, postponed.stop, postponed.next_coordination) == (False, False, 8)
 
 
 def test_evaluation_does_not_save_an_incomplete_update() -> None:
-    assert not planned(Intervals(), evaluated=True, incomplete_update=True).snapshot
+    assert not planned(Intervals(), Restrictions(incomplete_update=True), evaluated=True).snapshot
 
 
 def test_one_maximum_combines_the_measurements_of_the_ranks() -> None:
@@ -126,10 +128,7 @@ def test_resume_test_suspends_snapshots_but_not_a_stop() -> None:
 
 @pytest.mark.parametrize(("digest_seconds", "interval"), [(0.0, 1), (0.00001, 1), (0.001, 34)])
 def test_digest_interval_grows_with_the_cost_of_a_digest(digest_seconds, interval):
-    measured = dataclasses.replace(MEASURED, digest_seconds=digest_seconds)
-    assert (
-        plan(Intervals(), measured, snapshot_step=0, checkpoint_step=0).digest_interval == interval
-    )
+    assert planned(Intervals(), digest_seconds=digest_seconds).digest_interval == interval
 
 
 def test_checkpoint_by_steps_is_postponed_while_storage_is_busy() -> None:

@@ -9,13 +9,8 @@ from reknit.worker.agent.decision.actions import Post, PrepareStandbys
 from reknit.worker.agent.decision.decide import decide
 from reknit.worker.agent.decision.inputs import EventReceived, Signaled, StandbysChecked, Ticked
 from reknit.worker.agent.decision.resize import PREPARE_TIMEOUT
-from reknit.worker.agent.decision.state import (
-    AgentConfig,
-    AgentDecision,
-    AgentState,
-    RestartState,
-    WorkerRecord,
-)
+from reknit.worker.agent.decision.state import AgentConfig, AgentDecision, AgentState, RestartState
+from reknit.worker.agent.decision.worker_record import WorkerRecord
 
 MEMBERS = tuple(
     Member(worker=f"a-{index}", incarnation=1, node="a", pid=index + 1, address="")
