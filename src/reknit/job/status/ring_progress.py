@@ -111,4 +111,7 @@ def _with_loss(losses: LossStatus, point: LossPoint) -> LossStatus:
     curve = (*losses.curve, point)
     if len(curve) > MAX_LOSS_POINTS:
         curve = curve[::2]
-    return frozen.replace(losses, latest=point.loss, curve=curve, non_finite_since=None)
+    # A heartbeat may already have reported that a later loss is not finite.
+    if losses.non_finite_since is not None and losses.non_finite_since <= point.step:
+        losses = frozen.replace(losses, non_finite_since=None)
+    return frozen.replace(losses, latest=point.loss, curve=curve)
