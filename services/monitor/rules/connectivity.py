@@ -154,8 +154,10 @@ def _check_unreachable_nodes(view: View, now: float) -> Iterable[Finding]:
         for name, heartbeat in heartbeats.items()
         if heartbeat.isolated
     }
-    reports = {name: heartbeat.silent for name, heartbeat in heartbeats.items() if heartbeat.silent}
-    if reports:
+    reports = {
+        name: heartbeat.silent for name, heartbeat in heartbeats.items() if not heartbeat.isolated
+    }
+    if any(reports.values()):
         reachability = aggregate_reports(reports, observers(heartbeats, TRAIN), TRAIN)
         for name, reporters in reachability.unreachable.items():
             if name in heartbeats:

@@ -4,6 +4,8 @@ neighbors.
 
 from __future__ import annotations
 
+import math
+
 from reknit.events import AgentJoined
 from reknit.network.gossip.config import TRAIN
 from reknit.network.gossip.observers import observers
@@ -47,6 +49,17 @@ def test_single_neighbor_report_raises_no_alert() -> None:
     job.misses = {WATCHED["w3"][0]: ("w3",)}
     job.advance(20)
     assert unreachable_alerts(job) == []
+
+
+def test_unreachable_observer_does_not_count_against_a_node_that_it_reaches() -> None:
+    job = make_job()
+    faulty, *healthy = WATCHED["w3"]
+    threshold = math.ceil(TRAIN.unreachable_reports * len(WATCHED["w3"]) / TRAIN.rings)
+    job.misses = dict.fromkeys(WATCHED[faulty], (faulty,))
+    for node in healthy[: threshold - 1]:
+        job.misses[node] = (*job.misses.get(node, ()), "w3")
+    job.advance(8)
+    assert unreachable_alerts(job) == [("node-unreachable", faulty, "raised")]
 
 
 def test_alert_is_not_raised_when_node_also_misses_heartbeats() -> None:
