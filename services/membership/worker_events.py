@@ -34,7 +34,7 @@ from reknit.events import (
     WorkerUnreachable,
 )
 from reknit.job.sampling.sample_order import known_schedule
-from reknit.job.status.exit_status import failure_line
+from reknit.job.status.exit_status import exit_line, failure_line
 
 from .evidence import make_evidence
 from .participants import (
@@ -55,7 +55,7 @@ from .state_updates import (
     put,
     update_worker,
 )
-from .worker_failures import count_unexpected_exit, describe_exit, failures_of, record_failure
+from .worker_failures import count_unexpected_exit, failures_of, record_failure
 
 
 def apply_worker_event(log_state: LogState, event: Event, seq: int) -> LogState:
@@ -228,7 +228,7 @@ def _on_exited(log_state: LogState, event: WorkerExited) -> LogState:
         how = "died"
         log_state = count_unexpected_exit(log_state, process, event)
     if ending is None:
-        detail = f"process exited ({describe_exit(event)})"
+        detail = f"process exited ({exit_line(event)})"
         evidence = make_evidence("exit", event.worker, f"agent of {event.node}", detail)
         ending = Termination(how, evidence, event.node, asked_to_leave=event.asked_to_leave)
     return end_incarnation(log_state, process, frozen.replace(ending, code=event.code))

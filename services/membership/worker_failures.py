@@ -7,12 +7,11 @@ from typing import Literal
 
 from reknit._utils import frozen
 from reknit._utils.errors import EXTERNAL_EXIT_CODES
-from reknit._utils.formatting import exception_line
 from reknit.events import (
     WorkerExited,
     WorkerFailed,
 )
-from reknit.job.status.exit_status import failure_line
+from reknit.job.status.exit_status import exit_line, failure_line
 
 from . import quarantine
 from .participants import (
@@ -61,21 +60,6 @@ def _is_quarantined_non_member(log_state: LogState, node: str, process: WorkerIn
         return False
     history = log_state.node_histories.get(node)
     return history is not None and log_state.clock < history.quarantined_until
-
-
-def describe_exit(event: WorkerExited) -> str:
-    """Describe a process exit: the signal, or the exit code and the error in stderr."""
-    if event.code < 0 or event.signal:
-        text = f"signal {-event.code}" if event.code < 0 else f"signal {event.signal}"
-        if event.out_of_memory:
-            text += ", out of memory"
-        return text
-
-    text = f"exit code {event.code}"
-    cause = exception_line(event.stderr_tail)
-    if event.code != 0 and cause:
-        text += f": {cause}"
-    return text
 
 
 def _cause_of_exit(event: WorkerExited) -> Literal["exit", "crash", "external"]:
@@ -140,7 +124,7 @@ def _make_failure(
             error_type=event.error_type,
             usage_error=event.usage_error,
         )
-    return new_failure(text=describe_exit(event), cause=_cause_of_exit(event), log=event.log)
+    return new_failure(text=exit_line(event), cause=_cause_of_exit(event), log=event.log)
 
 
 def _count_against_attempt(log_state: LogState, failure: Failure) -> tuple[LogState, Failure]:

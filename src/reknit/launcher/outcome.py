@@ -28,6 +28,7 @@ from reknit.events import (
 )
 from reknit.job.ledger.report import Proof
 from reknit.job.run import lifecycle
+from reknit.job.status.exit_status import exit_line, failure_line
 from reknit.job.status.status import Status
 
 _LEDGER_TIMEOUT = 30.0
@@ -41,6 +42,7 @@ class WorkerFailure:
         worker: The worker's name.
         incarnation: Distinguishes the processes that have run under that name.
         description: One line that describes the exception or the exit status.
+        reason_text: The text by which `JobFinished.reason` would quote this failure.
         node: The worker's node, which is known once its exit has been reported.
         traceback: The script's traceback or the last lines of stderr; may be empty.
         log: The path of the worker's log file on its node.
@@ -50,6 +52,7 @@ class WorkerFailure:
     worker: str
     incarnation: int
     description: str
+    reason_text: str
     node: str | None = None
     traceback: str = ""
     log: str | None = None
@@ -108,6 +111,7 @@ class Failures:
                     event.worker,
                     event.incarnation,
                     event.error,
+                    reason_text=failure_line(event) if self._mode == "ring" else event.error,
                     traceback=event.traceback,
                     step=_known_step(event.step),
                 )
@@ -118,7 +122,12 @@ class Failures:
                 self._record_exit(event)
             case WorkerRefused() if event.final:
                 self.all.append(
-                    WorkerFailure(event.worker, event.incarnation, f"rejected: {event.reason}")
+                    WorkerFailure(
+                        event.worker,
+                        event.incarnation,
+                        f"rejected: {event.reason}",
+                        reason_text=event.reason,
+                    )
                 )
             case _:
                 pass
@@ -151,6 +160,7 @@ class Failures:
                 event.worker,
                 event.incarnation,
                 description,
+                reason_text=exit_line(event),
                 node=event.node,
                 traceback=output,
                 log=event.log,
@@ -182,10 +192,11 @@ class Failures:
         if self.finished is not None:
             named = [failure for failure in self.all if failure.worker == self.finished.root_worker]
             # The worker may have recovered from earlier failures. The event has no incarnation,
-            # but its reason quotes the fatal error.
-            for failure in named:
-                if failure.description in self.finished.reason:
-                    return failure
+            # but its reason quotes the fatal error. The longest match is used, because
+            # "exit code 1" also occurs in "exit code 12".
+            quoted = [failure for failure in named if failure.reason_text in self.finished.reason]
+            if quoted:
+                return max(quoted, key=lambda failure: len(failure.reason_text))
             if named:
                 return named[0]
         return self.all[0] if self.all else None

@@ -116,6 +116,22 @@ def test_root_cause_is_not_a_failure_from_which_the_worker_recovered() -> None:
     assert found.root.description == "ValueError: boom"
 
 
+@pytest.mark.parametrize(
+    ("recovered", "fatal", "text"),
+    [
+        (failed("w"), exited("w", -11, incarnation=2), "signal 11"),
+        (exited("w", -9), exited("w", -9, oom=True, incarnation=2), "signal 9, out of memory"),
+    ],
+)
+def test_root_cause_is_fatal_signal_after_recovery(
+    recovered: Event, fatal: Event, text: str
+) -> None:
+    end = JobFinished(run="r", outcome="failed", reason=f"w: {text}", root_worker="w")
+    root = failures(submitted(), recovered, fatal, end).root
+    assert root is not None
+    assert root.incarnation == 2
+
+
 def test_expected_exits_and_previous_runs_are_not_failures() -> None:
     found = failures(
         submitted("old"),

@@ -79,3 +79,18 @@ def exited_cleanly(event: WorkerExited) -> bool:
 def failure_line(event: WorkerFailed) -> str:
     """Return the exception in a failed worker's traceback, or else its error message."""
     return exception_line(event.traceback) or event.error
+
+
+def exit_line(event: WorkerExited) -> str:
+    """Describe a process exit: the signal, or the exit code and the error in stderr."""
+    if event.code < 0 or event.signal:
+        text = f"signal {-event.code}" if event.code < 0 else f"signal {event.signal}"
+        if event.out_of_memory:
+            text += ", out of memory"
+        return text
+
+    text = f"exit code {event.code}"
+    cause = exception_line(event.stderr_tail)
+    if event.code != 0 and cause:
+        text += f": {cause}"
+    return text
