@@ -294,7 +294,7 @@ class Items:
             if isinstance(item, nn.Module):
                 yield from item.buffers()
             else:
-                yield from _tensors_in(item, depth=1)
+                yield from _tensors_in(item)
 
     def device(self) -> torch.device | None:
         """Return the accelerator of the parameters, or else the CUDA device in use, if any."""
@@ -351,11 +351,11 @@ def nested_tensors(value: Any, path: str, depth: int = 0) -> Iterator[tuple[str,
 
 def _tensors_in_container(item: Any) -> Iterable[torch.Tensor]:
     """Return the tensors inside nested containers, but not an item that is itself a tensor."""
-    return () if isinstance(item, torch.Tensor) else _tensors_in(item, depth=0)
+    return () if isinstance(item, torch.Tensor) else _tensors_in(item)
 
 
-def _tensors_in(value: Any, *, depth: int) -> Iterator[torch.Tensor]:
-    """Yield the tensors in a value, where ``depth`` levels already count toward the limit.
+def _tensors_in(value: Any, *, depth: int = 0) -> Iterator[torch.Tensor]:
+    """Yield the tensors in a value, within at most ``_MAX_NESTING`` nested containers.
 
     Unlike :func:`nested_tensors`, this follows the containers that a checkpoint can store. Its
     order determines the stored keys of :meth:`Items.contained_tensors`, and must not change.

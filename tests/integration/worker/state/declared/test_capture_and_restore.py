@@ -391,6 +391,12 @@ def test_only_keys_and_shapes_are_compared_after_a_resize() -> None:
         transfer({"item": Holder(STATE)}, {"item": Holder(change=lambda _: {})}, world_size=2)
 
 
+def test_declared_tensors_include_the_deepest_contained_tensor() -> None:
+    items = Items({"nested": [[[[[[[[torch.zeros(1)]]]]]]]]})
+    (contained,) = items.contained_tensors(["nested"]).values()
+    assert any(tensor is contained for tensor in items.tensors())
+
+
 def test_storage_remains_resizable_after_saving_and_hashing() -> None:
     model = nn.Linear(3, 2)
     items = Items({"model": model})
