@@ -587,7 +587,8 @@ class Bus:
             return subjects(_job_filter(job), None)
         if not areas:
             raise UsageError(
-                "the list of event areas is empty", hint="pass None to select all areas"
+                "the list of event areas is empty",
+                hint="pass None to select all areas except results",
             )
         for area in areas:
             if area not in _SELECTORS:

@@ -184,6 +184,8 @@ class Connection:
             connecting.cancel()
             await asyncio.wait({connecting}, timeout=1.0)
 
+        # `_on_reconnected` may set `_usable` during the confirmation. That is safe, because nats-py
+        # has then restored these subscriptions and completed a round trip.
         try:
             for subscriber in list(self._subscribers):
                 await subscriber.activate(client)
@@ -500,7 +502,9 @@ class Connection:
         while not self._closing:
             try:
                 await self._connect(_NEW_CLIENT_TIMEOUT)
-            except ControlPlaneUnreachable as error:  # Includes `Unauthorized`.
+            except ControlPlaneUnreachable as error:
+                # `Unauthorized` is also retried, because the broker may accept the credentials
+                # again. `wait_connected` reports each rejection to its callers.
                 self._usable.clear()
                 self._last_error = str(error)
                 await self._replace_client()

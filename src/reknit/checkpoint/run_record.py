@@ -323,7 +323,7 @@ def _read(path: StoragePath) -> RunRecord | None:
         ) from error
     except (ValueError, msgspec.ValidationError) as error:
         raise CheckpointError(
-            f"failed to read the record of the job's latest run, {path}: {error}",
+            f"failed to read the record of a run, {path}: {error}",
             hint=(
                 "add --resume latest to resume from the latest checkpoint, or --resume never to "
                 "start at step 0"

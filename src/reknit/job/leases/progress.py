@@ -41,7 +41,7 @@ def describe_resumed(before: Leases, now: Leases) -> str:
     ]
     if opened:
         # In this hint, "never" is the value of the option `--resume`.
-        return f"{'; '.join(opened)}; --resume never processes all shards again"
+        return f"{'; '.join(opened)}; to process all shards again, add --resume never"
     return ""
 
 

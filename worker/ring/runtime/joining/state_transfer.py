@@ -280,8 +280,9 @@ class StateFetcher:
             request.chains[step + 1] = chain
             copy = request.early_copy
             if copy is not None and copy.step <= step + 1:
-                # The thread need not wake up: a rejected copy is either no longer needed, or is
-                # followed by a new `fetch`.
+                # The thread need not wake up: a mismatch leads to `fetch` or `cancel`. The protocol
+                # declines a copy only if its sync has ended or restarted, and a restart also
+                # leads to `fetch`.
                 request.early_copy = None
                 self._handle_copy(copy)
 
