@@ -36,7 +36,7 @@ from reknit import events as ev
 from reknit._utils.errors import ControlPlaneUnreachable
 from reknit.bus.bus import Bus, FollowFrom
 from reknit.config.child_process_env import ENDPOINT, to_env
-from reknit.deploy.job_reader import ACTIVE_RUN, run_service
+from reknit.deploy.pings import ACTIVE_RUN, run_service
 from reknit.deploy.service_health import SERVICES
 
 E = TypeVar("E", bound=ev.Event)

@@ -12,8 +12,8 @@ import asyncio
 import contextlib
 import dataclasses
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
-from typing import Any, TypeVar
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from typing import TypeVar
 
 from reknit._utils import output
 from reknit._utils.errors import ControlPlaneUnreachable, UsageError
@@ -33,12 +33,10 @@ from reknit.events import (
 from reknit.events.subjects import valid_name
 from reknit.job.report import reducer as report_reducer
 from reknit.job.report.timeline import Timeline
-from reknit.job.status.json_report import report
 from reknit.job.status.liveness import (
     ABSENT,
     RUNNING,
     Liveness,
-    displayed_state,
     liveness_without_heartbeats,
 )
 from reknit.job.status.reducer import apply_event, apply_heartbeat
@@ -46,13 +44,12 @@ from reknit.job.status.status import Status
 from reknit.security.key_file import ALL_JOBS, read_key
 
 from . import broker_lookup
+from .pings import responding_nodes
 
 _HEARTBEAT_WINDOW = 0.8  # Seconds. It covers the longest interval of an agent, which is 0.5 s.
 T = TypeVar("T")
 SOURCE = "cli"
 _OWN_ROLE = ""  # Connects with the role of the credentials file.
-_REPLY_TIMEOUT = 0.4  # Seconds to wait for a launcher's reply to a liveness request.
-ACTIVE_RUN = "_run"  # Request to which a job's launchers reply with the ID of the active run.
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -111,35 +108,6 @@ def _sender_of(heartbeat: AnyHeartbeat) -> str:
             return f"node/{heartbeat.node}"
         case ServerHeartbeat():
             return f"server/{heartbeat.server}"
-
-
-def run_service(job: str) -> str:
-    """Return the NATS service name under which a job's launchers respond to pings."""
-    return f"run-{job}"
-
-
-async def responding_nodes(
-    bus: Bus, job: str, nodes: Sequence[str], *, timeout: float = _REPLY_TIMEOUT
-) -> set[str]:
-    """Return the subset of `nodes` on which `reknit run` responds to a ping in time."""
-    return await ping_all(bus, {node: (run_service(job), node) for node in nodes}, timeout)
-
-
-async def ping_all(bus: Bus, requests: Mapping[str, tuple[str, str]], timeout: float) -> set[str]:
-    """Ping several services concurrently, and return the keys of those that reply in time.
-
-    Each value of `requests` is a pair of a service name and an endpoint name.
-    """
-
-    async def replies_to(service: str, request_name: str) -> bool:
-        try:
-            await bus.request(service, request_name, timeout=timeout)
-        except ControlPlaneUnreachable:
-            return False
-        return True
-
-    replies = await asyncio.gather(*(replies_to(*request) for request in requests.values()))
-    return {name for name, replied in zip(requests, replies, strict=True) if replied}
 
 
 @contextlib.asynccontextmanager
@@ -336,18 +304,6 @@ async def with_heartbeats(reader: JobReader, status: Status) -> tuple[Status, Li
     if has_live_node or await reader.ping_nodes(list(status.nodes)):
         return status, RUNNING
     return status, reader.liveness_without_heartbeats(status)
-
-
-def status_report(status: Status, liveness: Liveness) -> dict[str, Any]:
-    """Return a job's status as JSON-compatible values.
-
-    A run without live nodes is `interrupted` or `unknown`.
-    """
-    now = time.monotonic() if liveness.state == "running" else None
-    summary = report(status, now)
-    if (replacement := displayed_state(status, liveness)) is not None:
-        summary["state"], summary["reason"] = replacement
-    return summary
 
 
 def unknown_state_error(job: str, liveness: Liveness) -> ControlPlaneUnreachable:

@@ -11,8 +11,8 @@ from reknit._utils.errors import ControlPlaneUnreachable
 from reknit.bus.bus import Bus
 from reknit.bus.service_runner.service import PING
 
-from .job_reader import ping_all
 from .notify import Notify
+from .pings import ping_all
 from .process_supervisor import ProcessSupervisor
 
 SERVICES = ("membership", "shards", "checkpoint", "monitor")

@@ -36,7 +36,7 @@ from reknit.config.home import JobDirectory, NodeRun, ProcessId
 from reknit.config.settings import usable_cores
 from reknit.deploy import process_supervisor, reduction_servers
 from reknit.deploy.control_plane import ControlPlane
-from reknit.deploy.job_reader import ACTIVE_RUN, run_service
+from reknit.deploy.pings import ACTIVE_RUN, run_service
 from reknit.events import (
     CheckpointFailed,
     DrainRequested,

@@ -15,7 +15,7 @@ from reknit.cli import options, status_lines
 from reknit.cli.app import app, command_handler
 from reknit.config.home import Home, JobDirectory
 from reknit.config.settings import Settings
-from reknit.deploy.job_reader import JobReader, build_status, open_job, read_job, status_report
+from reknit.deploy.job_reader import JobReader, build_status, open_job, read_job
 from reknit.events import (
     JobSubmitted,
     RingRecovered,
@@ -24,6 +24,7 @@ from reknit.events import (
     WorldChanged,
 )
 from reknit.job.run import lifecycle
+from reknit.job.status.json_report import status_report
 from reknit.job.status.node_report import describe_nodes
 from reknit.job.status.reducer import apply_heartbeat
 from reknit.job.status.worker_counts import ADD_WORKERS_HINT, count_spares
@@ -128,7 +129,7 @@ def status(
         _show_services(settings, as_json=as_json)
     else:
         job_status, liveness = read_job(settings, build_status)
-        summary = status_report(job_status, liveness)
+        summary = status_report(job_status, liveness, time.monotonic())
         if as_json:
             output.document(summary)
         else:
@@ -190,7 +191,7 @@ def _show_membership(settings: Settings, *, history: bool, as_json: bool) -> Non
     if not history and not as_json:
         job_status, liveness = read_job(settings, build_status)
         if job_status.world is not None:
-            _show_members(job_status.world, status_report(job_status, liveness))
+            _show_members(job_status.world, status_report(job_status, liveness, time.monotonic()))
         else:
             output.note("the job has no members yet, because no worker has registered")
         return

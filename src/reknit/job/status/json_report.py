@@ -24,6 +24,7 @@ from .json_sections import (
     ServerSection,
     WorldSection,
 )
+from .liveness import Liveness, displayed_state
 from .node_report import deferred_growth
 from .resume_checks import decisive_test, summarize_checks
 from .status import (
@@ -56,6 +57,17 @@ def describe_reduction(servers: int, reason: str) -> str:
     """
     where = f"on {format_count(servers, 'reduction server')}" if servers else "by the workers"
     return f"gradients are added {where}: {reason}"
+
+
+def status_report(status: Status, liveness: Liveness, now: float) -> dict[str, Any]:
+    """Return a job's status as JSON-compatible values.
+
+    A run without live nodes is `interrupted` or `unknown`. `now` is the monotonic time.
+    """
+    summary = report(status, now if liveness.state == "running" else None)
+    if (replacement := displayed_state(status, liveness)) is not None:
+        summary["state"], summary["reason"] = replacement
+    return summary
 
 
 def report(status: Status, now: float | None = None) -> dict[str, Any]:

@@ -5,11 +5,12 @@ have exited.
 from __future__ import annotations
 
 import dataclasses
+import time
 
 import pytest
 
-from reknit.deploy.job_reader import status_report
 from reknit.events import JobFinished, JobSubmitted, WorldChanged
+from reknit.job.status.json_report import status_report
 from reknit.job.status.liveness import (
     ABSENT,
     RUNNING,
@@ -45,7 +46,7 @@ def test_job_is_interrupted_only_when_every_node_has_exited(
 ) -> None:
     status = job(None, **up)
     liveness = liveness_without_heartbeats(status, local, broker_reachable=broker_reachable)
-    assert status_report(status, liveness)["state"] == state
+    assert status_report(status, liveness, time.monotonic())["state"] == state
 
 
 @pytest.mark.parametrize(("exited", "state"), [(["a"], "unknown"), (["a", "b"], "interrupted")])
@@ -60,13 +61,17 @@ def test_dashboard_reports_interrupted_only_when_every_launcher_has_exited(
 def test_unknown_state_names_the_cause_and_the_nodes() -> None:
     status = job(a=True, b=True)
     report = status_report(
-        status, liveness_without_heartbeats(status, {"a": False}, broker_reachable=False)
+        status,
+        liveness_without_heartbeats(status, {"a": False}, broker_reachable=False),
+        time.monotonic(),
     )
     assert report["reason"] == "the broker is unreachable, and training may be continuing on b"
 
 
 def test_interrupted_job_is_not_reported_as_waiting() -> None:
-    report = status_report(job(world(2, status="paused", awaiting="a worker"), a=True), ABSENT)
+    report = status_report(
+        job(world(2, status="paused", awaiting="a worker"), a=True), ABSENT, time.monotonic()
+    )
     assert (report["state"], report["reason"]) == (
         "interrupted",
         "no process of the job is running",
@@ -74,10 +79,10 @@ def test_interrupted_job_is_not_reported_as_waiting() -> None:
 
 
 def test_job_is_not_interrupted_when_a_node_responds() -> None:
-    assert status_report(job(a=False), RUNNING)["state"] == "unknown"
+    assert status_report(job(a=False), RUNNING, time.monotonic())["state"] == "unknown"
 
 
 def test_finished_run_keeps_its_outcome_when_the_broker_is_unreachable() -> None:
     status = dataclasses.replace(job(b=True), finished=JobFinished(run="r1", outcome="completed"))
     liveness = liveness_without_heartbeats(status, {}, broker_reachable=False)
-    assert status_report(status, liveness)["state"] == "completed"
+    assert status_report(status, liveness, time.monotonic())["state"] == "completed"
