@@ -28,7 +28,7 @@ from . import runs, tracing
 from .event_handlers import apply_event
 from .local_state import LivenessEvidence, LocalObservations
 from .observation_updates import apply_heartbeats, note_event, record_disconnect
-from .observations import has_new_report
+from .observations import has_reachability_changed
 from .probes import probe_workers
 from .publications import finished_event, publish, world_event
 from .restart import decide as restart_mode
@@ -88,7 +88,7 @@ def _on_heartbeat(
 
     # A changed reachability report needs a prompt decision. Other heartbeats wait for the next
     # tick or event.
-    if isinstance(heartbeat, NodeHeartbeat) and has_new_report(state.local, heartbeat):
+    if isinstance(heartbeat, NodeHeartbeat) and has_reachability_changed(state.local, heartbeat):
         return Decision(_flush_pending_heartbeats(state), wake=BATCH_DELAY)
     if len(pending) >= HEARTBEAT_BATCH:
         state = _flush_pending_heartbeats(state)

@@ -3,6 +3,8 @@
 If the broker is down or this process was suspended, no heartbeats arrive from any sender (see
 `is_local_outage`). To avoid declaring all workers dead, missed heartbeats are ignored during such
 an outage, and all timeouts restart with the next heartbeat.
+
+A `key` identifies a sender of heartbeats. It is a worker's ID, or `node_key(node)` for an agent.
 """
 
 from __future__ import annotations
@@ -14,9 +16,11 @@ from .phi_accrual import LATE_PHI, UNRESPONSIVE_PHI
 from .quarantine import Quarantine, active_quarantines
 from .state import LogState
 
-# Intervals without any heartbeat after which the service assumes a local outage.
+# Intervals without any heartbeat after which the service assumes a local outage. A single
+# delayed heartbeat must not suffice, because each outage restarts all timeouts.
 OUTAGE_INTERVALS = 3
 # Seconds without any heartbeat after which disconnects and failed probes count as evidence again.
+# Without this limit, the real loss of all nodes would look like a partition forever.
 MAX_CUT_OFF_SECONDS = 60.0
 
 COMPUTING_PHASES = ("compute", "user", "evaluate")
@@ -85,7 +89,7 @@ def is_unresponsive(
     )
 
 
-def has_new_report(local: LocalObservations, heartbeat: NodeHeartbeat) -> bool:
+def has_reachability_changed(local: LocalObservations, heartbeat: NodeHeartbeat) -> bool:
     """Return whether the peers that a node cannot reach differ from those in its last report."""
     report = local.liveness.reachability_reports.get(heartbeat.node)
     if report is None:

@@ -50,31 +50,32 @@ class RingSaver(Saver):
         super().__init__(context, snapshots, fork, post)
         self._world = world
         self._event_log = event_log
-        self._saved = RingSaveStatus()
+        self._save_status = RingSaveStatus()
         self._terms: RunConfiguration | None = None
         self._reported: tuple[int, bool] | None = None  # The last step and activity from `poll`.
 
     def on_event(self, event: Event) -> None:
         """Track the run's checkpoints, and the run configuration that the saver needs."""
-        self._saved = observe(self._saved, event, self._context.run)
+        self._save_status = observe(self._save_status, event, self._context.run)
         match event:
             case WorkerRegistered(run=self._context.run, node=self._context.node):
                 self._terms = event.terms
 
     def on_heartbeat(self, heartbeat: WorkerHeartbeat, now: float) -> None:
         """Track whether a local worker is still completing steps, and can therefore save."""
-        self._saved = note_heartbeat(self._saved, heartbeat, now)
+        self._save_status = note_heartbeat(self._save_status, heartbeat, now)
 
     def poll(self, workers: Collection[str], now: float) -> SnapshotsChanged | None:
         """Return a reducer input if an unsaved snapshot or the workers' activity has changed."""
         step = self._snapshot_step()
-        are_saving = are_workers_expected_to_save(self._saved, workers, now)
-        if step <= self._saved.checkpoint_step or (step, are_saving) == self._reported:
+        are_saving = are_workers_expected_to_save(self._save_status, workers, now)
+        if step <= self._save_status.checkpoint_step or (step, are_saving) == self._reported:
             return None
         self._reported = step, are_saving
         return SnapshotsChanged(now, are_saving)
 
     async def _try_to_save(self, *, after_failure: bool) -> str | None:
+        """Save the snapshot if that is needed, and return the reason if the save fails."""
         context = self._context
         if not context.checkpoint_dir or not self._may_need_save(after_failure=after_failure):
             return None
@@ -82,7 +83,7 @@ class RingSaver(Saver):
         terms = self._terms
         if world is None or terms is None:
             return None
-        if not would_lose_steps(self._saved, self._snapshot_step(), world, context.node):
+        if not would_lose_steps(self._save_status, self._snapshot_step(), world, context.node):
             return None
 
         request = RingSave(
@@ -90,8 +91,8 @@ class RingSaver(Saver):
             memory=self._snapshots.ensure_shared_files(),
             terms=terms,
             generation=world.generation,
-            restored=self._saved.restored,
-            script_loaded_step=self._saved.script_loaded_step,
+            restored=self._save_status.restored,
+            script_loaded_step=self._save_status.script_loaded_step,
             event_log=self._event_log(),
             after_failure=after_failure,
         )

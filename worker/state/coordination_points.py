@@ -166,9 +166,9 @@ class CoordinationPoints:
         servers = self._get_servers()
         if reduced.servers_changed and servers is not None:
             servers.agree()
-        after_resize = self._epoch_restriction.advance(reduced)
+        measured = self._epoch_restriction.advance(reduced)
         with self._steps.counter.saving():
-            return self._snapshotter.advance_checkpoints(after_resize)
+            return self._snapshotter.advance_checkpoints(measured)
 
     def _execute(
         self, plan: schedule.SavePlan, locate: Locate, measured: Measurements, *, starts_test: bool

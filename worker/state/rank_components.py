@@ -1,7 +1,8 @@
 """Creates and connects the objects with which one rank saves and restores its state.
 
 The objects form layers, each of which receives the earlier layers that it uses. Add a new component
-to the first layer in which its arguments exist.
+to the first layer in which its arguments exist. Constructors may run collectives, so all ranks must
+create the same components in the same order.
 """
 
 from __future__ import annotations
@@ -53,6 +54,10 @@ class CoreLayer:
     """The process group, the counters, and the agent's description of the run.
 
     The constructor is collective: it creates the group, and applies the history requests.
+
+    Attributes:
+        attached: The agent's description of the run. Its ``reached_step`` is the highest number of
+            steps that a rank has completed before this restart.
     """
 
     def __init__(
@@ -85,6 +90,9 @@ class StorageLayer:
     """The components that write and find snapshots and checkpoints.
 
     The constructor is collective, because that of ``ReplicatedSnapshots`` is.
+
+    Attributes:
+        memory: The snapshots in host memory, and their replicas on other nodes.
     """
 
     def __init__(self, core: CoreLayer) -> None:
@@ -135,7 +143,10 @@ class StoppingLayer:
 
 
 class ChecksLayer:
-    """The components that detect loss spikes, inexact resumes and numerical faults."""
+    """The components that detect loss spikes, inexact resumes and numerical faults.
+
+    ``live_state`` belongs here because it passes each captured state through the numerical guard.
+    """
 
     def __init__(self, core: CoreLayer, storage: StorageLayer, stopping: StoppingLayer) -> None:
         attached = core.attached
@@ -152,15 +163,14 @@ class ChecksLayer:
             self.resume_check, storage.memory, core.steps.queue, rank=core.group.rank
         )
 
-        def discard_suspect_steps() -> None:
-            self.step_recorder.discard_after(self.guard.good_step)
-
         self.guard: NumericalGuard = NumericalGuard(
             core.group,
             core.agent,
             attached,
             confirm_reads=core.steps.check_collectives,
-            before_rollback=lambda: stopping.final_save.prepare_rollback(discard_suspect_steps),
+            before_rollback=lambda: stopping.final_save.prepare_rollback(
+                self._discard_suspect_steps
+            ),
         )
         self.live_state = LiveState(
             core.group,
@@ -176,6 +186,9 @@ class ChecksLayer:
         self.resume_check.set_items(items)
         self.step_recorder.set_items(items)
         self.live_state.set_items(items)
+
+    def _discard_suspect_steps(self) -> None:
+        self.step_recorder.discard_after(self.guard.good_step)
 
 
 class RankComponents:

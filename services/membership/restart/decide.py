@@ -74,6 +74,7 @@ def _update_timers(state: MembershipState, unresponsive: set[str], now: float) -
     log_state = state.log_state
     running = log_state.attempts.running_nodes
     idle_since = update_timer(state.local.restart.idle_since, now, is_active=not running)
+    # Either kind of outage suspends hang detection, resizes and remediation.
     is_in_outage = is_local_outage(state.local, now) or not unresponsive.isdisjoint(running)
     restart = replace(state.local.restart, idle_since=idle_since, is_in_outage=is_in_outage)
     if is_in_outage:
@@ -101,7 +102,8 @@ def _has_enough_ready_nodes(log_state: LogState, local: LocalObservations, now: 
 def _decide(state: MembershipState, now: float) -> Decision[MembershipState]:
     """Publish the events about nodes, and either new targets or the attempt's next event.
 
-    An alert is remediated only on a tick without new targets and without an event of the attempt.
+    Targets take precedence, unless they are deferred. An alert is remediated only on a tick that
+    publishes no targets, and on which `reconfiguration` proposes nothing.
     """
     log_state = state.log_state
     publications = node_events(state, now)
@@ -118,28 +120,22 @@ def _decide(state: MembershipState, now: float) -> Decision[MembershipState]:
         if deferred != log_state.growth.announced:
             publications.append(_deferral_event(state, deferred))
 
-    attempt = log_state.attempts.latest
     reason = ""
     match proposal := reconfiguration.propose(state, now):
         case JobFinished():
             publications.append(finished_event(state, proposal))
             reason = proposal.reason
         case ResizePlanned():
-            assert attempt is not None  # Only a running attempt is resized.
-            message_id = f"planned/{state.job}/{attempt.generation}/{attempt.plan.announcements}"
-            publications.append(Publication(proposal, id=message_id))
+            publications.append(_resize_event(state, proposal))
             reason = "a resize is planned"
-        # If there are targets, their deferral was handled above. The state holds only the latest
+        # With deferred targets, this proposal is dropped. The state holds only the latest
         # announced deferral, so two different ones would be published alternately without end.
         case GrowthDeferred() if targets is None:
             publications.append(_deferral_event(state, proposal))
         case SizeLimited():
-            assert attempt is not None  # Only a running attempt has a size.
-            message_id = f"limited/{state.job}/{attempt.generation}/{attempt.limit_announcements}"
-            publications.append(Publication(proposal, id=message_id))
+            publications.append(_size_limit_event(state, proposal))
         case WorkerFailed():
-            message_id = f"failed/{state.job}/{proposal.worker}/{proposal.incarnation}"
-            publications.append(Publication(proposal, id=message_id))
+            publications.append(_failure_event(state, proposal))
             reason = proposal.error
         case WorldChanged():
             publications.append(world_event(state, proposal))
@@ -153,3 +149,22 @@ def _decide(state: MembershipState, now: float) -> Decision[MembershipState]:
 def _deferral_event(state: MembershipState, deferred: GrowthDeferred) -> Publication:
     number = state.log_state.growth.announcements
     return Publication(deferred, id=f"deferred/{state.job}/{deferred.generation}/{number}")
+
+
+def _resize_event(state: MembershipState, proposal: ResizePlanned) -> Publication:
+    attempt = state.log_state.attempts.latest
+    assert attempt is not None  # Only a running attempt is resized.
+    message_id = f"planned/{state.job}/{attempt.generation}/{attempt.plan.announcements}"
+    return Publication(proposal, id=message_id)
+
+
+def _size_limit_event(state: MembershipState, proposal: SizeLimited) -> Publication:
+    attempt = state.log_state.attempts.latest
+    assert attempt is not None  # Only a running attempt has a size.
+    message_id = f"limited/{state.job}/{attempt.generation}/{attempt.limit_announcements}"
+    return Publication(proposal, id=message_id)
+
+
+def _failure_event(state: MembershipState, proposal: WorkerFailed) -> Publication:
+    message_id = f"failed/{state.job}/{proposal.worker}/{proposal.incarnation}"
+    return Publication(proposal, id=message_id)

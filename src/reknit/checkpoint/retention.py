@@ -5,7 +5,9 @@ The retention policy keeps these checkpoints:
 * The latest checkpoint, and the latest `--keep` *regular* ones. A checkpoint is regular unless it
   has NaN or Inf weights, or a failing job wrote it from its last snapshot.
 * The best checkpoint by `--keep-best`, and the first one of each interval of `--keep-every`.
-* One checkpoint from before each recorded loss spike, so that the user can roll back.
+* One checkpoint from before each recorded loss spike, so that the user can roll back. Unless
+  `--keep` is 1, one from before the last normal loss is also kept, for a spike not yet detected.
+* Those that another run, which has branched off from the same ancestor, records as its best.
 * Those that are protected with `reknit checkpoints pin`.
 * Those that a remaining checkpoint `requires`. If a script pretrains and then fine-tunes, a resume
   of the fine-tuning also reads the final checkpoint of the pretraining.
@@ -44,7 +46,13 @@ class Deletion(NamedTuple):
 def find_deletable(
     listed: Sequence[Listed], *, run: str, keep: int, goal: str = "", keep_every: float = 0.0
 ) -> tuple[Deletion, ...]:
-    """Return the checkpoints that the retention policy may delete, oldest first.
+    """Return the checkpoints that the retention policy may delete.
+
+    Late checkpoints are listed first, followed by the expired ones from oldest to latest.
+
+    Suppose that run A saved the steps 10, 20 and 30, and run B resumed step 20 and saved step 25.
+    All four checkpoints are *related* to B. Only 10, 20 and 25 are *managed* by B and can expire,
+    because step 30 is not part of B's history.
 
     Args:
         listed: The job's checkpoints, latest first.
@@ -60,12 +68,16 @@ def find_deletable(
     related = [manifest for manifest in usable if manifest.run in runs]
     managed = _managed_by(run, related, keep=keep, goal=goal)
 
-    # Each rule returns the IDs of the checkpoints that it keeps.
+    # Only the latest checkpoint determines which rollbacks must remain possible.
+    current_rollback_steps = _rollback_steps(managed[:1], keep)
+
+    # Each rule returns the IDs of the checkpoints that it keeps. Any related checkpoint can
+    # represent an interval or serve a rollback, but only managed ones count as latest or best.
     kept = (
         _latest(managed, keep)
         | _best_finite(managed, goal)
         | _first_of_intervals(related, keep_every)
-        | _rollback_targets(related, _rollback_steps(managed[:1], keep))
+        | _rollback_targets(related, current_rollback_steps)
         | _ids(usable_manifests(item for item in listed if item.pinned))
         | _best_of_other_branches(usable, runs)
     )
@@ -120,10 +132,10 @@ def _ids(manifests: Iterable[Manifest]) -> set[str]:
 
 def _managed_by(run: str, related: Sequence[Manifest], *, keep: int, goal: str) -> list[Manifest]:
     """Return the checkpoints that `run` may delete, among its own and its ancestor runs'."""
-    ids = _lineage_checkpoints(related, run)
-    # Suppose that an earlier run kept step 10 as its best, and deleted steps 20 to 80. No parent
-    # link leads to step 10 anymore, but it must still expire once this run has a better one.
+    ids = _linked_checkpoints(related, run)
     linked = [manifest for manifest in related if manifest.checkpoint in ids]
+    # Suppose that an earlier run kept step 10 for a rollback or as its best, and deleted steps 20
+    # to 80. No parent link leads to step 10 anymore, but it must expire once no rule keeps it.
     ids |= _rollback_targets(related, _rollback_steps(linked, keep))
     ids |= {ancestor.checkpoint for ancestor in best_ancestors(goal, linked)}
     return [manifest for manifest in related if manifest.checkpoint in ids]
@@ -162,16 +174,16 @@ def _rollback_steps(manifests: Sequence[Manifest], keep: int) -> set[int]:
     return steps
 
 
-def _rollback_targets(lineage: Sequence[Manifest], steps: Iterable[int]) -> set[str]:
+def _rollback_targets(related: Sequence[Manifest], steps: Iterable[int]) -> set[str]:
     """Return the ID of the latest finite checkpoint up to each step.
 
     For step 250 and checkpoints of the steps 100, 200 and 300, that is the one of step 200.
     """
-    targets = [latest_up_to(lineage, step) for step in steps]
+    targets = [latest_up_to(related, step) for step in steps]
     return {target.checkpoint for target in targets if target is not None}
 
 
-def _first_of_intervals(lineage: Sequence[Manifest], seconds: float) -> set[str]:
+def _first_of_intervals(related: Sequence[Manifest], seconds: float) -> set[str]:
     """Return the first checkpoint of each interval.
 
     The intervals are fixed, so a deletion does not shift them.
@@ -179,7 +191,7 @@ def _first_of_intervals(lineage: Sequence[Manifest], seconds: float) -> set[str]
     if not seconds:
         return set()
     first: dict[float, str] = {}
-    for manifest in reversed(lineage):
+    for manifest in reversed(related):
         if manifest.is_regular:
             first.setdefault(manifest.created // seconds, manifest.checkpoint)
     return set(first.values())
@@ -206,15 +218,18 @@ def _required_directories(listed: Sequence[Listed], *, without: set[str]) -> set
 
 
 def _obsolete_late(
-    listed: Sequence[Listed], lineage: Sequence[Manifest], run: str
+    listed: Sequence[Listed], managed: Sequence[Manifest], run: str
 ) -> Iterable[Deletion]:
-    """Yield the checkpoints committed after their term, once the run has saved a later state."""
-    saved = [manifest for manifest in lineage if manifest.run == run and manifest.finite]
+    """Yield the late checkpoints of the lineage, once `run` has saved a finite checkpoint.
+
+    A late checkpoint of `run` itself remains until the run has saved a state beyond it.
+    """
+    saved = [manifest for manifest in managed if manifest.run == run and manifest.finite]
     if not saved:
         return
 
     latest = saved[0]
-    runs = ancestry(lineage, run)
+    runs = ancestry(managed, run)
     for path, late in _unpinned(listed, CheckpointStatus.LATE):
         may_be_committed_again = late.run == run and late.progress >= latest.progress
         if late.run in runs and not may_be_committed_again:
@@ -238,17 +253,17 @@ def _reason_to_delete(manifest: Manifest, keep: int) -> str:
     return f"older than the latest {keep}"
 
 
-def _lineage_checkpoints(manifests: Sequence[Manifest], run: str) -> set[str]:
+def _linked_checkpoints(manifests: Sequence[Manifest], run: str) -> set[str]:
     """Return the IDs of a run's checkpoints and of their existing ancestors.
 
     The search also follows `regular_ancestor`, because a parent may already be deleted.
     """
     unvisited = {manifest.checkpoint: manifest for manifest in manifests}
     pending = [manifest.checkpoint for manifest in manifests if manifest.run == run]
-    lineage: set[str] = set()
+    linked: set[str] = set()
     while pending:
         manifest = unvisited.pop(pending.pop(), None)
         if manifest is not None:
-            lineage.add(manifest.checkpoint)
+            linked.add(manifest.checkpoint)
             pending.extend(filter(None, (manifest.parent, manifest.regular_ancestor)))
-    return lineage
+    return linked

@@ -73,6 +73,6 @@ class RunDisplay:
             )
 
     def show(self) -> None:
-        """Update the progress bar, or print a progress line if one is due."""
+        """Show the dashboard's URL and a ring's progress. Restart mode prints on heartbeats."""
         self._dashboard.show()
         self._ring_progress.show(self._observer.status)

@@ -22,6 +22,7 @@ def new_authority() -> tuple[str, str]:
     name = x509.Name(
         [x509.NameAttribute(NameOID.COMMON_NAME, f"reknit authority {secrets.token_hex(4)}")]
     )
+    # The authority must outlive certificates that it issues later for up to `MAX_DAYS`.
     draft = _draft(name, name, key, int(time.time()) + 2 * MAX_DAYS * DAY)
     draft = draft.add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
     return _pem(draft, key, signer=key)

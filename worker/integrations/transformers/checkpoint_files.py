@@ -9,7 +9,8 @@ from pathlib import Path
 def is_latest(path: Path, output_dir: Path) -> bool:
     """Return whether a checkpoint is the latest by step or by time.
 
-    A script may skip incomplete checkpoints.
+    A script that searches for its latest checkpoint may sort by either, and may skip incomplete
+    checkpoints. The result of any such search counts as the latest.
     """
     steps = _steps_by_directory(output_dir)
     path = path.resolve()

@@ -13,6 +13,7 @@ from reknit.worker.process.object_walker import walk
 
 from .tracked import Tracked
 
+# Bounds the cost of `is_tracked`. An object behind more attributes or items counts as untracked.
 _SEARCH_DEPTH = 4
 UNSAVABLE_CONSEQUENCE = "so no checkpoint can be written, and no worker can join or be replaced"
 
@@ -30,6 +31,7 @@ class UntrackedOptimizerCheck:
         self._steps = 0
         # The value of `_steps` when any optimizer first stepped.
         self._first_optimizer_step = 0
+        # The references prevent a new optimizer from reusing the `id()` of an inspected one.
         self._seen_optimizers: dict[int, torch.optim.Optimizer] = {}
         self._hook = register_optimizer_step_post_hook(self._after_optimizer_step)
 

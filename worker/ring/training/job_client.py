@@ -117,7 +117,7 @@ class JobEventListener:
         driver = self._driver
         return subject.worker == driver.worker and subject.incarnation == driver.state.incarnation
 
-    def _is_predecessor(self, member: Member) -> bool:
+    def _is_other_incarnation(self, member: Member) -> bool:
         """Return whether a member is a different incarnation with this worker's name."""
         return member.worker == self._driver.worker and not self._is_this_worker(member)
 
@@ -140,7 +140,7 @@ class JobEventListener:
             # The first member is the main process. A replacement has the name of the dead worker,
             # but it must not inherit that role.
             self._members = tuple(
-                member.worker for member in world.members if not self._is_predecessor(member)
+                member.worker for member in world.members if not self._is_other_incarnation(member)
             )
             self.generation = world.generation
         self._ring_thread.on_world(world, trace)
@@ -215,6 +215,8 @@ class JobClient:
             )
         self.bus.every(heartbeats.INTERVAL, self._send_heartbeat)
 
+        # The job's subscription delivers only new events. It must exist before the registration,
+        # so that it receives the response, and an earlier membership must be read separately.
         self.register(_NO_STEP)
         self.bus.call(self._dispatch_latest_membership)
 

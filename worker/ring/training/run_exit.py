@@ -39,6 +39,17 @@ class RunExit:
     * The job has released this worker, as after a drain: `mark_left`.
     * The script leaves before its first step, or leaves early without a launcher:
       `flush_and_leave`.
+
+    ``driver.state`` records why a run ends early. Several causes can hold, and the first one in
+    this list determines what the script observes:
+
+    1. ``stopping``: The whole run was asked to stop. The script is interrupted, as by Ctrl-C.
+    2. ``ended_by`` names the workers that ran ``break``, or ``data_exhausted`` is set. The loop
+       ends normally, except that a script that is inside a step exits through ``Left``.
+    3. ``run_interrupted``: The ring's workers were asked to leave. The script is interrupted.
+
+    If the run is interrupted without a stop, and this worker was not asked to leave, it has
+    ``must_resume``. `finish` then exits the process before any of these cases applies.
     """
 
     def __init__(self, driver: RingDriver, job: JobClient, replica: ReplicaManager) -> None:
@@ -83,7 +94,7 @@ class RunExit:
         """Finish a run that the peers ended before this step, and return the exception to raise."""
         workers = self._driver.state.ended_by
         total = self._driver.state.total
-        self.finish()
+        self.finish()  # A stop request may still arrive during this save.
         if self._driver.state.stopping:
             return Interrupted("the run was stopped")
         if self._driver.state.run_interrupted and not workers:
@@ -97,7 +108,11 @@ class RunExit:
         return Left(reason)
 
     def begin_finishing(self, index: int) -> None:
-        """Notify the ring that the script will not run the step ``index``."""
+        """Advance to the boundary before step ``index``, which the script will not run.
+
+        The replica handles the end of a step when the next one starts. These calls therefore
+        report the progress to the ring, and keep the script's last changes to module buffers.
+        """
         self._replica.begin_step(index)
         self._replica.before_micro_batches(index)
         self._driver.set_phase("finish")
@@ -132,7 +147,7 @@ class RunExit:
         )
 
     def interrupt_if_stopped_early(self, scheduled_steps: int) -> None:
-        """Emulate Ctrl-C if a run was cut short other than by a ``break`` or the end of data."""
+        """Emulate Ctrl-C if the run has ended early because of a stop or because workers left."""
         state = self._driver.state
         if state.total >= scheduled_steps:
             return

@@ -33,7 +33,10 @@ class ScoreOutbox(Container[int]):
         return batch_index in self._unacknowledged
 
     def add(self, batch_index: int, sums: Sums, duration: float) -> None:
-        """Queue a score that took ``duration`` seconds, and flush unless it can await the next."""
+        """Queue a score that took ``duration`` seconds to compute.
+
+        Flush if an event is full, or if another such batch would exceed the publishing interval.
+        """
         self._unacknowledged[batch_index] = sums
         self._queued[batch_index] = sums
         is_event_full = len(self._queued) >= _MAX_SCORES_PER_EVENT

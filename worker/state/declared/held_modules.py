@@ -162,8 +162,8 @@ class HeldModules:
 
         For example, an exponential moving average starts as a copy of the model. A restarted script
         may copy other weights, as in a hook that runs again at the start of the epoch, so the
-        average is saved even while it is unchanged. Only its copies of frozen weights are
-        reproducible.
+        average is saved even while it is unchanged. The exceptions are its copies of frozen
+        weights, which are reproducible, and expanded tensors, which a restore cannot write.
         """
         held_checksums = {
             initial_checksums[name]

@@ -23,10 +23,11 @@ from reknit.worker.state.tensors.dtensors import is_dtensor
 
 from .items import Items, has_state_dict, is_data_source
 
-# These limits bound the search for optimizers in the attributes of declared objects.
+# These limits bound the cost of searching the attributes of declared objects for optimizers. An
+# optimizer beyond them gets no hook, so its accumulation does not postpone a save.
 _MAX_DEPTH = 3
 _MAX_OBJECTS = 2000
-# A longer container holds data, and not optimizers.
+# Only this many elements of a container are searched, because a long one usually holds data.
 _MAX_CONTAINER_LENGTH = 16
 
 
@@ -60,7 +61,7 @@ class _GradientVersion(NamedTuple):
 
 
 @dataclasses.dataclass(slots=True)
-class _ObservedStep:
+class _ObservedOptimizer:
     """What is known about the latest step of one optimizer.
 
     Attributes:
@@ -68,13 +69,13 @@ class _ObservedStep:
         gradient_at_iteration_end: The gradient that counts as applied while it is unchanged. It is
             recorded at the end of an iteration with an optimizer step, when the hook is added, and
             after a restore. If it is None, any gradient counts as new.
-        update_step: The step in which the optimizer last stepped, or None if it has not stepped
+        last_stepped_in: The step in which the optimizer last stepped, or None if it has not stepped
             since the hook was added or the state was restored.
     """
 
     hook: _StepHook
     gradient_at_iteration_end: _GradientVersion | None
-    update_step: int | None = None
+    last_stepped_in: int | None = None
 
 
 class OptimizerSteps:
@@ -91,8 +92,14 @@ class OptimizerSteps:
 
     A hook therefore flags each optimizer step, and :meth:`observe` assigns it to a step of the
     loop. A remaining gradient counts as applied until its storage or its version counter changes.
-    :meth:`is_accumulating` looks for changes since the end of that iteration, whereas
-    :meth:`applied_gradients` looks for changes since the optimizer step itself.
+    The two queries resolve doubtful cases in opposite ways:
+
+    * :meth:`is_accumulating` postpones saves, so it must not wait for gradients that the script
+      will discard. It ignores changes within the iteration of the optimizer step, and one
+      optimizer suffices to apply a shared gradient.
+    * :meth:`applied_gradients` leads to the advice to clear gradients, so it must not return any
+      that are still needed. Every change after the optimizer step counts, and all optimizers must
+      have applied a shared gradient.
 
     The training thread calls :meth:`start_at` when a training starts, :meth:`restored` after a
     restore, and :meth:`observe` between steps. The queries reflect the latest :meth:`observe`, and
@@ -107,7 +114,7 @@ class OptimizerSteps:
     def __init__(self) -> None:
         # A hook remains for the lifetime of its optimizer, because a change would recompile a
         # compiled step.
-        self._observed: weakref.WeakKeyDictionary[Optimizer, _ObservedStep] = (
+        self._observed: weakref.WeakKeyDictionary[Optimizer, _ObservedOptimizer] = (
             weakref.WeakKeyDictionary()
         )
         # The optimizers inside other items, or None if a search is due. They are cached, because
@@ -135,9 +142,9 @@ class OptimizerSteps:
             if observed is None or not observed.hook.was_called:
                 continue
             observed.hook.was_called = False
-            if observed.update_step is not None:
-                self.longest_interval = max(self.longest_interval, step - observed.update_step)
-            observed.update_step = step
+            if observed.last_stepped_in is not None:
+                self.longest_interval = max(self.longest_interval, step - observed.last_stepped_in)
+            observed.last_stepped_in = step
             observed.gradient_at_iteration_end = _first_gradient(optimizer)
             self.update_step = step
             self._has_observed_step = True
@@ -150,7 +157,7 @@ class OptimizerSteps:
             if observed is None:
                 continue
             observed.hook.was_called = False
-            observed.update_step = None
+            observed.last_stepped_in = None
             observed.gradient_at_iteration_end = (
                 None if inside_accumulation else _first_gradient(optimizer)
             )
@@ -166,7 +173,7 @@ class OptimizerSteps:
         for optimizer, observed in self._registered(items):
             gradient_ids = map(id, _gradients(optimizer))
             is_left_over = _is_unchanged(optimizer, since=observed.gradient_at_iteration_end)
-            if is_left_over or observed.update_step == step:
+            if is_left_over or observed.last_stepped_in == step:
                 applied.update(gradient_ids)
             else:
                 pending.update(gradient_ids)
@@ -201,19 +208,19 @@ class OptimizerSteps:
         unwrapped = map(unwrap_optimizer, (*declared, *held))
         return [optimizer for optimizer in unwrapped if optimizer is not None]
 
-    def _register(self, optimizer: Optimizer) -> _ObservedStep | None:
+    def _register(self, optimizer: Optimizer) -> _ObservedOptimizer | None:
         """Add the hook to a new optimizer, and return its record, or None if it cannot have one."""
         try:
             if optimizer not in self._observed:
                 hook = _StepHook()
                 optimizer.register_step_post_hook(hook)
-                self._observed[optimizer] = _ObservedStep(hook, _first_gradient(optimizer))
+                self._observed[optimizer] = _ObservedOptimizer(hook, _first_gradient(optimizer))
         except (AttributeError, TypeError):
             # A wrapper may be unhashable, or may not have called `Optimizer.__init__`.
             return None
         return self._observed[optimizer]
 
-    def _registered(self, items: Items) -> Iterator[tuple[Optimizer, _ObservedStep]]:
+    def _registered(self, items: Items) -> Iterator[tuple[Optimizer, _ObservedOptimizer]]:
         """Yield the current optimizers that have a hook."""
         for optimizer in self._find_optimizers(items):
             try:

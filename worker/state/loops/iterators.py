@@ -208,16 +208,18 @@ class LoopIterators:
             return accelerate_loaders.rest_of_epoch(source, frame.samples_before)
         return skipping.rest_of_epoch(source, frame.samples_before)
 
-    def _set_iterators(self, loop: OpenLoop, source: Any, saved: SavedIterator) -> None:
+    def _set_iterators(self, loop: OpenLoop, source: Any, saved_iterator: SavedIterator) -> None:
         """Assign the iterators of ``loop``, advanced past the iterations that have started."""
         count = loop.frame.started
         if accelerate_loaders.is_prepared(loop.iterable):
-            self._set_accelerate_iterators(loop, source, saved, count)
+            self._set_accelerate_iterators(loop, source, saved_iterator, count)
         else:
-            loop.iterator, loop.loader_iterator = self._open_source(loop, source, saved, count)
+            loop.iterator, loop.loader_iterator = self._open_source(
+                loop, source, saved_iterator, count
+            )
 
     def _set_accelerate_iterators(
-        self, loop: OpenLoop, source: Any, saved: SavedIterator, count: int
+        self, loop: OpenLoop, source: Any, saved_iterator: SavedIterator, count: int
     ) -> None:
         """Iterate through Accelerate's wrapper, but supply the iterator from which it reads.
 
@@ -233,14 +235,16 @@ class LoopIterators:
                 return self._open_dispatched(loop, inner_loader)
             # A source that skips nothing must yield its first batch, for example for a replay.
             # The saved state would move it past that batch.
-            state = saved if skipped else SavedIterator()
+            state = saved_iterator if skipped else SavedIterator()
             with self._coordinator.protecting_workers(source):
                 iterator, loop.loader_iterator = self._open_source(loop, source, state, skipped)
             return iterator
 
-        loop.accelerate_iterator = AccelerateIterator(loop.iterable, open_source, saved.prefetching)
+        loop.accelerate_iterator = AccelerateIterator(
+            loop.iterable, open_source, saved_iterator.prefetching
+        )
         can_skip = not is_dispatched and not loop.replay and skipping.is_indexed(source)
-        if can_skip or saved.position is not None:
+        if can_skip or saved_iterator.position is not None:
             loop.accelerate_iterator.skip(count)
         else:
             loop.accelerate_iterator.replay(count, self._group.report)
@@ -252,23 +256,23 @@ class LoopIterators:
             return loop.order.digest.observe_items(iter(inner_loader))
 
     def _open_source(
-        self, loop: OpenLoop, source: Any, saved: SavedIterator, count: int
+        self, loop: OpenLoop, source: Any, saved_iterator: SavedIterator, count: int
     ) -> tuple[Iterator[Any], LoaderIterator | None]:
         """Open ``source`` after ``count`` items, with the cheapest strategy that applies.
 
         Returns:
             The iterator, and the object that saves the states of its workers, if there is one.
         """
-        if saved.position is not None:
-            return _open_at_own_position(source, saved.position), None
+        if saved_iterator.position is not None:
+            return _open_at_own_position(source, saved_iterator.position), None
         if loop.replay:
             return self._open_by_loading(loop, source, count, batches=None), None
 
         # This is `None` unless the source is a loader whose workers' RNG states can be saved.
         batches = self._worker_loaders.start_epoch(
-            source, saved.workers, loop.order.digest.observe_indices
+            source, saved_iterator.workers, loop.order.digest.observe_indices
         )
-        if batches is not None and saved.workers is not None:
+        if batches is not None and saved_iterator.workers is not None:
             iterator = self._open_with_restored_workers(batches, source, count)
         elif skipping.skips_without_loading(source):
             iterator = self._open_without_loading(loop, source, count)

@@ -1,7 +1,8 @@
 """Tracks the position of nested ``state.loop()`` calls, and restores that position after a restart.
 
 One iteration of an innermost ``state.loop()`` counts as a training step. Snapshots are taken
-between steps.
+between steps. A loop's *frame* is its saved position, and its *ordinal* is the number of loops that
+preceded it in the same iteration of the enclosing loop.
 """
 
 from __future__ import annotations
@@ -65,6 +66,9 @@ class Loops:
             complete_step()  # Only if the body had no inner loop.
         save_end(loop) or hold_end(loop)  # Only for the outermost loop.
         leave(loop)
+
+    A Trainer's hooks may draw random numbers between these calls, so ``TrainerLoops`` also records
+    the RNG states with :meth:`mark_iteration` and :meth:`mark_first_item`.
 
     ``LoopStarter`` returns the loops to their saved position after a restart, and no step is
     counted until it has done so. ``PositionCapture`` reads the position for a snapshot.
@@ -176,7 +180,8 @@ class Loops:
             if not self.is_skipped and not loop.frame.was_left:
                 yield from self._iterate(loop, depth)
             if is_outermost:
-                self.save_end(loop, resumable=loop.frame.was_left)
+                # A loop that was left before the restart has run no iteration that could repeat.
+                self.save_end(loop, needs_last_iteration=not loop.frame.was_left)
         except GeneratorExit:
             # The script has left the loop early. After an error, its state is not copied, because
             # that would wait for the prefetched batches of a loader that has failed or timed out.
@@ -212,7 +217,7 @@ class Loops:
         depth = len(self._stack.loops)
         is_outermost = depth == 0
         ordinal = self._stack.next_ordinal
-        # A resume restores the generators here, so the frame must record them afterwards.
+        # A resume restores the RNG states here, so the frame must record them afterwards.
         order = self._prepare_order(iterable, depth, ordinal)
         frame = self._create_frame(iterable, wrapped, ordinal)
         loop = OpenLoop(iterable, frame, order, replay=replay, resizable=resizable, wrapped=wrapped)
@@ -261,7 +266,7 @@ class Loops:
         loop.iteration_start = self._capture_moment()
 
     def mark_first_item(self, loop: OpenLoop) -> None:
-        """Record the generators with which the first item is about to be produced."""
+        """Record the RNG states with which the first item is about to be produced."""
         loop.frame.at_first_item = random_state.capture(self._device)
 
     def complete_step(self, *, irregular: bool, resumable: bool) -> None:
@@ -290,7 +295,13 @@ class Loops:
         )
 
     def start_step(self) -> None:
-        """Record that the weights are about to change, which invalidates their evaluation."""
+        """Discard the weights' evaluation and notify the guard, before a body may change them.
+
+        :meth:`run` calls this in outer loops too, because only the body shows whether it is a step.
+
+        Raises:
+            UsageError: If the training :attr:`is_skipped`.
+        """
         if self.is_skipped:
             raise UsageError(
                 "a finished training cannot be extended, because the saved run has already "
@@ -304,16 +315,16 @@ class Loops:
         if not self.starter.is_resuming:
             self._guard.step_starts()
 
-    def save_end(self, loop: OpenLoop, *, resumable: bool) -> None:
+    def save_end(self, loop: OpenLoop, *, needs_last_iteration: bool) -> None:
         """Write a checkpoint after an outermost loop has ended.
 
         Args:
             loop: The outermost loop.
-            resumable: Whether the code after the loop needs only saved state. If not, a restart
-                prefers the previous snapshot, so that the last iteration runs again.
+            needs_last_iteration: Whether the code after the loop may use variables that the last
+                iteration assigns. A restart then prefers the previous snapshot, to repeat it.
         """
         loop.frame.ended = True
-        self.coordinator.loop_ended(self._drain_and_capture, resumable=resumable)
+        self.coordinator.loop_ended(self._drain_and_capture, resumable=not needs_last_iteration)
 
     def hold_end(self, loop: OpenLoop, *, on_all_ranks: bool) -> None:
         """Copy the state with which the script leaves an outermost loop early, as by ``break``.
@@ -338,7 +349,7 @@ class Loops:
         depth = self._stack.loops.index(loop)
         is_outermost = depth == 0
         if not is_outermost:
-            # If a device error is ending the loop, reading the device's generator raises that error
+            # If a device error is ending the loop, reading the device's RNG state raises that error
             # again.
             with suppress(torch.AcceleratorError):
                 self._stack.record_end(depth, self._capture_moment())
@@ -360,7 +371,10 @@ class Loops:
 
     def _iterate(self, loop: OpenLoop, depth: int) -> Iterator[Any]:
         """Yield the items, and report each iteration as a step unless it had an inner loop."""
-        iterations = self._coordinate_loop_start(loop)
+        iterations = self._record_loop_start(loop)
+        if not loop.frame.started:
+            self._coordinate_before_first_item(loop, has_run_steps=iterations["has_steps"])
+
         # Earlier steps do not predict the duration of the first one, which may start the loader.
         is_irregular = True
         steps_in_a_row = 0
@@ -411,8 +425,8 @@ class Loops:
         resumable = not loop.is_last_iteration and self._stack.can_reenter_enclosing_loops()
         self.coordinator.outer_iteration_completed(self._drain_and_capture, resumable=resumable)
 
-    def _coordinate_loop_start(self, loop: OpenLoop) -> Iterations:
-        """Let the ranks save or stop before a loop's first item. This is collective.
+    def _record_loop_start(self, loop: OpenLoop) -> Iterations:
+        """Report a new loop to the batch watcher and to ``SkippedSteps``.
 
         Returns:
             What ``SkippedSteps`` knows about earlier iterations at this place in the script.
@@ -426,17 +440,23 @@ class Loops:
             [outer.frame.ordinal for outer in self._stack.loops]
         )
 
-        if loop.frame.started:  # The loop has resumed after its first item.
-            if iterations["has_steps"] and not iterations["has_inner_loop"]:
-                self.skipped_steps.warn_if_none_runs(loop.remaining)
-            return iterations
+        has_resumed_midway = bool(loop.frame.started)
+        if has_resumed_midway and iterations["has_steps"] and not iterations["has_inner_loop"]:
+            self.skipped_steps.warn_if_none_runs(loop.remaining)
+        return iterations
 
+    def _coordinate_before_first_item(self, loop: OpenLoop, *, has_run_steps: bool) -> None:
+        """Carry out a resize or a save that has waited for the next epoch. This is collective.
+
+        ``has_run_steps`` is whether this ``state.loop()`` call ran steps in an earlier epoch.
+        """
+        coordinator = self.coordinator
         if not self.starter.is_resuming:
             coordinator.offer_resize(self._drain_and_capture, resumable=self._can_save())
-        if iterations["has_steps"]:
+        if has_run_steps:
+            # A save may have waited for an accumulation that ended with the previous epoch.
             resumable = self._can_resume_before_first_item(loop)
             coordinator.inner_loop_starts(self._drain_and_capture, resumable=resumable)
-        return iterations
 
     def _complete_step_iteration(
         self, loop: OpenLoop, *, is_irregular: bool, skips_step: bool

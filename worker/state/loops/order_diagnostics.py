@@ -87,6 +87,7 @@ class OrderDiagnostics:
                 "too short to show whether it counts epochs or batches. If it counts epochs, set "
                 "it before each epoch"
             )
+        # A loop that continues no known epoch, live or saved, may reuse a finished loop's loader.
         if not start.has_predecessor and self._pipeline.has_dataset:
             self._warn_if_unclaimed()
 

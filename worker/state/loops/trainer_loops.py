@@ -210,7 +210,7 @@ class TrainerLoops:
             # The loop over the batches is closed, so a resume could not return to this point.
             self._loops.complete_step(irregular=False, resumable=False)
         # A restart can continue from the final state, without repeating the last step.
-        self._loops.save_end(self._epochs, resumable=True)
+        self._loops.save_end(self._epochs, needs_last_iteration=False)
         self.close()
 
     def stop_early(self) -> None:

@@ -127,28 +127,28 @@ def describe_mismatch(opened: LeaseLoopChanged, other: LeaseLoopChanged) -> str 
 
 
 def apply_grant(lease: LeaseState, grant: Grant, token: int) -> LeaseState:
-    """Assign shards to a worker, unless they are already taken or the worker has left."""
+    """Assign the shards that are still grantable, if the worker is waiting or prefetching."""
     holder = Holder(grant.worker, grant.incarnation)
     if holder not in lease.requests and holder not in lease.prefetching_workers:
         return lease
     lease = dataclasses.replace(lease, requests=_requests_except(lease.requests, holder))
-    taken = ranges.intersection(grant.shards, ranges.union(*lease.grantable_shards))
-    if not taken:
+    granted = ranges.intersection(grant.shards, ranges.union(*lease.grantable_shards))
+    if not granted:
         return lease
 
     assignments = []
     for assignment in lease.assignments:
         remaining = assignment.shards
         if assignment.is_reassignable:
-            remaining = ranges.subtract(remaining, taken)
+            remaining = ranges.subtract(remaining, granted)
         if remaining:
             assignments.append(dataclasses.replace(assignment, shards=remaining))
     return dataclasses.replace(
         lease,
-        returned_shards=ranges.subtract(lease.returned_shards, taken),
-        new_shards=ranges.subtract(lease.new_shards, taken),
-        shards_to_retry=ranges.subtract(lease.shards_to_retry, taken),
-        assignments=(*assignments, Assignment(holder, token, taken)),
+        returned_shards=ranges.subtract(lease.returned_shards, granted),
+        new_shards=ranges.subtract(lease.new_shards, granted),
+        shards_to_retry=ranges.subtract(lease.shards_to_retry, granted),
+        assignments=(*assignments, Assignment(holder, token, granted)),
     )
 
 
@@ -225,7 +225,7 @@ def _release(
 
 def _return_shards(lease: LeaseState, shards: Spans) -> LeaseState:
     """Make released shards grantable again. Those that have never failed are granted first."""
-    return _defer_failed(
+    return _retry_or_fail(
         dataclasses.replace(lease, returned_shards=ranges.union(lease.returned_shards, shards))
     )
 
@@ -238,29 +238,31 @@ def count_failure(lease: LeaseState, number: int, reason: str) -> LeaseState:
     if ranges.contains(lease.completed_shards, number):
         return lease
     reasons = (*lease.failures.get(number, ()), reason)
-    return _defer_failed(dataclasses.replace(lease, failures={**lease.failures, number: reasons}))
+    return _retry_or_fail(dataclasses.replace(lease, failures={**lease.failures, number: reasons}))
 
 
-def _defer_failed(lease: LeaseState) -> LeaseState:
+def _retry_or_fail(lease: LeaseState) -> LeaseState:
     """Move shards with failures to `shards_to_retry`, or to `failed_shards` if no try is left."""
-    failed = ranges.intersection(
+    with_failures = ranges.intersection(
         ranges.from_numbers(lease.failures),
         ranges.union(lease.returned_shards, lease.new_shards, lease.shards_to_retry),
     )
-    if not failed:
+    if not with_failures:
         return lease
     tries = lease.opened.tries
     exhausted = ranges.intersection(
-        failed,
+        with_failures,
         ranges.from_numbers(
             number for number, reasons in lease.failures.items() if len(reasons) >= tries
         ),
     )
     return dataclasses.replace(
         lease,
-        returned_shards=ranges.subtract(lease.returned_shards, failed),
-        new_shards=ranges.subtract(lease.new_shards, failed),
-        shards_to_retry=ranges.subtract(ranges.union(lease.shards_to_retry, failed), exhausted),
+        returned_shards=ranges.subtract(lease.returned_shards, with_failures),
+        new_shards=ranges.subtract(lease.new_shards, with_failures),
+        shards_to_retry=ranges.subtract(
+            ranges.union(lease.shards_to_retry, with_failures), exhausted
+        ),
         failed_shards=ranges.union(lease.failed_shards, exhausted),
     )
 

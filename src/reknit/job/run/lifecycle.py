@@ -112,7 +112,7 @@ def is_stale_leave(
 class Participation:
     """When a node joined a run, whether it is present, and whether it stayed until the end."""
 
-    seq: int  # Stream sequence of the node's latest join.
+    seq: int  # Stream sequence of the node's latest join; 0 counts as unknown.
     present: bool = True  # Whether the node has joined and has not been reported as gone.
     done: bool = False  # Whether the node left after it had seen the end of the run.
 
@@ -247,7 +247,7 @@ def scheduler_run_id(given: str, env: Mapping[str, str], *, at_terminal: bool) -
     if job := env.get("SLURM_JOB_ID", ""):
         step = env.get("SLURM_STEP_ID", "")
         return f"slurm-{job}.{step}" if step else f"slurm-{job}"
-    torch = env.get("TORCHELASTIC_RUN_ID", "")
-    if torch not in ("", "none"):
-        return f"torchelastic-{torch}"
+    torchelastic_id = env.get("TORCHELASTIC_RUN_ID", "")
+    if torchelastic_id not in ("", "none"):
+        return f"torchelastic-{torchelastic_id}"
     return ""

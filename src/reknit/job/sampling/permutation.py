@@ -24,14 +24,14 @@ def in_order(first: int, end: int) -> npt.NDArray[np.int64]:
 def shuffled(first: int, end: int, samples: int, seed: int, epoch: int) -> npt.NDArray[np.int64]:
     """Return the sample indices at positions `[first, end)` of a shuffled epoch."""
     blocks = range(first // _BLOCK, max(first, end - 1) // _BLOCK + 1)
-    order = [_ordered(samples, seed, epoch, block) for block in blocks]
+    order = [_shuffled_block(samples, seed, epoch, block) for block in blocks]
     indices = order[0] if len(order) == 1 else np.concatenate(order)
     offset = blocks.start * _BLOCK
     return indices[first - offset : end - offset]
 
 
 @functools.lru_cache(maxsize=8)
-def _ordered(samples: int, seed: int, epoch: int, block: int) -> npt.NDArray[np.int64]:
+def _shuffled_block(samples: int, seed: int, epoch: int, block: int) -> npt.NDArray[np.int64]:
     """Return one fixed-size block of an epoch's shuffled sample indices.
 
     Recently used blocks are cached.
