@@ -99,10 +99,13 @@ class RunExit:
             return Interrupted("the run was stopped")
         if self._driver.state.run_interrupted and not workers:
             return Interrupted("all workers were asked to leave")
+        if workers:
+            detail = f"because the script left its training loop on {', '.join(sorted(workers))}"
+        else:  # For example, this worker was evicted, and has then loaded the final state.
+            detail = "before this worker completed its current step"
         reason = (
-            f"the run ended after step {total - 1}, because the script left its training loop on "
-            f"{', '.join(sorted(workers))}. This worker exits without running the code after the "
-            "loop"
+            f"the run ended after step {total - 1}, {detail}. This worker exits without running "
+            "the code after the loop"
         )
         print_notice(reason)
         return Left(reason)
