@@ -70,7 +70,7 @@ def clean_up_checkpoints(
         event_log: The event log that controls the run.
 
     Returns:
-        The reason for each committed checkpoint that no longer exists, by ID.
+        The IDs of the committed checkpoints that were deleted or are missing, each with the cause.
 
     Raises:
         Fenced: If the run does not hold the latest term.
@@ -89,7 +89,7 @@ def clean_up_checkpoints(
     # Check the ownership after the listing. If another run takes over later, the listing contains
     # none of its files, and it can still resume from the checkpoints that this cleanup keeps.
     records = RunRecords(root, job)
-    term = records.held_term(run, event_log)
+    term = records.held_term(run, event_log)  # This raises `Fenced` before any deletion.
     ended_runs = _ended_runs(run, term, records, listed, _owning_runs(unlisted, entries))
 
     _remove_saver_claims(entries, ended_runs)
@@ -160,6 +160,7 @@ def _apply_retention(
 ) -> dict[str, str]:
     """Delete the expired checkpoints, and return the reason for each, by ID."""
     expired = find_deletable(listed, run=run, keep=keep, goal=goal, keep_every=keep_every)
+    # Unlike in `Catalog.is_abandoned`, these checkpoints were committed before a rollback.
     rolled_back = find_expired_abandoned(listed, run=run, keep=keep)
     expired += tuple(rolled_back)
     if not expired:

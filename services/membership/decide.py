@@ -11,7 +11,7 @@ A decision changes `LogState` only when its event is read back from the event lo
 2. `_on_tick` returns a `WorldChanged` without that worker, which the service runner publishes.
 3. The stored `WorldChanged` arrives as an input, and `_on_event` records the new membership.
 
-Ticks between steps 2 and 3 reach the same decision again, and `publish` drops the duplicates.
+Ticks between steps 2 and 3 repeat the decision, and `decide_to_publish` drops the duplicates.
 
 Timeouts use an input's `now`, the local monotonic clock. Decisions on which all instances must
 agree use its `broker_time`. Its `publisher_time` is used only for traces.
@@ -30,7 +30,7 @@ from .local_state import LivenessEvidence, LocalObservations
 from .observation_updates import apply_heartbeats, note_event, record_disconnect
 from .observations import has_reachability_changed
 from .probes import probe_workers
-from .publications import finished_event, publish, world_event
+from .publications import decide_to_publish, finished_event, world_event
 from .restart import decide as restart_mode
 from .restart import event_handlers as restart_events
 from .restart import growth
@@ -154,16 +154,16 @@ def _on_tick(state: MembershipState, now: float) -> Decision[MembershipState]:
     log_state = state.log_state
     proposal = runs.propose(state.runs, log_state, state.local.broker_time(now))
     if isinstance(proposal, JobFinished):
-        return publish(state, [finished_event(state, proposal)], now, proposal.reason)
+        return decide_to_publish(state, [finished_event(state, proposal)], now, proposal.reason)
     if proposal:
-        return publish(state, proposal, now, "a launcher has requested a run")
+        return decide_to_publish(state, proposal, now, "a launcher has requested a run")
 
     if log_state.spec is None:
         return Decision(state)
     if log_state.finish_event is not None:
         world = final_membership(state)
         publications = [] if world is None else [world_event(state, world)]
-        return publish(state, publications, now, "the run has ended")
+        return decide_to_publish(state, publications, now, "the run has ended")
     if log_state.mode == "restart":
         return restart_mode.on_tick(state, now)
     return ring_mode.on_tick(state, now)

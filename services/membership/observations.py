@@ -2,7 +2,10 @@
 
 If the broker is down or this process was suspended, no heartbeats arrive from any sender (see
 `is_local_outage`). To avoid declaring all workers dead, missed heartbeats are ignored during such
-an outage, and all timeouts restart with the next heartbeat.
+an outage, and all timeouts restart with the next heartbeat. During the first `MAX_CUT_OFF_SECONDS`
+of an outage, disconnects and failed probes are ignored too (see `is_cut_off`).
+
+A `key` identifies a sender of heartbeats. It is a worker's ID, or the `node_key` of an agent.
 
 A `key` identifies a sender of heartbeats. It is a worker's ID, or `node_key(node)` for an agent.
 """
@@ -19,7 +22,8 @@ from .state import LogState
 # Intervals without any heartbeat after which the service assumes a local outage. A single
 # delayed heartbeat must not suffice, because each outage restarts all timeouts.
 OUTAGE_INTERVALS = 3
-# Seconds without any heartbeat after which disconnects and failed probes count as evidence again.
+# Seconds without any heartbeat after which disconnects and failed probes count as evidence again,
+# because all nodes may really have failed.
 # Without this limit, the real loss of all nodes would look like a partition forever.
 MAX_CUT_OFF_SECONDS = 60.0
 
@@ -59,7 +63,7 @@ def is_local_outage(local: LocalObservations, now: float) -> bool:
 
 
 def is_cut_off(local: LocalObservations, now: float) -> bool:
-    """Return whether this service lost contact with all workers within `MAX_CUT_OFF_SECONDS`.
+    """Return whether a local outage is in progress, and is in its first `MAX_CUT_OFF_SECONDS`.
 
     If the broker and this service are partitioned from all workers, every worker appears both
     disconnected and unreachable. These two kinds of evidence then have a single, local cause.
@@ -90,7 +94,7 @@ def is_unresponsive(
 
 
 def has_reachability_changed(local: LocalObservations, heartbeat: NodeHeartbeat) -> bool:
-    """Return whether the peers that a node cannot reach differ from those in its last report."""
+    """Return whether the peers that a node cannot reach have changed since they were recorded."""
     report = local.liveness.reachability_reports.get(heartbeat.node)
     if report is None:
         return heartbeat.isolated or bool(heartbeat.silent)

@@ -1,7 +1,8 @@
-"""Builds the publications that both modes use.
+"""Builds the publications that both ring mode and restart mode use.
 
-Message IDs are derived from the event log, so the broker stores an event only once if several
-service instances publish it. Events that could conflict use compare-and-set.
+Several service instances may decide concurrently. The broker drops a repeated message ID, so an ID
+that is derived from the event log stores their common decision only once. Decisions that could
+differ use compare-and-set (`expect_last`), which accepts only the first one.
 """
 
 from __future__ import annotations
@@ -32,11 +33,11 @@ from .quarantine import Quarantine
 from .state import LogState, MembershipState
 from .state_updates import update_local
 
-# Seconds without agent heartbeats after which a node with no live workers is declared lost.
+# Seconds without agent heartbeats after which `_lost_nodes` declares a node lost.
 LOST_AFTER = 60.0
 
 
-def publish(
+def decide_to_publish(
     state: MembershipState, publications: list[Publication], now: float, reason: str
 ) -> Decision[MembershipState]:
     """Return a decision with the publications that have not been requested recently."""
@@ -49,6 +50,8 @@ def publish(
 
 def world_event(state: MembershipState, world: WorldChanged) -> Publication:
     """Return the publication of a membership change."""
+    # Instances may propose different members for one generation. The ID names the instance, so that
+    # the later proposal fails the compare-and-set instead of being acknowledged as a duplicate.
     message_id = f"world/{world.run}/{world.generation}/{state.proposer}"
     return Publication(world, id=message_id, expect_last=state.log_state.world_seq)
 
@@ -87,7 +90,7 @@ def node_events(state: MembershipState, now: float) -> list[Publication]:
 
 
 def _lost_nodes(log_state: LogState, local: LocalObservations, now: float) -> list[Node]:
-    """Return the nodes without live workers whose agents were unresponsive for `LOST_AFTER`."""
+    """Return the nodes with long-unresponsive agents that no other failure detection covers."""
     if is_cut_off(local, now):
         return []
 

@@ -112,7 +112,7 @@ class Ranks:
             self._cpus_by_gpu = await numa_binding.find_cpus(self._options.numa_binding)
 
     def roles(self, nodes: Sequence[str], workers: Sequence[str]) -> dict[str, StandbyRole]:
-        """Return the settings of the local ``workers`` that do not depend on the attempt.
+        """Return the environment and CPUs that idle ``workers`` can adopt before an attempt.
 
         ``nodes`` has the node of each rank.
         """
@@ -230,6 +230,7 @@ class Ranks:
         )
         self._group.start_attempt(attempt)
         if not keep_ports:
+            # Rank 0 can now bind its port, unless the agent serves it through `store_socket`.
             for worker in attempt.local_workers:
                 self._group.processes[worker].reserved_socket.close()
             if not uses_agent_store(len(world.members)):

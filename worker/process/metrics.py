@@ -36,11 +36,11 @@ def log(**metrics: SupportsFloat) -> None:
     reported by a later call or step. Under ``python`` or ``torchrun``, the values are not reported.
     Call it outside compiled functions and captured CUDA graphs.
 
-    Values are not averaged over ranks. Each metric is shown from the lowest rank that logs it or,
-    in ring mode, from the owner of the first slot, so all workers must log it; :meth:`Step.log`
-    computes means over the global batch. A process can report the loss and 63 other metrics. With
-    :class:`State` in restart mode, a spike of ``loss`` raises the ``loss-spike`` alert and protects
-    an earlier checkpoint.
+    Values are not averaged over ranks. In restart mode, each metric is shown from the lowest rank
+    that logs it. In ring mode, all workers must log it, because it is shown from the current owner
+    of the first slot; :meth:`Step.log` computes means over the global batch. A process can report
+    the loss and 63 other metrics. With :class:`State` in restart mode, a spike of ``loss`` raises
+    the ``loss-spike`` alert and protects an earlier checkpoint.
 
     In restart mode, logging the metric of ``--keep-best`` reads its value immediately, and writes a
     checkpoint at the end of the current iteration of :meth:`State.loop`. If that iteration is a
@@ -50,7 +50,7 @@ def log(**metrics: SupportsFloat) -> None:
         **metrics: Real numbers, or tensors with one element. A ``DTensor`` must be replicated.
 
     Raises:
-        UsageError: If a value is neither.
+        UsageError: If a value is not a real number or a real tensor with one element.
 
     Example::
 
@@ -147,7 +147,8 @@ class Recorder:
     def watch_replayed_losses(self, callback: Callable[[float], None] | None) -> None:
         """Pass every logged loss to ``callback``, or stop doing so with None.
 
-        In the meantime, logging a loss synchronizes with its device.
+        This is used while steps are replayed to find the origin of a numerical fault. Logging a
+        loss then synchronizes with its device.
         """
         self._on_replayed_loss = callback
 

@@ -34,7 +34,8 @@ from reknit.network.reduction.rounds import PURPOSE, Round
 
 from .link_monitor import LinkMonitor
 
-# Seconds without any data after which a server is considered frozen or unreachable.
+# Seconds without any data after which a server is considered frozen or unreachable. An idle server
+# sends a keepalive frame every `rounds.KEEPALIVE` seconds.
 SILENCE_TIMEOUT = 2.0
 # Seconds between attempts to connect. The pause doubles after each failure.
 _MIN_PAUSE = 0.02
@@ -62,6 +63,16 @@ class ServerConnection:
     only queue frames. A sender thread writes these frames. The pool's thread receives the sums in
     :meth:`run`, and is the only writer of ``received``, ``draining`` and ``closed``.
 
+    The threads rely on the order of their writes instead of a common lock:
+
+    * :meth:`begin` records the destinations before it queues the round, so each sum finds its own.
+    * ``received`` is incremented only after the sum is in its destination.
+    * :meth:`wait_for_sums` sets its target before it reads ``received``, so no wakeup is lost.
+
+    Args:
+        sock: The authenticated socket, which the caller owns.
+        wake: Wakes the `LinkMonitor` that is passed to :meth:`wait_for_sums`.
+
     Attributes:
         id: The ID that the server has assigned to the connection.
         host: The server's address without its port.
@@ -85,7 +96,7 @@ class ServerConnection:
         self._pending_sums: collections.deque[tuple[int, int, memoryview]] = collections.deque()
         # The frames for the sender thread. `None` ends that thread.
         self._outgoing: queue.SimpleQueue[_Frame | None] = queue.SimpleQueue()
-        self._progress = threading.Condition()
+        self._window_advanced = threading.Condition()
         self._has_window = not tcp.has_high_latency(sock)
 
     def begin(self, round_spec: Round, into: Sequence[memoryview]) -> int:
@@ -127,7 +138,10 @@ class ServerConnection:
         return self.received >= count
 
     def close(self) -> None:
-        """End the connection, and wait until it no longer writes to any buffer."""
+        """End the connection, and wait until it no longer writes to any buffer.
+
+        This waits for :meth:`run`, so it must be called from a different thread.
+        """
         peer_connection.shutdown(self._sock)
         self.closed.wait()
 
@@ -160,17 +174,17 @@ class ServerConnection:
         self._notify()
 
     def _notify(self) -> None:
-        with self._progress:
-            self._progress.notify()
+        with self._window_advanced:
+            self._window_advanced.notify()
         if self.received >= self._wake_at_sum_count or self.closed.is_set():
             self._wake()
 
     def _send(self) -> None:
         try:
             while (frame := self._outgoing.get()) is not None:
-                with self._progress:
+                with self._window_advanced:
                     while self.received < frame.after and not self.closed.is_set():
-                        self._progress.wait()
+                        self._window_advanced.wait()
                 frame_io.send(
                     self._sock, frame.kind, frame.round_number, frame.chunk, frame.payload
                 )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 from typing import Any, TypedDict
 
 from . import restorable_sizes
@@ -42,6 +43,23 @@ class SavedBatches(TypedDict, total=False):
     steps_at_epoch_end: bool  # Whether any epoch has ended with a shortened accumulation.
 
 
+@dataclasses.dataclass(slots=True)
+class _EpochEnds:
+    """The evidence that a resumed epoch has missed its last optimizer step.
+
+    For example, with 10 batches and an accumulation of 4, a script steps after batches 4, 8 and 10.
+    If its index restarts at zero in a resumed epoch, it misses the step after batch 10. The warning
+    needs both observations, which can occur in either order.
+    """
+
+    # Whether the current loop has started in the middle of its epoch.
+    is_resumed_epoch: bool = False
+    # Whether any epoch has ended with a shortened accumulation.
+    steps_at_epoch_end: bool = False
+    # Whether the latest resumed epoch that ended without an update left unapplied gradients.
+    has_missed_step: bool = False
+
+
 class BatchWatcher:
     """Acts on the findings of a :class:`BatchMeter` for one training.
 
@@ -69,24 +87,18 @@ class BatchWatcher:
         self._saved_world_size = group.size
         # The latest step that was counted.
         self._step: int | None = None
-        # The remaining flags serve only the warning of `_check_epoch_end`.
-        # Whether the current loop has started in the middle of its epoch.
-        self._is_resumed_epoch = False
-        # Whether any epoch has ended with a shortened accumulation.
-        self._has_short_last_update = False
-        # Whether the latest resumed epoch that ended without an update left unapplied gradients.
-        self._has_missed_epoch_end = False
+        self._epoch_ends = _EpochEnds()
 
     def state_dict(self) -> SavedBatches:
         """Return the measurements with which a later attempt compares its own."""
         update = self.meter.usual_update
         fields = None if update is None else list(update)
-        return {"update": fields, "steps_at_epoch_end": self._has_short_last_update}
+        return {"update": fields, "steps_at_epoch_end": self._epoch_ends.steps_at_epoch_end}
 
     def resume(self, saved: SavedState, measured: SavedBatches) -> None:
         """Continue from a saved state. ``measured`` is the saved result of :meth:`state_dict`."""
         self._saved_world_size = saved.world_size
-        self._has_short_last_update = measured.get("steps_at_epoch_end", False)
+        self._epoch_ends.steps_at_epoch_end = measured.get("steps_at_epoch_end", False)
         update = measured.get("update")
         if update is None:
             return
@@ -108,7 +120,7 @@ class BatchWatcher:
 
         ``is_inside_epoch`` is whether the loop resumes in the middle of its iterable.
         """
-        self._is_resumed_epoch = is_inside_epoch
+        self._epoch_ends.is_resumed_epoch = is_inside_epoch
         self._optimizer_steps.observe(self._items, step)
         is_accumulating = self._optimizer_steps.is_accumulating(self._items, step)
         if is_accumulating:
@@ -174,15 +186,11 @@ class BatchWatcher:
                 restorable_sizes.require(self._saved_world_size, reason, self._group)
 
     def _check_epoch_end(self, step: int, *, has_stepped: bool) -> None:
-        """Warn if a resumed epoch has missed the optimizer step with which other epochs end.
-
-        For example, with 10 batches and an accumulation of 4, a script steps after batches 4, 8 and
-        10. If its index restarts at zero in a resumed epoch, it misses the step after batch 10.
-        The warning needs both observations, which can occur in either order.
-        """
+        """Warn if a resumed epoch has missed the optimizer step with which other epochs end."""
+        ends = self._epoch_ends
         if has_stepped:
-            self._has_short_last_update |= self.meter.would_step_early
-        elif self._is_resumed_epoch:
-            self._has_missed_epoch_end = self._optimizer_steps.is_accumulating(self._items, step)
-        if self._has_short_last_update and self._has_missed_epoch_end:
+            ends.steps_at_epoch_end |= self.meter.would_step_early
+        elif ends.is_resumed_epoch:
+            ends.has_missed_step = self._optimizer_steps.is_accumulating(self._items, step)
+        if ends.steps_at_epoch_end and ends.has_missed_step:
             self._group.report_once(_MISSED_LAST_UPDATE)

@@ -23,9 +23,9 @@ from reknit.services.membership.local_state import LocalObservations, node_key
 from reknit.services.membership.observations import is_local_outage, update_timer
 from reknit.services.membership.probes import probe_agents
 from reknit.services.membership.publications import (
+    decide_to_publish,
     finished_event,
     node_events,
-    publish,
     remediation_event,
     targets_event,
     world_event,
@@ -116,7 +116,7 @@ def _decide(state: MembershipState, now: float) -> Decision[MembershipState]:
         if deferred is None:
             # The agents must know their new sizes before ranks are assigned.
             publications.append(targets_event(state, targets))
-            return publish(state, publications, now, targets.reason)
+            return decide_to_publish(state, publications, now, targets.reason)
         if deferred != log_state.growth.announced:
             publications.append(_deferral_event(state, deferred))
 
@@ -143,7 +143,7 @@ def _decide(state: MembershipState, now: float) -> Decision[MembershipState]:
         case None:
             if request := remediation.propose(log_state, state.local, now):
                 publications.append(remediation_event(state, request))
-    return publish(state, publications, now, reason)
+    return decide_to_publish(state, publications, now, reason)
 
 
 def _deferral_event(state: MembershipState, deferred: GrowthDeferred) -> Publication:

@@ -21,9 +21,9 @@ from reknit.services.membership.participants import Worker, WorkerIncarnation
 from reknit.services.membership.probes import probe_workers
 from reknit.services.membership.publications import (
     LOST_AFTER,
+    decide_to_publish,
     finished_event,
     node_events,
-    publish,
     remediation_event,
     targets_event,
     world_event,
@@ -89,7 +89,7 @@ def _decide(state: MembershipState, verdict: Verdict, now: float) -> Decision[Me
 
     if end := outcome(log_state, local, log_state.members_except(verdict.gone), now):
         publications.append(finished_event(state, end))
-        return publish(state, publications, now, f"{end.outcome}: {end.reason}")
+        return decide_to_publish(state, publications, now, f"{end.outcome}: {end.reason}")
 
     # Mismatched workers must be rejected before a ring starts.
     world = None if mismatched else reconfiguration.propose(state, verdict, now)
@@ -107,7 +107,7 @@ def _decide(state: MembershipState, verdict: Verdict, now: float) -> Decision[Me
     if targets := propose_targets(state):
         publications.append(targets_event(state, targets))
         reasons.append(targets.reason)
-    return publish(state, publications, now, "; ".join(reasons))
+    return decide_to_publish(state, publications, now, "; ".join(reasons))
 
 
 def _traced_world_event(

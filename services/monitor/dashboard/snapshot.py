@@ -241,17 +241,17 @@ def _columns(points: Sequence[Point]) -> JsonObject:
     fields: JsonObject = {
         "time": [round(point.time, 2) for point in points],
         "step": [point.step for point in points],
-        "mean": [_short(point.mean) for point in points],
+        "mean": [_round_for_chart(point.mean) for point in points],
     }
     if any(point.low != point.high for point in points):
         fields |= {
-            "low": [_short(point.low) for point in points],
-            "high": [_short(point.high) for point in points],
+            "low": [_round_for_chart(point.low) for point in points],
+            "high": [_round_for_chart(point.high) for point in points],
         }
     return fields
 
 
-def _short(value: float) -> float:
+def _round_for_chart(value: float) -> float:
     return float(f"{value:.6g}")
 
 

@@ -172,9 +172,9 @@ async def _create_process(program: Program) -> asyncio.subprocess.Process:
     stderr = asyncio.subprocess.PIPE if program.log is None else asyncio.subprocess.STDOUT
 
     # Schedulers send these signals to warn the ranks. They must not terminate a program that is
-    # still starting. The child inherits the mask at the fork, which precedes the first
-    # suspension. The signals are then unblocked, because restoring the previous mask would
-    # leave them blocked if two spawns overlap.
+    # still starting. The child inherits the mask at the fork, which occurs before this coroutine
+    # yields. The signals are then unblocked, because restoring the previous mask would leave them
+    # blocked if two spawns overlap.
     signal.pthread_sigmask(signal.SIG_BLOCK, USER_SIGNALS)
     try:
         return await asyncio.create_subprocess_exec(

@@ -1,9 +1,11 @@
-"""Gathers the facts with which `join_policy` decides how a launcher enters a run.
+"""Decides how a launcher enters a run, from pings, the storage and the rules of `join_policy`.
 
 A *launcher* is the `reknit run` process of one node. Two conditions describe an unfinished run:
 
 - It is *interrupted* if it has had nodes, but none is alive. A node is alive if it replies to a
   ping, or if a launcher on this machine has locked its name. An interrupted ring can be rejoined.
+  However, an interrupted run is *obsolete*, and is replaced regardless of `join_policy`, if the
+  storage records a completed or later run.
 - It is *abandoned* if it cannot be rejoined, and `has_live_launcher` finds no launcher. Unlike the
   pings, that request also reaches launchers whose nodes have not joined yet. An abandoned run is
   replaced.
@@ -80,7 +82,7 @@ class EntryDecider:
                 bus, launch.job, run_state.nodes, timeout=_LIVENESS_TIMEOUT
             )
             if alive:
-                # No local name was locked, or the first decision would have kept the run.
+                # `claimed()` was empty, because only an abandoned run is canceled with live nodes.
                 return await self._apply_policy(run_state, alive, is_abandoned=False)
         return decision
 

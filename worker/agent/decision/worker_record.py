@@ -17,9 +17,15 @@ NO_STEP = -1
 WorkerPhase = Literal["waiting", "forking", "alive", "ending", "killed", "empty"]
 """The lifecycle phase of a worker process.
 
-`waiting`: will be forked at `fork_at`. `ending`: was asked to exit, and is killed at `deadline`.
-`killed`: was sent SIGKILL, and is abandoned if it does not exit. `empty`: no process exists or is
-scheduled.
+A process passes through these phases in order, but can skip some:
+
+* `waiting`: It will be forked at `fork_at`.
+* `forking`: The fork was requested.
+* `alive`: It is running.
+* `ending`: It was asked to exit, and is killed at `deadline`.
+* `killed`: It was sent SIGKILL, and is abandoned if it does not exit.
+
+After the exit, the worker is `waiting` for its next process, or `empty` if none is scheduled.
 """
 
 
@@ -62,25 +68,25 @@ class WorkerRecord:
     Attributes:
         worker: The worker ID, `<node>-<index>`.
         wanted: False after this worker was drained or removed by a scale-down.
-        fork_at: Monotonic time of the next fork, in phase `waiting`.
-        deadline: Monotonic time of the next escalation, in phases `forking` and `ending`.
-        killed_at: Monotonic time of the SIGKILL, in phase `killed`.
         fork_count: Number of processes forked so far.
-        incarnation: Incarnation of the current or most recent process.
-        pid: PID of the current or most recent process.
-        device: The device index that the process leases until it exits.
-        forked_at: Monotonic time of the latest fork.
         ever_registered: Whether any process with this ID has requested admission.
-        stall: How long the process has not been running.
         step: Latest reported step, or `NO_STEP`.
         successor: The worker that replaces this one. This worker leaves once the successor is a
             member.
         refusal_reason: Why the job rejected this worker.
+        stderr_tail: The last stderr lines of the latest failure.
+        log_path: Path of the worker's log file.
+        fork_at: Monotonic time of the next fork, in phase `waiting`.
+        deadline: Monotonic time of the next escalation, in phases `forking` and `ending`.
+        killed_at: Monotonic time of the SIGKILL, in phase `killed`.
+        incarnation: Incarnation of the current or most recent process.
+        pid: PID of the current or most recent process.
+        device: The device index that the process leases until it exits.
+        forked_at: Monotonic time of the latest fork.
+        stall: How long the process has not been running.
         error: One-line summary of the exception that the script raised.
         stop_reason: Why the agent is stopping the process.
         respawn: Whether to start a new process after the agent has killed this one.
-        stderr_tail: The last stderr lines of the latest failure.
-        log_path: Path of the worker's log file.
         result: Outcome of the most recent process.
         address: The ``host:port`` that is reserved for a rank process. Ring mode leaves it empty.
         rank: The rank that the process was started with; None while it is idle.

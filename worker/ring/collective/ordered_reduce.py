@@ -17,8 +17,10 @@ A lowercase letter is a partial sum, and an uppercase letter is a result::
     worker 1        a   b
     worker 2            A   B
 
-A block of slots that is divided between two workers is *open* while it passes from one to the next.
-Its sum cannot be added to the total yet, so it is sent as a second tensor.
+The canonical order first sums each *block* of consecutive slots, and then adds that sum to the
+total. A block that is divided between two workers is *open*, and is sent as a second tensor. With
+blocks of three slots, the owner of slots 0 to 3 sends the total ``g0 + g1 + g2`` and the open block
+``g3``. The next worker adds ``g4`` and ``g5`` to that block, and then the block to the total.
 """
 
 from __future__ import annotations
@@ -78,6 +80,8 @@ class OrderedReduce:
     def run(self, exchange: Exchange, await_backward: Callable[[], None]) -> None:
         """Enqueue the all-reduce on the current stream.
 
+        For each bucket, this blocks until the training thread has provided its local sums.
+
         Args:
             exchange: See `NeighborGroup.exchange`. It is not called if this is the only worker.
             await_backward: Makes the current stream wait for the kernels that the training thread
@@ -91,7 +95,7 @@ class OrderedReduce:
             number = tick - route.position
             if route.position <= route.last_position and 0 <= number < count:
                 own = work.gradients.local_sums(self._buckets[number].end)
-                await_backward()
+                await_backward()  # The kernels that compute `own` may still be running.
                 self._add(self._buckets[number], own)
             if route.size == 1:
                 continue
@@ -106,8 +110,8 @@ class OrderedReduce:
     def protecting_buffers(self, stream: torch.Stream) -> Iterator[None]:
         """Prevent the reuse of an abandoned all-reduce's buffers until `stream` has finished.
 
-        The abort of the process group releases the kernels behind a failed transfer, which then
-        write to the buffers.
+        Kernels may be queued behind a failed transfer. They run once the process group is aborted,
+        and still write to the buffers.
         """
         try:
             yield
@@ -130,11 +134,7 @@ class OrderedReduce:
         return tensors
 
     def _add(self, bucket: BufferChunk, own: Sequence[SlotSum]) -> None:
-        """Add this worker's gradients to the partial sums of one bucket.
-
-        Each outgoing sum must end up in its buffer. `Blocks.add` returns that buffer if it has
-        added anything, and otherwise an operand, which may need a copy.
-        """
+        """Add this worker's gradients to the partial sums of one bucket, in place."""
         work = self._work
         total_buffer = _view(self.total, bucket)
         block_buffer = (
@@ -154,16 +154,21 @@ class OrderedReduce:
         terms = [
             (item.slots, _view(item.on_device, bucket))
             for item in own
-            if item.on_device is not None  # This transport keeps all gradients on the device.
+            if item.on_device is not None  # Always true with this transport.
         ]
         outgoing_total, outgoing_block = work.blocks.add(incoming_total, incoming_block, terms, add)
-        for outgoing, buffer in ((outgoing_block, block_buffer), (outgoing_total, total_buffer)):
-            if outgoing is None or buffer is None:
-                continue
-            if outgoing is not buffer:
-                buffer.copy_(outgoing)
-            if work.route.position < work.route.last_position:
-                self.sent_checksums.append(_sum_of_words(buffer))
+        if outgoing_block is not None and block_buffer is not None:  # A block remains open.
+            self._prepare_to_send(outgoing_block, block_buffer)
+        if outgoing_total is not None:
+            self._prepare_to_send(outgoing_total, total_buffer)
+
+    def _prepare_to_send(self, outgoing: torch.Tensor, buffer: torch.Tensor) -> None:
+        """Ensure that a sum is in its send buffer, and record the checksum of a partial sum."""
+        if outgoing is not buffer:  # `Blocks.add` returns a single operand without copying it.
+            buffer.copy_(outgoing)
+        route = self._work.route
+        if route.position < route.last_position:
+            self.sent_checksums.append(_sum_of_words(buffer))
 
 
 def _view(data: torch.Tensor, bucket: BufferChunk) -> torch.Tensor:
@@ -173,7 +178,7 @@ def _view(data: torch.Tensor, bucket: BufferChunk) -> torch.Tensor:
 def _sum_of_words(bucket: torch.Tensor) -> torch.Tensor:
     """Return a checksum that changes if any single bit of the bucket changes.
 
-    It only guards one transfer of a partial sum. `row_sums` would write temporary tensors of three
-    times the bucket's size, while the next worker waits for the bucket.
+    It only guards one transfer of a partial sum. The stronger `checksums.row_sums` would write
+    temporary tensors of three times the bucket's size, while the next worker waits for the bucket.
     """
     return bucket.view(torch.int32).sum(dtype=torch.int32)

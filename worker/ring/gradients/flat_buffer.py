@@ -2,14 +2,7 @@
 
 A flat buffer starts with the gradients, which are stored on the model's device until a transport
 needs them (see `gradient_layout`). The rest is the *trailer*, which is always in host memory and
-has three sections:
-
-* ``f4``: the module buffers that are summed in fp32.
-* ``f8``: the module buffers that need fp64, then one count per tensor, then three loss statistics.
-  A count is the number of slots in which the parameter had a gradient or the buffer changed. The
-  statistics are the weight of the slots that contributed, the weighted sum of the losses, and the
-  weight of that sum.
-* ``raw``: module buffers that cannot be summed. The result has the bytes of slot 0.
+holds the module buffers and the loss (see `trailer`).
 
 In names, ``buffers`` means module buffers, such as BatchNorm statistics. The type ``Buffer`` is an
 array of bytes. See "The ordered all-reduce" in docs/design/ring-worker.md.
@@ -17,8 +10,7 @@ array of bytes. See "The ordered all-reduce" in docs/design/ring-worker.md.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
-from typing import NamedTuple
+from collections.abc import Sequence
 
 import msgspec
 import numpy as np
@@ -31,85 +23,19 @@ from reknit.checkpoint.formats.non_tensor_codec import dtype_name
 from reknit.events import GradientDtype
 from reknit.worker.process.accelerator import HOST
 from reknit.worker.reduction import flat_layout
-from reknit.worker.reduction.flat_layout import Section, Shape, TensorSpec
+from reknit.worker.reduction.flat_layout import Shape, TensorSpec
 from reknit.worker.ring.replica.tracked import Tracked
 
 from .accumulation import GradientSum
-from .buffer_strategies import Cell
-from .gradient_layout import GradientLayout, aligned
+from .gradient_layout import GradientLayout
 from .module_buffers import BufferValues, ModuleBuffers
+from .trailer import LOSS_STATS_BYTES, LossStats, Trailer
 from .trained_parameters import TrainedParameters
 
 _CREATED_LATE_HINT = (
     "the parameter was created in a step before this worker joined; create it before ring.steps, "
     "and freeze it until it is needed"
 )
-_LOSS_STATS_BYTES = 24
-"""The size of the three loss statistics at the end of the trailer's ``f8`` section."""
-
-
-class _LossStats(NamedTuple):
-    """The loss statistics of a trailer, which the all-reduce sums over the slots."""
-
-    contributed_weight: float = 0.0  # Of the slots that produced a loss or a gradient.
-    loss_sum: float = 0.0  # The losses, each multiplied by its weight.
-    loss_weight: float = 0.0  # Of the slots that reported a loss.
-
-
-class _Trailer:
-    """The memory of a flat buffer's trailer, with views of its module buffers and statistics.
-
-    Attributes:
-        sections: The byte ranges in the flat buffer, in which the trailer starts at ``offset``.
-        memory: The bytes of the trailer. The remaining attributes are views of them.
-        counts: One count for each parameter, and then one for each module buffer.
-        loss_stats: The fields of `_LossStats`.
-        summed: The values of all module buffers in ``f4`` and ``f8``, for scaling them together.
-        buffers: For each module buffer, the views of its *cells*, which are slices of a section.
-    """
-
-    def __init__(self, buffers: ModuleBuffers, num_parameters: int, offset: int) -> None:
-        cells = [cell for entry in buffers.entries for cell in entry.strategy.cells()]
-        f4_elements = sum(_lengths(cells, "f4"))
-        f8_elements = sum(_lengths(cells, "f8"))
-
-        # Byte offsets within the trailer.
-        f8_start = aligned(4 * f4_elements)
-        counts_start = f8_start + 8 * f8_elements
-        stats_start = counts_start + 8 * (num_parameters + len(buffers.entries))
-        raw_start = stats_start + _LOSS_STATS_BYTES
-        end = raw_start + sum(aligned(length) for length in _lengths(cells, "raw"))
-
-        self.sections = [
-            Section("f4", offset, offset + f8_start),
-            Section("f8", offset + f8_start, offset + raw_start),
-            Section("raw", offset + raw_start, offset + end),
-        ]
-        self.memory: Buffer = np.zeros(end, np.uint8)
-        self.counts = self.memory[counts_start:stats_start].view(np.float64)
-        self.loss_stats = self.memory[stats_start:raw_start].view(np.float64)
-
-        flat = torch.from_numpy(self.memory)
-        parts = {
-            "f4": flat[:f8_start].view(torch.float32),
-            "f8": flat[f8_start:raw_start].view(torch.float64),
-            "raw": flat[raw_start:],
-        }
-        summed = (parts["f4"][:f4_elements], parts["f8"][:f8_elements])
-        self.summed = [values for values in summed if len(values)]
-        used_elements = dict.fromkeys(parts, 0)
-
-        def allocate(cell: Cell) -> torch.Tensor:
-            start = used_elements[cell.section]
-            used_elements[cell.section] += (
-                aligned(cell.length) if cell.section == "raw" else cell.length
-            )
-            return parts[cell.section][start : start + cell.length]
-
-        self.buffers = [
-            entry.strategy.view([allocate(cell) for cell in entry.strategy.cells()])
-            for entry in buffers.entries
-        ]
 
 
 class StepSummary(msgspec.Struct, frozen=True):
@@ -124,9 +50,12 @@ class StepSummary(msgspec.Struct, frozen=True):
 class FlatPacker:
     """Maps the tracked modules to a flat buffer, and applies all-reduce results to them.
 
-    The layout follows the script, which can freeze parameters and replace layers.
-    :meth:`update_layout` checks for such changes after each slot, and :meth:`adopt_layout` switches
-    to the layout of a result that other workers computed.
+    The layout contains the module buffers and the *trained* parameters, which are those of the
+    *trainable* ones that the script has not frozen. Four methods can rebuild it:
+
+    * :meth:`update_layout`, if the script has frozen parameters or replaced layers, for example.
+    * :meth:`adopt_layout`, if other workers have computed a result with a different layout.
+    * :meth:`commit_buffers` and :meth:`apply`, if the set of module buffers has changed.
 
     The training thread calls these methods in each step:
 
@@ -173,14 +102,15 @@ class FlatPacker:
 
         self._trained = trained
         self._selection.set_layout(kept)
-        self._buffers_version = self.buffers.version
+        self._buffers_version_in_layout = self.buffers.version
         self.parameters_in_model_order = [parameter for _, parameter in trained]
         # Backward reaches the last layers first, so in this order the first chunks are complete
         # early.
         in_buffer_order = trained[::-1]
         layout = GradientLayout([p for _, p in in_buffer_order], self._gradient_dtype)
         self.gradient_layout = layout
-        self._trailer = _Trailer(self.buffers, len(self.parameters_in_model_order), layout.nbytes)
+        # Scratch memory, which both `make_trailer` and `apply` overwrite.
+        self._trailer = Trailer(self.buffers, len(self.parameters_in_model_order), layout.nbytes)
 
         sections = [*layout.sections, *self._trailer.sections]
         specs = [
@@ -191,7 +121,7 @@ class FlatPacker:
         self.shape = Shape(nonempty, flat_layout.pack_schema(specs))
 
     def _rebuild_if_buffers_changed(self) -> None:
-        if self.buffers.version != self._buffers_version:
+        if self.buffers.version != self._buffers_version_in_layout:
             self._build_layout(self._trained)
 
     def update_layout(self) -> bool:
@@ -202,9 +132,9 @@ class FlatPacker:
         """
         trained = self._selection.observe_slot()
         if self.buffers.outdated:
-            self.buffers.rebuild("after_slot")
-        if trained is None:
-            if self.buffers.version == self._buffers_version:
+            self.buffers.rebuild("after_slot")  # This increments `buffers.version`.
+        if trained is None:  # The same parameters are trained as before.
+            if self.buffers.version == self._buffers_version_in_layout:
                 return False
             trained = self._selection.in_layout()
 
@@ -323,11 +253,11 @@ class FlatPacker:
         self.buffers.write_merged(values, trailer.buffers, slot)
 
         if loss is not None:
-            trailer.loss_stats[:] = _LossStats(
+            trailer.loss_stats[:] = LossStats(
                 contributed_weight=slot_weight, loss_sum=loss * slot_weight, loss_weight=slot_weight
             )
         elif any(has_gradients):
-            trailer.loss_stats[:] = _LossStats(contributed_weight=slot_weight)
+            trailer.loss_stats[:] = LossStats(contributed_weight=slot_weight)
         else:
             trailer.loss_stats[:] = 0.0
         return trailer.memory.copy()
@@ -450,7 +380,7 @@ def read_summary(shape: Shape, result: Buffer) -> StepSummary:
     end = next(
         section.end for section in shape.sections if section.dtype == "f8" and not section.gradients
     )
-    return _summary(result[end - _LOSS_STATS_BYTES : end].view(np.float64).tolist())
+    return _summary(result[end - LOSS_STATS_BYTES : end].view(np.float64).tolist())
 
 
 def _summary(loss_stats: Sequence[float]) -> StepSummary:
@@ -486,10 +416,6 @@ def _find_parameter(by_name: dict[str, torch.nn.Parameter], spec: TensorSpec) ->
         f"the run trains the parameter {spec.name}, {spec.description}, {problem}",
         hint=_CREATED_LATE_HINT,
     )
-
-
-def _lengths(cells: Iterable[Cell], section: str) -> list[int]:
-    return [cell.length for cell in cells if cell.section == section]
 
 
 def _mean(

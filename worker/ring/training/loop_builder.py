@@ -6,7 +6,8 @@ The main components are::
         RingDriver        Runs the ring protocol. Most other components send events to it.
         JobClient         Connects the worker to the job's control plane.
             RingThread    Communicates with the other workers, using a `Transport`.
-        ReplicaManager    Saves and restores this worker's copy of the training state.
+        ReplicaManager    Updates and saves this worker's copy of the training state.
+            ReplicaLoader Restores that state, or loads it from a peer.
         SlotRunner        Runs this worker's micro-batches (slots), and sums their gradients.
         FlatPacker        Lays out the gradients in the buffer that is all-reduced.
 """
@@ -59,7 +60,8 @@ from .layout_follower import LayoutFollower
 from .numerics import has_deterministic_kernels
 from .pending_sums import PendingSums
 from .registration import Registration
-from .replica_manager import DatasetPosition, ReplicaManager
+from .replica_loader import DatasetPosition, ReplicaLoader
+from .replica_manager import ReplicaManager
 from .restore import ReplicaRestorer
 from .script_checks import create_script_checks
 from .slot_audit import SlotAudit
@@ -295,17 +297,24 @@ class LoopBuilder:
         self, job: JobClient, checkpointer: Checkpointer, restorer: ReplicaRestorer
     ) -> ReplicaManager:
         serializability = SerializabilityCheck(self._tracked, job.print_on_main_process)
+        loader = ReplicaLoader(
+            driver=self._driver,
+            tracked=self._tracked,
+            batches=self._batches,
+            flat=self._flat,
+            checkpointer=checkpointer,
+            restorer=restorer,
+        )
         return ReplicaManager(
             driver=self._driver,
             tracked=self._tracked,
             batches=self._batches,
             flat=self._flat,
             digests=self._digests,
-            dataset_position=self._dataset_position,
             serializability=serializability,
             untracked_optimizers=UntrackedOptimizerCheck(self._tracked, job.print_on_main_process),
             checkpointer=checkpointer,
-            restorer=restorer,
+            loader=loader,
         )
 
     def _build_slot_runner(self, meter: HeartbeatMeter) -> SlotRunner:

@@ -1,23 +1,19 @@
-"""Updates, loads, restores and hashes this worker's replica of the training state.
+"""Updates, saves and hashes this worker's replica of the training state.
 
-Only the training thread uses these objects, and never while the script is computing a micro-batch.
+Only the training thread uses this module, and never while the script is computing a micro-batch.
 """
 
 from __future__ import annotations
 
 import time
-from typing import NoReturn
 
-from reknit._utils import msgpack_codec
-from reknit._utils.errors import RefusedByJob, StateError
-from reknit.checkpoint.tensor_layout import Layout
+from reknit._utils.errors import StateError
 from reknit.worker.process.accelerator import Downloads
 from reknit.worker.ring.data.batches import Batches
 from reknit.worker.ring.gradients.accumulation import GradientSum
 from reknit.worker.ring.gradients.flat_buffer import FlatPacker, StepSummary
 from reknit.worker.ring.protocol import events as ev
-from reknit.worker.ring.protocol.tasks import Result, StateCopy
-from reknit.worker.ring.replica import serialization
+from reknit.worker.ring.protocol.tasks import Result
 from reknit.worker.ring.replica.checkpointing import Checkpointer
 from reknit.worker.ring.replica.digest import NO_DIGEST
 from reknit.worker.ring.replica.serializability_check import SerializabilityCheck
@@ -25,48 +21,24 @@ from reknit.worker.ring.replica.tracked import Tracked
 from reknit.worker.ring.replica.untracked_optimizers import UntrackedOptimizerCheck
 from reknit.worker.ring.runtime.driver import RingDriver
 
-from .divergence_reporter import DivergenceReporter
-from .replica_progress import CatchUpTracker, ReplicaProgress, StateOrigin
-from .restore import ReplicaRestorer
+from .replica_loader import ReplicaLoader, refuse_run
 from .state_digests import StateDigests
 
 
-class DatasetPosition:
-    """The position in an iterable dataset, which a saved state holds in its ``script`` field."""
-
-    def __init__(self, batches: Batches) -> None:
-        self._batches = batches
-
-    def export(self) -> bytes:
-        """Serialize the position in an iterable dataset."""
-        position = self._batches.export()
-        if position is None:
-            return b""
-        return msgpack_codec.pack(position)
-
-    def load(self, data: bytes, step: int) -> None:
-        """Restore the dataset position at ``step``."""
-        has_position = self._batches.export() is not None
-        if has_position:
-            position = msgpack_codec.unpack(data) if data else None
-            self._batches.restore(position, step)
-
-
 class ReplicaManager:
-    """Updates, saves, restores and syncs this worker's copy of the training state.
+    """Applies each step to this worker's copy of the training state, and saves that state.
 
-    The step loop calls `begin_step`, `before_micro_batches` and `apply` in each step, and `finish`
-    after the last one. `restore_saved_state` and `load_peer_state` replace the state, so
-    ``position`` can jump. After `load_peer_state`, the worker replays the steps that it has missed,
-    and takes no in-memory snapshots until it has caught up.
+    The step loop calls these methods in each step, and `finish` after the last one:
 
-    Two rules determine the order of the calls inside these methods:
+    1. `begin_step` starts background copies of the state for any checkpoint or snapshot.
+    2. `before_micro_batches` records the module buffers that all workers share.
+    3. `start_digests` and `report_digests` hash the state, if the ring requests a comparison.
+    4. `apply` waits for the copies, and writes the all-reduce result. It then confirms the copies
+       with the digests on which the workers have agreed, and schedules the next checkpoint.
 
-    * The checkpointer copies the state in the background during a step. Its `wait` must return
-      before a result or a peer's state is written to the tracked objects.
-    * A forward pass changes module buffers, such as BatchNorm statistics, on this worker only.
-      `commit_buffers` records the values that all workers share, so it follows each load.
-      `restore_buffers` returns to those values before a copy that may follow a micro-batch.
+    Between micro-batches, the ring can also request `copy_for_joining_workers`, or a load, which
+    makes ``position`` jump. A forward pass changes module buffers, such as BatchNorm statistics, on
+    this worker only, so `restore_buffers` precedes any copy that may follow a micro-batch.
 
     Args:
         driver: The interface to the ring protocol.
@@ -74,11 +46,10 @@ class ReplicaManager:
         batches: Provides the number of samples and micro-batches in each step.
         flat: Unpacks an all-reduce result into the gradients and module buffers.
         digests: Hashes the state for the comparison between workers.
-        dataset_position: Is loaded together with the tracked objects.
         serializability: Reports a state that cannot be saved.
         untracked_optimizers: Detects optimizers that are missing from ``tracked``.
         checkpointer: Copies the state for checkpoints, snapshots and joining workers.
-        restorer: Loads a checkpoint or snapshot, and commits its module buffers.
+        loader: Replaces the state with a saved state or with that of a peer.
     """
 
     def __init__(
@@ -89,26 +60,23 @@ class ReplicaManager:
         batches: Batches,
         flat: FlatPacker,
         digests: StateDigests,
-        dataset_position: DatasetPosition,
         serializability: SerializabilityCheck,
         untracked_optimizers: UntrackedOptimizerCheck,
         checkpointer: Checkpointer,
-        restorer: ReplicaRestorer,
+        loader: ReplicaLoader,
     ) -> None:
         self.tracked = tracked
-        self._dataset_position = dataset_position
         self._checkpointer = checkpointer
-        self._restorer = restorer
+        self.loader = loader
         self._driver = driver
         self._batches = batches
         self._flat = flat
         self.digests = digests
         self._untracked_optimizers = untracked_optimizers
-        self._divergence = DivergenceReporter(driver, tracked)
         self._serializability = serializability
 
-        self._progress = ReplicaProgress()
-        self._catch_up = CatchUpTracker(driver)
+        self._progress = loader.progress
+        self._catch_up = loader.catch_up
         # The latest step for which `before_micro_batches` has run.
         self._entered_step: int | None = None
 
@@ -160,15 +128,15 @@ class ReplicaManager:
             # trained.
             self._flat.adopt_layout(result.shape)
         except StateError as error:
-            self._refuse(f"result of step {step}: {error}", error)
+            refuse_run(self._driver, f"result of step {step}: {error}", error)
 
-        schedule = self._batches.schedule
+        sample_schedule = self._batches.schedule
         summary = self._flat.apply(
             result.buffer,
             result.on_device,
             samples=self._batches.count(step),
-            micro_batch=schedule.micro_batch,
-            used_slots=schedule.used_slots(step),
+            micro_batch=sample_schedule.micro_batch,
+            used_slots=sample_schedule.used_slots(step),
             accumulator=accumulator,
         )
 
@@ -208,69 +176,6 @@ class ReplicaManager:
     def delete_snapshots(self) -> None:
         """Delete this node's in-memory snapshots, so that no worker restores them."""
         self._checkpointer.delete_snapshots()
-
-    def restore_saved_state(self) -> None:
-        """Restore the latest checkpoint or snapshot, because no running worker has the state."""
-        restored = self._restorer.restore(self.position, self._driver.ledger)
-        self._progress.record_load(restored.step, restored.chain, StateOrigin.RESTORE)
-        self._load_dataset_position(restored.script)
-
-    def load_peer_state(self, copy: StateCopy) -> None:
-        """Load the training state and the recent sample ledger records that a peer has sent.
-
-        Raises:
-            RefusedByJob: If the state does not match the tracked objects, or if this worker's
-                weights have repeatedly differed from those of the other workers.
-        """
-        self._checkpointer.wait()
-        layout = Layout.decode(copy.layout)
-        self._divergence.warn_or_evict(self.position, copy.step, layout)
-        try:
-            serialization.load(self.tracked, layout, copy.memory)
-        except StateError as error:
-            self._refuse(
-                f"the run's state before step {copy.step} does not match this worker's objects: "
-                f"{error}",
-                error,
-            )
-
-        self._flat.commit_buffers()
-        self._checkpointer.discard()  # Its unverified copies hold the state that was replaced.
-        self._driver.ledger.merge(copy.ledger)
-        self.start_catching_up()
-        self._progress.record_load(copy.step, copy.chain, StateOrigin.PEER)
-        self._driver.handle_event(ev.StateLoaded(copy.step))
-        # This uses the new `position`, and may report to the ring that the data ends there.
-        self._load_dataset_position(copy.script)
-
-    def reload_peer_state(self, copy: StateCopy) -> None:
-        """Load a peer's state again, to undo the script's changes since :meth:`load_peer_state`.
-
-        Suppose that the script calls ``scheduler.step()`` before ``for batch in step``. The peer
-        copies its state after that call. A joining worker loads the copy and then runs the same
-        line, so its scheduler would be one step ahead without this second load.
-        """
-        self._checkpointer.wait()
-        serialization.load(self.tracked, Layout.decode(copy.layout), copy.memory)
-        self._flat.commit_buffers()
-
-    def start_catching_up(self) -> None:
-        """Record that this worker starts replaying missed steps.
-
-        It publishes ``worker.caught_up`` when done.
-        """
-        self._catch_up.start()
-
-    def _load_dataset_position(self, data: bytes) -> None:
-        self._dataset_position.load(data, self.position)
-        if self._batches.is_exhausted():
-            self._driver.handle_event(ev.DataExhausted(self.position))
-
-    def _refuse(self, reason: str, error: StateError) -> NoReturn:
-        """Publish why this worker cannot take part in the run, and raise `RefusedByJob`."""
-        message = f"{reason} ({error.hint})" if error.hint else reason
-        self._driver.publish_refusal(message)
-        raise RefusedByJob(reason, hint=error.hint) from error
 
     def copy_for_joining_workers(self, step: int) -> None:
         """Copy the state before ``step`` for the joining workers that have requested it."""

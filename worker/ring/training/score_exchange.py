@@ -99,6 +99,10 @@ class ScoreExchange:
     evaluation, the training thread calls `discard_before`, and then `post` and `wait_for_scores`
     until `locked_table` has all scores. `finish` publishes the means.
 
+    An ``evaluation`` argument is the *key* that all workers derive for one call of
+    ``ring.evaluate``. It includes the step, the evaluation's name and the run's rolling hash. After
+    a rollback, `_invalidate` drops the stored scores, and `_is_voided` rejects late arrivals.
+
     Args:
         step: The step of this worker's first evaluation. Earlier evaluations are ignored.
         raise_if_ended: Raises an exception to end the constructor's wait if the run has ended.
@@ -169,7 +173,7 @@ class ScoreExchange:
             record = self._records.get(event.evaluation)
             if record is not None and record.is_finished:
                 return
-        # The ID is sent in a header, and the evaluation's name can contain any character.
+        # The ID is sent in a header, and the evaluation's key can contain any character.
         digest = xxhash.xxh3_128_hexdigest(event.evaluation.encode("utf-8", "surrogatepass"))
         self._bus.post(self._job, event, id=f"finished/{event.run}/{digest}")
 

@@ -1,8 +1,8 @@
 """Detects mistakes in a training loop that raise no error but produce wrong weights.
 
 Examples are a gradient that no optimizer uses before the next step overwrites it, a gradient that
-only this worker has, and a loss that does not depend on any tracked parameter. Most of these
-mistakes are errors in the first steps of a run and warnings later (see ``script_misuse``).
+only this worker has, and a loss that does not depend on any tracked parameter. Most checks
+call ``script_misuse.refuse``, which raises in the first ``EARLY`` steps and only warns later.
 """
 
 from __future__ import annotations
@@ -217,9 +217,11 @@ class GradientUseCheck(StepHook):
             optimizer.register_step_post_hook(self._after_optimizer_step)
             for optimizer in self._optimizers.values()
         ]
+        self._optimizer_ever_stepped = False
+
+        # `after_micro_batches` resets the remaining fields, and `after_step` evaluates them.
         # Whether an optimizer has stepped since the latest gradient was applied.
         self._has_stepped = False
-        self._optimizer_ever_stepped = False
         # Whether no micro-batch of the applied step produced a gradient, a loss or a metric.
         self._no_contribution = False
         self._is_step_nonfinite = False
@@ -244,7 +246,7 @@ class GradientUseCheck(StepHook):
         step = complete_step.index
         self._has_stepped = False
         self._is_step_nonfinite = bool(complete_step.nonfinite)
-        # A script can also train on metrics.
+        # All workers receive the same metrics, so an update that is computed from them is valid.
         self._no_contribution = not summary.weight and not complete_step.metrics
 
         is_early = step < script_misuse.EARLY
@@ -297,7 +299,7 @@ class GradientUseCheck(StepHook):
         """Return whether the step has a finite, nonzero gradient that no optimizer has used."""
         if not self._optimizers or self._has_stepped or self._is_step_nonfinite:
             return False
-        can_detect_manual_update = bool(self._versions_before_update)  # Only in the early steps.
+        can_detect_manual_update = bool(self._versions_before_update)
         if not can_detect_manual_update and not self._optimizer_ever_stepped:
             return False  # The script may be updating the weights by hand.
 

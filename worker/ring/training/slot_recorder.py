@@ -19,7 +19,7 @@ _Scalar = float | torch.Tensor
 _SUM_REDUCTION = 2
 """The value that autograd saves for a loss with ``reduction="sum"``."""
 _MAX_INSPECTED_NODES = 8
-"""The number of autograd nodes that are searched for such a loss."""
+"""Limits the search for such a loss to a sum of a few terms, so that the check remains cheap."""
 _NUMBER_HINT = "pass a float, or a tensor with one element"
 
 
@@ -46,26 +46,21 @@ class SlotRecorder:
     two losses with the weights 10 and 30, `add_loss` returns the factors 1 and 3, so ``.grad`` is
     ``g1 + 3 * g2``. Multiplied by the `scale` of 10, that is the sum over a `weight` of 40 items.
 
-    The first case that applies determines the micro-batch's `weight`:
-
-    1. A backward pass has failed: 0, and nothing is reported.
-    2. It was skipped: the number of samples. Only the metrics are reported.
-    3. A loss has a weight: the sum of the weights. An unweighted loss is a further term with that
-       same weight, so it is also excluded if the sum is 0.
-    4. Otherwise: the number of samples.
+    Unweighted losses, such as a regularization term, are added to the micro-batch's loss and share
+    its `weight`. They can be combined with at most one loss of a positive weight.
     """
 
     def __init__(self, size: int, downloads: Downloads) -> None:
         self._size = size
         self._downloads = downloads
         # Losses without a weight, which are summed.
-        self._summed_losses: list[_Scalar] = []
+        self._unweighted_losses: list[_Scalar] = []
         # Losses with a weight, which are averaged.
         self._weighted_losses: list[_WeightedLoss] = []
         # By name: a sum and its count, or a mean and None.
         self._metrics: dict[str, tuple[_Scalar, _Scalar | None]] = {}
         # Whether the script has passed a loss with `weight=0`.
-        self._zero_weight = False
+        self._has_zero_weight = False
         # A backward pass raised, so nothing from this micro-batch may be used.
         self.backward_failed = False
         self.skipped = False
@@ -85,19 +80,19 @@ class SlotRecorder:
         if error is not None:
             self.error = error
         self.skipped = True
-        self._zero_weight = False
-        self._summed_losses.clear()
+        self._has_zero_weight = False
+        self._unweighted_losses.clear()
         self._weighted_losses.clear()
 
     @property
     def has_weight(self) -> bool:
-        """Whether the script has passed ``weight`` to any call of ``step.backward``."""
-        return bool(self._weighted_losses) or self._zero_weight
+        """Whether any loss had an explicit ``weight``, including 0. `skip` resets this."""
+        return bool(self._weighted_losses) or self._has_zero_weight
 
     @property
     def has_loss(self) -> bool:
-        """Whether the script has reported a loss with a nonzero weight."""
-        return bool(self._weighted_losses or self._summed_losses)
+        """Whether an unweighted or positively weighted loss is recorded. `skip` resets this."""
+        return bool(self._weighted_losses or self._unweighted_losses)
 
     def add_loss(self, loss: torch.Tensor, weight: Any) -> float:
         """Record a loss, and return the factor by which to multiply it before the backward pass.
@@ -116,7 +111,7 @@ class SlotRecorder:
         if weight is None:
             if not self._size:
                 return 0.0
-            self._summed_losses.append(self._downloads.start(loss.detach()))
+            self._unweighted_losses.append(self._downloads.start(loss.detach()))
             self._reject_mixed_calls()
             return 1.0
 
@@ -130,7 +125,7 @@ class SlotRecorder:
                 ),
             )
         if not items:
-            self._zero_weight = True
+            self._has_zero_weight = True
             return 0.0
         self._weighted_losses.append(_WeightedLoss(self._downloads.start(loss.detach()), items))
         self._reject_mixed_calls()
@@ -164,11 +159,13 @@ class SlotRecorder:
         """The number of items that the loss is a mean over. 0 excludes the micro-batch."""
         if self.backward_failed:
             return 0.0
+        if self.skipped:
+            return float(self._size)  # The metrics still count.
         if self._weighted_losses:
             return _ordered_sum(part.weight for part in self._weighted_losses)
-        if self._zero_weight:
+        if self._has_zero_weight:
             return 0.0
-        return float(self._size)  # This includes a skipped micro-batch, as `skip` clears weights.
+        return float(self._size)
 
     @property
     def scale(self) -> float:
@@ -199,7 +196,7 @@ class SlotRecorder:
         if not self.weight or not self.has_loss:
             return None
 
-        terms = [float(term) for term in self._summed_losses]
+        terms = [float(term) for term in self._unweighted_losses]
         if len(self._weighted_losses) == 1:
             # Multiplying and dividing by the weight could round the loss.
             terms.insert(0, float(self._weighted_losses[0].loss))
@@ -210,7 +207,7 @@ class SlotRecorder:
 
     def _reject_mixed_calls(self) -> None:
         """Reject an unweighted loss next to several weighted ones, as its weight is ambiguous."""
-        if self._summed_losses and len(self._weighted_losses) > 1:
+        if self._unweighted_losses and len(self._weighted_losses) > 1:
             raise UsageError(
                 "step.backward was called both with and without a weight in one micro-batch",
                 hint=(

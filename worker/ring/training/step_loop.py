@@ -244,7 +244,7 @@ class StepLoop:
             # The script may change the state before its micro-batch loop, for example with
             # `state.count += 1`. The peer made its copy after that line, and this worker has just
             # run the line again. Reloading the copy undoes the second increment.
-            self.replica.reload_peer_state(self._received_state)
+            self.replica.loader.reload_peer_state(self._received_state)
         self._received_state = None
         self.replica.before_micro_batches(step.index)
         self.timeline.mark("step.script")
@@ -261,9 +261,9 @@ class StepLoop:
         while True:
             match self._submit_and_take_task():
                 case Restore():
-                    self.replica.restore_saved_state()
+                    self.replica.loader.restore_saved_state()
                 case Load(copy):
-                    self.replica.load_peer_state(copy)
+                    self.replica.loader.load_peer_state(copy)
                     if in_step:
                         self.replica.begin_step(copy.step)
                     else:
@@ -275,7 +275,7 @@ class StepLoop:
                     self.replica.report_digests(index)
                 case Rejoin(last_step, has_state):  # This worker was evicted.
                     if has_state:
-                        self.replica.start_catching_up()
+                        self.replica.loader.start_catching_up()
                     self.job.register(last_step)
                 case Leave(reason):
                     self._exit.mark_left()

@@ -194,7 +194,7 @@ def ordered_all_reduce(
 
     flat = bucket.buffer().div_(state.group.size())
     result: torch.futures.Future[torch.Tensor] = torch.futures.Future()
-    if flat.is_sparse:  # A sparse gradient has a separate bucket, so its order does not change.
+    if flat.is_sparse:  # It has its own bucket, so rebucketing cannot change the summation order.
         dist.all_reduce(flat, group=state.group)
         result.set_result(flat)
     else:

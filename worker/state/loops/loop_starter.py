@@ -29,9 +29,13 @@ class LoopStarter:
     """Opens the loops of a process, and owns the resume that is in progress.
 
     After :meth:`start_resume`, the script reenters the enclosing loops at their saved iterations.
-    Each loop calls :meth:`prepare_order`, :meth:`open` and then :meth:`start_iteration`. Opening
-    the innermost saved loop restores the whole state and ends the resume. Later loops make the
-    same calls, and start at their first items. During a resume, these calls are collective.
+    Opening the innermost saved loop restores the whole state and ends the resume. Later loops start
+    at their first items. Every loop makes these calls:
+
+    1. :meth:`skip_if_finished`, and no further call if the result is True.
+    2. :meth:`prepare_order`, :meth:`open` and :meth:`start_iteration`, which are collective during
+       a resume.
+    3. :meth:`check_resume_has_ended`, after each iteration and at the end of the loop.
 
     ``_resume`` is set exactly while a resume is in progress. If a call raises before the state is
     restored, it remains set until :meth:`discard_resume`. A *skipped* training had finished before
@@ -86,7 +90,8 @@ class LoopStarter:
             return True
         saved_frame = self._resume.frames[-1]
         if not saved_frame.started:
-            return True
+            return True  # No sample of the epoch was consumed.
+        # Converting the position needs both the saved and the new global batch size.
         if not saved_frame.is_redistributable:
             return False
         return accelerate_loaders.samples_per_step(iterable) is not None
@@ -104,6 +109,7 @@ class LoopStarter:
             skipped_steps.resume(resume.values.get("skips"))
             self._coordinator.batches.resume(resume.saved, resume.values.get("batches", {}))
         resume.prepare_generators()
+        # These are the persistent DataLoader workers that no loop was using at the snapshot.
         self.iterators.restore_idle_workers(resume)
 
     def discard_resume(self) -> None:
@@ -195,7 +201,7 @@ class LoopStarter:
             on_resize(saved.world_size, self._group.size)
 
     def _warn_about_idle_streams(self, resume: LoopResume, not_iterated: Collection[str]) -> None:
-        """Warn about declared streams whose positions no loop has converted to the new size."""
+        """Warn about stateful iterables in ``State`` that no open loop has resized."""
         items = {name: resume.items.values.get(name) for name in not_iterated}
         self._position_transfer.warn_about_idle_streams(items)
 

@@ -32,11 +32,11 @@ class Part(StoredPart, frozen=True, kw_only=True):
     change. Three flags encode why the snapshot was taken (``snapshot_procedure.SnapshotKind``).
     Only these combinations are valid::
 
-        kind                       planned   is_result   loop_ended
-        PERIODIC                   no        no          no
-        PLANNED                    yes       no          no
-        RESULT                     yes       yes         no
-        RESULT_NEEDING_LAST_STEP   no        yes         yes
+        kind                       planned   is_result   loop_ended   taken
+        PERIODIC                   no        no          no           during training
+        PLANNED                    yes       no          no           for a stop or a resume test
+        RESULT                     yes       yes         no           at the end of a training
+        RESULT_NEEDING_LAST_STEP   no        yes         yes          at the end of a training
 
     A script may run several *trainings* in sequence, such as pretraining and fine-tuning.
 
@@ -210,8 +210,8 @@ def choose(
 
     The previous snapshot is selected instead in two cases:
 
-    * The latest snapshot was taken after the loop ended. The last iteration must run again, because
-      the code after the loop may use its variables.
+    * The latest snapshot is a ``RESULT_NEEDING_LAST_STEP``. The last iteration must run again,
+      because the code after the loop may use its variables.
     * No ``StepDigests`` were recorded after the latest snapshot, so a resume from it could not be
       verified. Both snapshots must belong to the same training, and be either one step or at most
       ``_MAX_SECONDS_TO_VERIFY`` apart.
