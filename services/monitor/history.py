@@ -168,8 +168,9 @@ class JobHistory:
 
         def thin(series: Series) -> Series:
             if series:
-                only_level = tuple(points_between(series, 0.0, math.inf, FINISHED_RUN_POINTS))
-                return (only_level,)
+                # A series has one tuple of points for each resolution. The result needs only one.
+                points = tuple(points_between(series, 0.0, math.inf, FINISHED_RUN_POINTS))
+                return (points,)
             return ()
 
         return dataclasses.replace(

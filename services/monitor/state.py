@@ -38,7 +38,8 @@ from .scaling_policy import ScalingState
 from .trends import HealthSignals
 from .unresolved_failures import UnresolvedFailures
 
-# Seconds for which a heartbeat is considered current.
+# Seconds for which a heartbeat is considered current. Agents send at least two per second, so this
+# limit and `OUTAGE_SECONDS` both tolerate several missed heartbeats.
 MAX_HEARTBEAT_AGE = 3.0
 # Maximum number of heartbeats that are buffered before they are applied.
 MAX_QUEUED = 2000
@@ -118,7 +119,9 @@ class View:
         """Whether a script in restart mode has not started a loop of ``reknit.State``."""
         if self.status.mode != "restart":
             return False
-        return self.status.reported.step is None and self.scaling.throughput.first_step is None
+        has_step_in_heartbeats = self.status.reported.step is not None
+        has_step_in_event_log = self.scaling.throughput.first_step is not None
+        return not (has_step_in_heartbeats or has_step_in_event_log)
 
     @property
     def knows_broker_time(self) -> bool:
@@ -180,7 +183,9 @@ def with_event(view: View, event: Event, item: ReducerInput) -> View:
     )
     failures = view.failures if status.run == before.run else UnresolvedFailures()
     timeline = report_reducer.apply_event(view.timeline, event, status, at)
-    traced = view.traced_incidents if timeline.first_run == view.timeline.first_run else 0
+    # A run that does not continue the previous training starts a new list of incidents.
+    is_same_timeline = timeline.first_run == view.timeline.first_run
+    traced = view.traced_incidents if is_same_timeline else 0
     return dataclasses.replace(
         view,
         status=status,

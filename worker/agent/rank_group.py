@@ -112,8 +112,8 @@ class RankGroup:
             if process is not None and process.started_at is not None:
                 running.append(process)
         if running:  # `node_progress` takes the node's step from its first rank only.
-            running[0].training.observe_counter(step_counter.read(running[0].step_counter_fd))
-        return node_progress([process.training for process in running])
+            running[0].progress.observe_counter(step_counter.read(running[0].step_counter_fd))
+        return node_progress([process.progress for process in running])
 
     def _waits(self) -> dict[str, Waits]:
         """Return each worker's time in collectives.

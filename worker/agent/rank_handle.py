@@ -3,12 +3,9 @@
 from __future__ import annotations
 
 import dataclasses
-import enum
 import os
-import signal
 import socket
 import time
-from contextlib import suppress
 
 import msgspec
 
@@ -21,114 +18,8 @@ from . import procfs
 from .decision.inputs import Exited
 from .final_stall import FinalStall
 from .progress import RankProgress
+from .rank_stop import OUTSIDE_LOOP, RankStop, StopPhase
 from .worker_process import WorkerProcess
-
-_OUTSIDE_LOOP = agent_channel.Looping(looping=False)
-
-
-class StopPhase(enum.Enum):
-    """The progress of the agent's request that a rank stop."""
-
-    NOT_REQUESTED = enum.auto()
-    DEFERRED = enum.auto()  # The signal waits until the rank has saved or left its loop.
-    SIGNALED = enum.auto()
-
-
-class RankStop:
-    """Chooses a rank's stop signal, and defers it while the rank saves its state.
-
-    Only `request` and `send_deferred_signal` send anything. The other methods only record
-    state. The usual sequences are:
-
-    - Graceful stop: `request` sends a message. When the rank has saved, the agent calls
-      `mark_saved`, `RankProcess.end_loop` and `send_deferred_signal`. `end_loop` makes the rank
-      count as outside its loop, so that no SIGKILL follows the signal.
-    - Forced stop: `request` sends the signal immediately.
-    - Kill: after `use_sigkill`, every stop is forced, even with `graceful`, and sends SIGKILL.
-    - External SIGTERM: a scheduler signals the rank directly, and `reknit.State` defers the signal.
-      If the script leaves its loop with that signal pending, `observe_loop` records it, and
-      `send_deferred_signal` sends it again. The phase remains `NOT_REQUESTED`.
-    """
-
-    def __init__(self, channel: socket.socket) -> None:
-        self._channel = channel
-        self._phase = StopPhase.NOT_REQUESTED
-        # The agent's stop signal, or an external SIGTERM that must be sent again.
-        self._deferred_signal: int | None = None
-        self._loop = _OUTSIDE_LOOP  # The rank's latest report on `state.loop()`.
-        self._uses_sigkill = False
-        self._has_saved = False
-
-    @property
-    def phase(self) -> StopPhase:
-        """The current phase."""
-        return self._phase
-
-    @property
-    def is_looping(self) -> bool:
-        """Whether the script is in `state.loop()`, where it can save before it stops."""
-        return self._loop.looping
-
-    def request(
-        self,
-        process: WorkerProcess,
-        signum: int,
-        message: agent_channel.StopRequested,
-        *,
-        graceful: bool,
-    ) -> None:
-        """Send the rank `message` if it can save, and otherwise the signal `signum`."""
-        self._phase = StopPhase.DEFERRED
-        self._deferred_signal = signum
-        if graceful and self.is_looping and not self._uses_sigkill:
-            with suppress(ConnectionError):
-                agent_channel.send(self._channel, message)
-        else:
-            self.send_deferred_signal(process)
-
-    def observe_loop(self, message: agent_channel.Looping) -> None:
-        """Record that the script has entered or left its loop."""
-        self._loop = message
-        if message.sigterm_pending and self._deferred_signal is None:
-            self._deferred_signal = signal.SIGTERM
-
-    def mark_saved(self) -> None:
-        """Record that the rank has saved, and waits for the signal and for `SignalSent`."""
-        self._has_saved = True
-
-    def use_sigkill(self) -> None:
-        """Replace the stop signal with SIGKILL, so that the script's handler cannot save."""
-        self._uses_sigkill = True
-
-    def send_deferred_signal(self, process: WorkerProcess) -> None:
-        """Send the deferred signal, if any, to the rank's process group.
-
-        If the script has no SIGTERM handler, it should exit immediately, as under torchrun. Inside
-        its loop, however, `reknit.State` installs a handler (`replaces_sigterm`), which cannot run
-        while the rank is blocked in a collective. SIGKILL therefore follows SIGTERM in that case.
-        """
-        signum = self._deferred_signal
-        self._deferred_signal = None
-        if signum is None:
-            return
-        if self._phase is StopPhase.DEFERRED:
-            self._phase = StopPhase.SIGNALED
-
-        if self._uses_sigkill:
-            signum = signal.SIGKILL
-        else:
-            # Without this message, `state.loop()` would defer the signal like an external one.
-            with suppress(OSError):
-                agent_channel.send(self._channel, agent_channel.Terminating())
-        try:
-            os.killpg(process.handle.pid, signum)
-        except ProcessLookupError:  # The process has not created its group yet, or has exited.
-            process.signal(signum)
-        if signum == signal.SIGTERM and self._loop.replaces_sigterm:
-            process.signal(signal.SIGKILL)
-        if self._has_saved:  # The rank is waiting for this confirmation.
-            with suppress(ConnectionError):
-                agent_channel.send(self._channel, agent_channel.SignalSent())
 
 
 @dataclasses.dataclass(slots=True)
@@ -144,11 +35,15 @@ class RankProcess:
         reserved_socket: Reserved for the store of rank 0, or for TensorFlow's server.
         started_at: Monotonic time at which the script was started; None while the process is idle.
         latest_report: The latest periodic report.
-        training: The rates and the idle time that are derived from the reports.
+        progress: The rates and the idle time that are derived from the reports.
+        final_stall: Where the rank was waiting at its exception, stop request or exit. The first of
+            these events freezes the value, so that the shutdown cannot change it.
         error: The exception that the script raised before any stop request.
-        unsaved_result: Why the final checkpoint is not durable.
+        replication_error: Why the replication of snapshots is failing.
+        final_save_error: Why the final checkpoint is not durable.
         step_counter_fd: The file descriptor of the step counter of `reknit.State`.
         is_saving: The rank is writing a final checkpoint.
+        stop: Sends the stop signal, or defers it while the rank saves.
     """
 
     channel: socket.socket
@@ -156,11 +51,11 @@ class RankProcess:
     incarnation: int
     started_at: float | None = None
     latest_report: Progress | None = None
-    training: RankProgress = dataclasses.field(default_factory=RankProgress)
+    progress: RankProgress = dataclasses.field(default_factory=RankProgress)
     final_stall: FinalStall = dataclasses.field(default_factory=FinalStall)
     error: RankError | None = None
     replication_error: str | None = None
-    unsaved_result: str | None = None
+    final_save_error: str | None = None
     step_counter_fd: int | None = None
     is_saving: bool = False
     stop: RankStop = dataclasses.field(init=False)
@@ -186,7 +81,7 @@ class RankProcess:
     def observe_loop(self, message: agent_channel.Looping) -> None:
         """Record that the script has entered or left `state.loop()`."""
         self.stop.observe_loop(message)
-        self.training.observe_looping(time.monotonic(), looping=message.looping)
+        self.progress.observe_looping(time.monotonic(), looping=message.looping)
 
     def mark_started(self) -> None:
         """Record that the process starts to run the script."""
@@ -218,30 +113,36 @@ class RankProcess:
 
     def observe_result(self, message: agent_channel.ResultChanged) -> None:
         """Record whether the final checkpoint is durable."""
-        self.unsaved_result = message.error
+        self.final_save_error = message.error
 
     def end_loop(self) -> None:
         """Record that the rank runs no further step, because it waits to be stopped."""
-        self.observe_loop(_OUTSIDE_LOOP)
+        self.observe_loop(OUTSIDE_LOOP)
 
-    def observe_progress(self, progress: Progress, now: float) -> None:
+    def observe_progress(self, report: Progress, now: float) -> None:
         """Record a periodic report of the rank."""
-        self.latest_report = progress
-        self.final_stall.observe(now, progress)
-        self.training.observe_report(now, progress.collective_count, progress.metrics)
+        self.latest_report = report
+        self.final_stall.observe(now, report)
+        self.progress.observe_report(now, report.collective_count, report.metrics)
 
     def heartbeat(
         self, worker: str, pid: int, waits: Waits | None, stall_after: float
     ) -> WorkerHeartbeat:
-        """Read the step counter of the running rank, and return its heartbeat.
+        """Update `progress` from the step counter of the running rank, and return its heartbeat.
 
-        `generation`, `step` and `committed` are placeholders. Restart mode reports its step in
-        `NodeProgress`.
+        The heartbeat's `generation`, `step` and `committed` are placeholders. Restart mode reports
+        its step in `NodeProgress`.
+
+        Args:
+            worker: The worker's ID.
+            pid: The process whose memory is reported.
+            waits: The rank's recent time in collectives.
+            stall_after: The idle seconds after which the heartbeat reports a stall.
         """
         assert self.started_at is not None
-        self.training.observe_counter(self.read_counter())
+        self.progress.observe_counter(self.read_counter())
         stall = None if self.latest_report is None else self.latest_report.stall
-        stall = self.training.observe_idle_time(stall, time.monotonic(), stall_after)
+        stall = self.progress.observe_idle_time(stall, time.monotonic(), stall_after)
         if stall is not None:
             stall = msgspec.structs.replace(stall, stack=self.stack)
         return WorkerHeartbeat(
@@ -256,7 +157,7 @@ class RankProcess:
             stall=stall,
             waits=waits,
             replication_error=self.replication_error,
-            saving_seconds=self.training.counter.saving_before,
+            saving_seconds=self.progress.counter.saving_before,
         )
 
     def read_counter(self) -> step_counter.CounterReading:
@@ -281,13 +182,13 @@ class RankProcess:
         idle_seconds = self.final_stall.waited_seconds(exited.now)
         if counter.step != step_counter.UNKNOWN:
             idle_seconds = exited.now - counter.step_at
-        self.training.observe_counter(counter)
+        self.progress.observe_counter(counter)
         lifetime = 0.0 if self.started_at is None else exited.now - self.started_at
         return dataclasses.replace(
             exited,
-            worked_seconds=self.training.worked_seconds(lifetime),
+            worked_seconds=self.progress.worked_seconds(lifetime),
             error=self.error,
-            unsaved_result=self.unsaved_result,
+            unsaved_result=self.final_save_error,
             stack=self.stack,
             stall=stall,
             step=counter.step,

@@ -18,8 +18,8 @@ from .decision.inputs import (
 )
 from .rank_attachment import AttachmentState
 from .rank_group import RankGroup
-from .rank_handle import StopPhase
 from .rank_output import RankOutput
+from .rank_stop import StopPhase
 from .snapshot_store import SnapshotStore
 
 

@@ -83,7 +83,7 @@ class StepCounter:
         """Record whether the completed steps have only accumulated gradients."""
         self._in_first_accumulation[0] = is_in_progress
 
-    def store_snapshot(self, step: int) -> None:
+    def store_snapshot_step(self, step: int) -> None:
         """Record the step of the latest snapshot in memory."""
         self._snapshot_step[0] = step
 

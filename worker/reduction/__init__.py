@@ -3,6 +3,6 @@
 See docs/design/reduction-servers.md.
 
 `pool` keeps a connection to each server. `plan` decides whether to use the servers, and what each
-worker sends to them. `exchange` agrees on that plan with the other workers and transfers the
-chunks, in both modes. Ring mode uses it through ``ring.collective.server_transport``.
+worker sends to them. `exchange` agrees on that plan with the other workers, and `transfer` moves
+the chunks, in both modes. Ring mode uses it through ``ring.collective.server_transport``.
 """

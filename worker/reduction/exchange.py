@@ -3,7 +3,7 @@
 A reduction server receives a part of every worker's gradients, and returns the sum. Each worker
 makes these calls for one all-reduce:
 
-    exchange.agree(slots, workload)                     # On all workers together.
+    exchange.agree(slots, workload)                     # If any worker needs a new agreement.
     transfer = exchange.start(chunks, blocks, result)   # If `exchange.shares` is not empty.
     transfer.upload(chunk, terms)                       # For each chunk, in order.
     transfer.wait(chunk)
@@ -14,18 +14,18 @@ The caller then adds `transfer.chunks_of(failed)` again, through the remaining s
 any.
 
 A *slot* is the index of a micro-batch in a step, and a *chunk* is a byte range of the gradient
-buffer. A *term* is the summed gradient of consecutive slots, which a worker uploads as one operand.
-A *round* is one server's part of a transfer. For example, two workers own the slots 0-1 and 2-3,
-and two equally fast servers divide 64 chunks. With blocks of two slots, each round has 32 chunks,
-and adds two terms for each chunk.
+buffer. A *block* is a group of consecutive slots that are added first. A *term* is the summed
+gradient of consecutive slots, which a worker uploads as one operand. A worker's *offer* lists its
+slots, its connections to servers and its bandwidth measurements.
+
+With `--reduction auto`, the workers use servers only if that is predicted to be faster. With
+`--reduction servers`, they use every working server.
 """
 
 from __future__ import annotations
 
-import dataclasses
 import functools
-from collections.abc import Callable, Collection, Mapping, Sequence
-from typing import Any, NamedTuple, Protocol
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 
 import numpy as np
 
@@ -34,7 +34,6 @@ from reknit._utils.large_buffers import Buffer, anonymous
 from reknit.config.child_process_env import WorkerContext
 from reknit.events import ReductionSelected
 from reknit.network.reduction.block_sum import Blocks
-from reknit.network.reduction.rounds import Round, Term
 
 from . import bandwidth_probe, plan
 from .flat_layout import BufferChunk, Section, Shape
@@ -44,193 +43,10 @@ from .plan import (
     ProbeResult,
     ReductionWorkload,
     ServerChoice,
-    TransferRole,
     WorkerOffer,
 )
 from .pool import ServerConnection, ServerPool
-
-
-class PeerCollectives(Protocol):
-    """The collectives among the workers themselves."""
-
-    @property
-    def rank(self) -> int:
-        """This worker's position, in the order of the slots."""
-
-    def all_gather(self, value: object, kind: Any) -> list[Any]:
-        """Return each worker's `value`, which must be of the type `kind`."""
-
-    def is_true_on_all(self, condition: bool) -> bool:
-        """Return whether a condition holds on all workers."""
-
-    def rotate(self, size: int) -> None:
-        """Send `size` bytes to the next worker while receiving as many from the previous one."""
-
-
-class _ChunkPosition(NamedTuple):
-    """The position of a chunk on the connection to its server."""
-
-    connection: ServerConnection
-    piece: int  # The chunk's index in its round.
-    preceding_sums: int  # The number of sums that the connection delivers before this chunk's.
-    window: int  # The number of chunks that may be uploaded while their sums are outstanding.
-
-    @property
-    def upload_after(self) -> int:
-        """The number of sums that must arrive first: 6 for the tenth chunk and a window of 4."""
-        return self.preceding_sums + 1 - self.window
-
-
-@dataclasses.dataclass(slots=True)
-class _WorkerGroup:
-    """The state that lasts as long as one group of workers."""
-
-    peers: PeerCollectives
-    monitor: LinkMonitor
-    # The number of transfers with this group, which also numbers the rounds on the servers.
-    num_transfers: int = 0
-
-
-class ServerTransfer:
-    """The chunks of one buffer on their way through the reduction servers.
-
-    `_OfferAgreement` creates the transfer, and calls `begin` for each server. The caller then
-    calls `upload` for each chunk in order and, if `role.downloads` is set, `wait` for each chunk.
-
-    Attributes:
-        chunks: The chunks, in the order in which they must be uploaded.
-        role: This worker's part in the transfer.
-        failed: The servers for which `wait` has returned False.
-    """
-
-    def __init__(
-        self,
-        chunks: Sequence[BufferChunk],
-        servers: Sequence[str],
-        role: TransferRole,
-        round_number: int,
-        monitor: LinkMonitor,
-    ) -> None:
-        self.chunks = chunks
-        self.role = role
-        self.failed: set[str] = set()
-        self._servers = dict(zip(chunks, servers, strict=True))
-        self._round_number = round_number
-        self._monitor = monitor
-        self._positions: dict[BufferChunk, _ChunkPosition] = {}
-
-    def chunks_of(self, servers: Collection[str]) -> list[BufferChunk]:
-        """Return the chunks that are assigned to the given servers."""
-        return [chunk for chunk, server in self._servers.items() if server in servers]
-
-    def begin(
-        self,
-        connection: ServerConnection,
-        round_spec: Round,
-        chunks: Sequence[BufferChunk],
-        result: Buffer,
-        window: int,
-    ) -> None:
-        """Start the round of one server. See `plan.window` for the last argument."""
-        if self.role.downloads:
-            into = [result[chunk.start : chunk.end].data for chunk in chunks]
-        else:
-            into = [result[:0].data for _ in chunks]
-
-        preceding_sums = connection.begin(round_spec, into)
-        for index, chunk in enumerate(chunks):
-            self._positions[chunk] = _ChunkPosition(
-                connection, index, preceding_sums + index, window
-            )
-
-    def upload(self, chunk: BufferChunk, terms: Sequence[Buffer]) -> None:
-        """Queue this worker's terms of a chunk, one for each of `role.uploads`.
-
-        This does not block.
-        """
-        for term in terms:
-            position = self._positions[chunk]
-            position.connection.upload(
-                self._round_number, position.piece, term.data, after=position.upload_after
-            )
-
-    def wait(self, chunk: BufferChunk, timeout: float | None = None) -> bool:
-        """Wait until a chunk's sum is in the result. Only a worker that downloads can call this.
-
-        Returns:
-            False if the chunk's server has failed, or has not sent the sum within `timeout`
-            seconds. A timeout closes the connection, so that a late sum cannot change the result.
-        """
-        assert self.role.downloads
-        position = self._positions[chunk]
-        if position.connection.wait_for_sums(position.preceding_sums + 1, self._monitor, timeout):
-            return True
-        self.failed.add(self._servers[chunk])
-        return False
-
-
-@dataclasses.dataclass(frozen=True, slots=True)
-class _OfferAgreement:
-    """The offers and the common servers of a group of workers, from which transfers start."""
-
-    group: _WorkerGroup
-    slots: range  # This worker's slots.
-    workload: ReductionWorkload
-    offers: Sequence[WorkerOffer]
-    # This worker's connections to the servers that all workers can use.
-    connections: Mapping[str, ServerConnection]
-
-    def start_transfer(
-        self,
-        chunks: Sequence[BufferChunk],
-        shares: Mapping[str, float],
-        roles: Sequence[TransferRole],
-        block_size: int,
-        result: Buffer,
-        *,
-        measured: Mapping[str, ProbeResult],
-        probe: bool = False,
-    ) -> ServerTransfer:
-        """Assign the chunks to the servers, and start a round on each server that has any."""
-        self.group.num_transfers += 1
-        role = roles[self.group.peers.rank]
-        servers = plan.assign(len(chunks), shares)
-        transfer = ServerTransfer(
-            chunks, servers, role, self.group.num_transfers, self.group.monitor
-        )
-        if not (role.uploads or role.downloads):
-            return transfer
-
-        for server in shares:
-            server_chunks = transfer.chunks_of({server})
-            if not server_chunks:
-                continue
-
-            terms, receivers = self._participants(server, roles)
-            round_spec = Round(
-                number=self.group.num_transfers,
-                block_size=block_size,
-                terms=tuple(terms),
-                receivers=tuple(receivers),
-                chunks=tuple((chunk.dtype, chunk.nbytes) for chunk in server_chunks),
-                probe=probe,
-            )
-            window = plan.window(max(chunk.nbytes for chunk in server_chunks), measured.get(server))
-            transfer.begin(self.connections[server], round_spec, server_chunks, result, window)
-        return transfer
-
-    def _participants(
-        self, server: str, roles: Sequence[TransferRole]
-    ) -> tuple[list[Term], list[int]]:
-        """Return the terms that a server adds, and the connections that receive its sums."""
-        terms = []
-        receivers = []
-        for offer, role in zip(self.offers, roles, strict=True):
-            connection_id = offer.servers[server].id
-            terms += [Term(connection_id, slots.start, slots.stop) for slots in role.uploads]
-            if role.downloads:
-                receivers.append(connection_id)
-        return terms, receivers
+from .transfer import OfferAgreement, PeerCollectives, ServerTransfer, WorkerGroup
 
 
 class _Bandwidths:
@@ -270,7 +86,7 @@ class _Bandwidths:
         return self._results.links.rate
 
     def measure_server(
-        self, name: str, peers: PeerCollectives, agreement: _OfferAgreement
+        self, name: str, peers: PeerCollectives, agreement: OfferAgreement
     ) -> float | None:
         """Return the bytes per second of a server, or None if its probe fails."""
         servers = self._results.servers
@@ -291,7 +107,7 @@ class _Bandwidths:
         return servers[name].rate
 
     def _probe_server(
-        self, agreement: _OfferAgreement, server: str, zeros: Buffer, size: int
+        self, agreement: OfferAgreement, server: str, zeros: Buffer, size: int
     ) -> bool:
         """Add the first `size` bytes of `zeros` through a server.
 
@@ -336,13 +152,14 @@ class ServerExchange:
         self._context = context
         self._pool = pool
         self._report = report
-        self._automatic = context.reduction == "auto"
-        self._current_group: _WorkerGroup | None = None  # Set by `use`.
+        self._is_auto_mode = context.reduction == "auto"
+        self._current_group: WorkerGroup | None = None  # Set by `use`.
         # Both are set by `agree`, and reset by `use`.
-        self._current_agreement: _OfferAgreement | None = None
+        self._current_agreement: OfferAgreement | None = None
         self._shares: Mapping[str, float] = {}
-        # Whether an agreement is due regardless of the connections.
-        self._needs_agreement = not self._automatic
+        # Whether an agreement is due regardless of the connections. If the user requires servers,
+        # the workers agree even without any connection, which reports why no server is used.
+        self._needs_agreement = not self._is_auto_mode
         self._bandwidths = _Bandwidths()
         # The selected and the available servers in the latest report.
         self._reported_servers: tuple[frozenset[str], frozenset[str]] | None = None
@@ -357,7 +174,7 @@ class ServerExchange:
         """
         if self._current_group is not None:
             self._current_group.monitor.close()
-        self._current_group = _WorkerGroup(peers, monitor)
+        self._current_group = WorkerGroup(peers, monitor)
         self._pool.set_wake_callback(monitor.wake)
         # The new group must agree again, unless there were no servers to agree on.
         if self.has_available_servers:
@@ -366,12 +183,12 @@ class ServerExchange:
         self._current_agreement = None
 
     @property
-    def _group(self) -> _WorkerGroup:
+    def _group(self) -> WorkerGroup:
         assert self._current_group is not None
         return self._current_group
 
     @property
-    def _agreement(self) -> _OfferAgreement:
+    def _agreement(self) -> OfferAgreement:
         assert self._current_agreement is not None
         return self._current_agreement
 
@@ -396,7 +213,10 @@ class ServerExchange:
 
     @property
     def is_outdated(self) -> bool:
-        """Whether an agreement is due, for example because this worker's connections changed."""
+        """Whether an agreement is due, for example because this worker's connections changed.
+
+        The value may differ between workers. If it is true on any worker, all must call `agree`.
+        """
         if self._needs_agreement:
             return True
         return self._pool.usable() != self._agreed_connections or bool(self._pool.draining())
@@ -447,7 +267,7 @@ class ServerExchange:
             connection.close()
 
         common = {name: connections[name] for name in plan.common_servers(offers)}
-        agreement = _OfferAgreement(self._group, slots, workload, offers, common)
+        agreement = OfferAgreement(self._group, slots, workload, offers, common)
         self._shares = {}  # No server remains selected if a probe raises an exception.
         self._current_agreement = agreement
         self._needs_agreement = False
@@ -503,24 +323,31 @@ class ServerExchange:
 
     # ----------------------------------------------------------------------------------- The choice
 
-    def _probe_and_choose(self, agreement: _OfferAgreement) -> ServerChoice:
+    def _probe_and_choose(self, agreement: OfferAgreement) -> ServerChoice:
         """Choose among the common servers. This is collective, because it may probe them."""
         offers = agreement.offers
         peers = self._group.peers
-        candidates = plan.candidates(offers, list(agreement.connections), automatic=self._automatic)
+        candidates = plan.candidates(
+            offers, list(agreement.connections), automatic=self._is_auto_mode
+        )
         if candidates.obstacle is not None:
             return ServerChoice({}, candidates.obstacle)
 
-        link_rate = self._bandwidths.measure_links(peers, offers) if self._automatic else None
-        self._in_flight = True  # After an exception, `cancel` must abort the probe.
-        rates = {
-            name: self._bandwidths.measure_server(name, peers, agreement)
-            for name in candidates.servers
-        }
-        self._in_flight = False
-        if link_rate is None:
-            return plan.choose_all(offers, rates)
+        if not self._is_auto_mode:
+            return plan.choose_all(offers, self._measure_servers(candidates.servers, agreement))
+        link_rate = self._bandwidths.measure_links(peers, offers)
+        rates = self._measure_servers(candidates.servers, agreement)
         return plan.choose(offers, agreement.workload, rates, link_rate=link_rate)
+
+    def _measure_servers(
+        self, names: Iterable[str], agreement: OfferAgreement
+    ) -> dict[str, float | None]:
+        """Return each server's bytes per second, or None if its probe fails. This is collective."""
+        peers = self._group.peers
+        self._in_flight = True  # After an exception, `cancel` must abort the probe.
+        rates = {name: self._bandwidths.measure_server(name, peers, agreement) for name in names}
+        self._in_flight = False
+        return rates
 
     def _publish(self, choice: ServerChoice, available: frozenset[str]) -> None:
         """Report the choice from rank 0, if the selected or available servers have changed."""

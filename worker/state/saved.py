@@ -78,6 +78,9 @@ class SavedState:
 
     Attributes:
         header: The header of rank 0's part, which also describes the state as a whole.
+        step: The step after which the state was saved.
+        losses: The saved loss history.
+        world_size: The number of ranks that saved the state.
         description: The metadata of the values and tensors that this rank loads.
         resized: Whether the world size differs from the saved one, or is unspecified.
         rank_is_new: Whether this rank did not exist when the state was saved.
@@ -97,7 +100,7 @@ class SavedState:
         self.header = source.parts[0]
         self.losses = loss_history_of(source.parts)
         self.step = self.header.step
-        self.world_size = len(source.parts)  # The size at which the state was saved.
+        self.world_size = len(source.parts)
         self.resized = current_world_size != self.world_size
         self.rank_is_new = rank >= self.world_size
         self.description = read_description(source, rank % self.world_size)

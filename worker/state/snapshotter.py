@@ -215,7 +215,7 @@ class RankSnapshotter:
     def _write_to_shared_memory(self, contents: PartContents) -> WrittenPart:
         """Copy a part to memory that outlives this process, and report its step to the agent."""
         written = self._memory.write(contents, in_use=self._checkpoints.snapshots_in_use)
-        self._counter.store_snapshot(contents.part.step)
+        self._counter.store_snapshot_step(contents.part.step)
         return written
 
     def _write_to_private_memory(self, contents: PartContents) -> WrittenPart:

@@ -70,6 +70,8 @@ class TrainingStarter:
         This is collective. The caller must close the state. If the state needs another world size,
         this does not return, and the agent ends the process.
         """
+        # The search may prefer an older snapshot, so that repeated steps can verify the resume.
+        # Both flags limit that repetition.
         result = self.search.find_or_skip_training(
             items,
             fixed_interval=self.snapshotter.intervals.snapshot_steps is not None,
@@ -82,7 +84,8 @@ class TrainingStarter:
         restorable_sizes.enforce_saved(result.saved, items, self.group)
         match result:
             case FromFinishedTraining(saved):
-                # This training runs no steps, so it needs neither a schedule nor checks.
+                # A later training had started before the restart. This training therefore runs no
+                # steps, and needs neither a schedule nor checks.
                 self.losses.restore(saved.losses)
                 self.steps.skip_to(saved.step)
             case FromSnapshot(saved, copies):
@@ -120,7 +123,7 @@ class TrainingStarter:
         """Resume from memory. ``copies`` has one copy of each saved rank's part, in rank order."""
         part = copies[0].part
         self.memory.mark_resumed(part.snapshot)
-        self.steps.counter.store_snapshot(saved.step)
+        self.steps.counter.store_snapshot_step(saved.step)
         self._resume(saved)
         # This must follow `_resume`, which counts the next checkpoint from the snapshot's step.
         self.snapshotter.continue_checkpoint_schedule()

@@ -44,7 +44,10 @@ from .retries import handle_failure
 def apply(log_state: LogState, event: Event, seq: int) -> LogState:
     """Update the restart-mode state of a job with one event.
 
-    The event first updates the attempt itself, so that the handlers for health checks, requested
+    The caller must first pass the event to `apply_event`, so that `log_state` already has the
+    generation of a `WorldChanged`, and the departure of an `AgentLeft`.
+
+    The event then updates the attempt itself, so that the handlers for health checks, requested
     restarts and world sizes see its result. An ended attempt is evaluated last, because that
     depends on all of them. Return the same object if no handler applies to the event.
     """
@@ -74,7 +77,7 @@ def _evaluate_if_ended(log_state: LogState, before: Attempt, attempt: Attempt) -
     if attempt.is_running:
         return log_state
     if before.is_running:
-        log_state = _record_progress(log_state, attempt)
+        log_state = _record_end(log_state, attempt)
 
     if _final_failure(before) is None and (failure := _final_failure(attempt)):
         log_state = handle_failure(log_state, attempt, failure)
@@ -165,15 +168,15 @@ def _record_node_exit(attempts: Attempts, node: str, reason: str) -> Attempts:
 
 def _record_start(log_state: LogState, attempts: Attempts, world: WorldChanged) -> Attempts:
     if log_state.is_inherited(world):
-        attempts = _inherited_attempt(attempts, world, log_state.clock)
+        attempts = _with_inherited_attempt(attempts, world, log_state.clock)
     else:
-        attempts = _new_attempt(attempts, world, log_state.clock)
+        attempts = _with_new_attempt(attempts, world, log_state.clock)
     # A service that skips old events must still read the `NodeReady` of each remaining spare.
     spare_seqs = tuple(attempts.ready_seqs[node] for node in attempts.ready)
     return replace(attempts, spare_announcements=spare_seqs)
 
 
-def _new_attempt(attempts: Attempts, world: WorldChanged, at: float) -> Attempts:
+def _with_new_attempt(attempts: Attempts, world: WorldChanged, at: float) -> Attempts:
     """Create the attempt that `world` starts, which consumes its nodes' idle processes."""
     members = set(world.members)
     used = {node for node, report in attempts.ready.items() if members.issuperset(report.members)}
@@ -196,7 +199,7 @@ def _new_attempt(attempts: Attempts, world: WorldChanged, at: float) -> Attempts
     return replace(attempts, latest=attempt, ready=ready)
 
 
-def _inherited_attempt(attempts: Attempts, world: WorldChanged, at: float) -> Attempts:
+def _with_inherited_attempt(attempts: Attempts, world: WorldChanged, at: float) -> Attempts:
     """Record the attempt that was running when the broker lost its event log.
 
     `world` is the attempt's original start, published again in the new log. Ranks may have exited
@@ -278,8 +281,8 @@ def _record_failure(attempts: Attempts, failure: WorkerFailed) -> Attempts:
     return replace(attempts, latest=replace(attempt, failure=failure))
 
 
-def _record_progress(log_state: LogState, attempt: Attempt) -> LogState:
-    """Forget earlier failures if an attempt that has just ended made progress."""
+def _record_end(log_state: LogState, attempt: Attempt) -> LogState:
+    """Record an ended attempt's world size and work time. Its progress clears earlier failures."""
     # The time for which the ranks may have hung is not progress.
     seconds = log_state.clock - attempt.started_at - log_state.settings.stuck_after
     attempts = world_sizes.record_end(log_state, attempt)

@@ -252,8 +252,8 @@ def _start(state: MembershipState, now: float) -> WorldChanged | None:
     local = state.local
     previous = log_state.attempts.latest
     ready = available_nodes(log_state, local, now)
-    responsive = usable_nodes(log_state, local, now)
-    selected = world_sizes.select_next(log_state, ready, responsive, local.broker_time(now))
+    usable = usable_nodes(log_state, local, now)
+    selected = world_sizes.select_next(log_state, ready, usable, local.broker_time(now))
     if not selected or awaits_more_nodes(state, set(ready), set(selected), now):
         return None
 

@@ -87,8 +87,10 @@ def _commit_manifest(
         (path / MANIFEST).unlink(missing_ok=True)
 
     _check_files(path, draft, on_checked)
-    older = _older_directories(path.parent, draft) if isinstance(path, Path) else set()
-    listed = list_manifests(root, draft.job, optional=older)
+    # On a disk, the listing skips the older directories if they are unreadable. In an object store,
+    # every read error fails the commit.
+    skippable = _older_directories(path.parent, draft) if isinstance(path, Path) else set()
+    listed = list_manifests(root, draft.job, optional=skippable)
     _check_order(draft, usable_manifests(listed))
 
     number = highest_number(listed) + 1
@@ -157,8 +159,8 @@ def _is_predecessor(checkpoint: str, draft: Manifest) -> bool:
 def _check_order(draft: Manifest, committed: list[Manifest]) -> None:
     """Raise `Superseded` if a checkpoint was delayed until after a newer one was committed.
 
-    Without this check, a run would resume from the older checkpoint, because checkpoints are
-    ordered by commit time.
+    Without this check, the delayed checkpoint would get the highest number, so a run would resume
+    from the older state.
     """
     # In restart mode, a loop may save its final step 100, and the code after it may then fail. The
     # job deliberately saves an earlier snapshot, so that the next run repeats the end of the loop.
@@ -209,6 +211,9 @@ def sync_and_clean(path: StoragePath, manifest: Manifest) -> Manifest:
     The process that created the manifest or a parent directory may have been killed before it
     synced the directory entry. Older checkpoints may be deleted only after this call, or a power
     failure could lose both. Object stores need no sync.
+
+    Returns:
+        `manifest`, unchanged.
     """
     if isinstance(path, Path):
         for directory in (path, path.parent, path.parent.parent):

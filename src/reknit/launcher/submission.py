@@ -1,7 +1,7 @@
 """Requests a new run of a job from the membership service, or joins the current run.
 
 If several nodes request a run at the same time, the service opens one of them, and the other nodes
-join it.
+join it. A run is *interrupted* if it has not finished but has no nodes left. Joining resumes it.
 
 Only one run at a time may write a job's checkpoints, and that period is its *term*. Its launchers
 keep the term alive by renewing *lease* files, so a new run must wait for those to expire. See
@@ -196,7 +196,10 @@ class Submission:
         self._lease_expiry.reset()
 
     async def _try_to_enter(self) -> JoinedRun | _Retry:
-        """Make one decision and act on it. Return the run, or the reason for another attempt."""
+        """Make one decision and act on it. Return the run, or the reason for another attempt.
+
+        The caller may retry immediately, because each reason except `OUTDATED` follows a wait.
+        """
         run_state = self._run_state
         event_log = self._bus.event_log_id
         decision = await self._decider.decide(run_state)
@@ -247,7 +250,8 @@ class Submission:
 
         The ring may only look interrupted, because it can train without the broker.
         """
-        # Without `is_independent`, the task either returns a term or raises an error.
+        # Only an independent command, which resumes nothing, may run without a term. This task thus
+        # returns a term or raises an error, and None means that it has not finished.
         term = await self._lease_expiry.poll(
             lambda: wait_for_next_term(
                 self._launch, self._broker, self._screen.note, is_independent=False

@@ -7,8 +7,8 @@ A package may read `RANK` or `WORLD_SIZE` during its import, which makes the sta
 those values. If a user then drains one of three nodes, the remaining nodes need new standbys.
 
 In such a job, the agent holds back a drain (`DrainRequested`) or a new worker count (`TargetsSet`),
-and training continues until all nodes have their new standbys. Signals, failures and drains that
-an alert has caused are never delayed. The sequence is:
+and training continues until all nodes have their new standbys. Signals and failures are never
+delayed, nor are drains that an alert has caused or that replace a worker. The sequence is:
 
 1. The agent holds the event in `Resize.held_events`, and publishes `NodeResizing`.
 2. `ResizePlanned` arrives with the future layout, and the standbys start (stage `importing`).
@@ -137,6 +137,7 @@ def reconcile(state: AgentState, now: float, handle: Handler) -> AgentDecision:
         return AgentDecision(state)
     if resize.stage == "importing" and now >= resize.deadline:
         return _end_imports(state, now)
+    # A joining node is prepared only once `NodeReady` has announced its new idle processes.
     has_processes = state.in_attempt or ranks.has_announced(state)
     if resize.stage != "imported" or not has_processes:
         return AgentDecision(state)
@@ -160,7 +161,7 @@ def _on_planned(
             return AgentDecision(state)
         return _handle_held_events(state, now, handle)
 
-    nodes = tuple(node for node, count in plan.layout for _ in range(count))
+    node_by_rank = tuple(node for node, count in plan.layout for _ in range(count))
     resize = Resize(
         held_events=state.resize.held_events,
         held_until=state.resize.held_until,
@@ -168,10 +169,10 @@ def _on_planned(
         is_joining=not state.in_attempt,
     )
     workers: tuple[str, ...] = ()
-    if state.node in nodes:
+    if state.node in node_by_rank:
         resize = replace(resize, plan=plan)
         workers = _future_workers(state, resize.held_events, handle)
-    return AgentDecision(replace(state, resize=resize), (PrepareStandbys(nodes, workers),))
+    return AgentDecision(replace(state, resize=resize), (PrepareStandbys(node_by_rank, workers),))
 
 
 def _is_training(state: AgentState) -> bool:

@@ -272,9 +272,12 @@ class _Recorder:
         before: _ProcessState,
         after: _ProcessState,
         modules_before: set[str],
-        resident_bytes: int,
+        added_bytes: int,
     ) -> None:
-        """Send a completed import to the agent, or stop recording if it cannot be repeated."""
+        """Send a completed import to the agent, unless it belongs to a late package.
+
+        The recording stops if a standby could not repeat the import, or if sending fails.
+        """
         loaded = sys.modules.keys() - modules_before
         if self._has_stopped or not self._can_be_repeated(before, after, loaded):
             self._has_stopped = True
@@ -289,6 +292,8 @@ class _Recorder:
         if package in self._late_packages:
             return
 
+        # A forkserver lacks the script's environment variables, so it can share nothing that is
+        # imported after the script has set one. This overrides the exemptions in `_is_shareable`.
         shared: tuple[str, ...] = ()
         if not self._script_changes.environment:
             shared = tuple(loaded & self._shareable)
@@ -299,7 +304,7 @@ class _Recorder:
             module=name,
             environment=dict(self._script_changes.environment),
             path=path,
-            resident_bytes=max(0, resident_bytes),
+            resident_bytes=max(0, added_bytes),
             shared=shared,
         )
         if not channel.send(self._agent, channel.Imported(recorded)):

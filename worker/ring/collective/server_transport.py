@@ -33,10 +33,11 @@ from reknit.events import Range
 from reknit.network.links.frames import PIECE, Kind
 from reknit.network.links.link import Link, LinkBroken
 from reknit.network.reduction.addition import add
-from reknit.worker.reduction.exchange import ServerExchange, ServerTransfer
+from reknit.worker.reduction.exchange import ServerExchange
 from reknit.worker.reduction.flat_layout import BufferChunk
 from reknit.worker.reduction.link_monitor import LinkMonitor
 from reknit.worker.reduction.plan import ReductionWorkload
+from reknit.worker.reduction.transfer import ServerTransfer
 
 from .all_reduce import Reduction
 from .recovery_collectives import all_gather

@@ -7,7 +7,8 @@ A *reference* is an attempt of the member that has copied its state for the join
 *replay*, the joining worker recomputes that slot while it catches up, and compares the digests.
 The worker is *unproven* until it has also taken part in a check within the ring.
 
-The timeline of a join is:
+The member uses `References`, and the joining worker uses `Replays`. Every worker keeps an
+`AuditSchedule`, which follows the committed steps. The timeline of a join is:
 
     step     event                                         effect
     100      A member copies its state.                    References.copied_step = 100
@@ -54,44 +55,55 @@ class AuditSchedule:
         self.last_compared: int | None = None
         # The step since which each worker has had slots.
         self._first_steps: dict[str, int] = {}
-        # The assignment that `_first_steps` reflects.
-        self._owners: tuple[Range, ...] = ()
-        # The value of `start_step` at the latest comparison.
-        self._checked_start: int | None = None
+        # The assignment with which the latest committed step was computed.
+        self._previous_owners: tuple[Range, ...] = ()
+        # The value of `start_step` after the step `last_compared`.
+        self._start_at_last_check: int | None = None
 
     def advance(self, committed: Committed) -> None:
-        """Update the schedule after a committed step."""
-        owners_have_changed = committed.owners != self._owners
+        """Update the schedule after a committed step.
+
+        `committed.owners` computed that step, and `committed.decision.owners` compute the next
+        step. A planned join thus updates `start_step` twice: in the example above, the owners will
+        change in the commit of step 109, and have changed in the commit of step 110.
+        """
+        owners_have_changed = committed.owners != self._previous_owners
         owners_will_change = committed.decision.owners != committed.owners
         if owners_have_changed or owners_will_change:
-            self._update_start_step(committed)
+            self.start_step = self._start_step_after(committed)
+            self._record_owners(committed)
 
+        # This is recorded last, because `_start_step_after` needs the previous check's value.
         if committed.decision.audit.num_verified_slots:
             self.last_compared = committed.step
-            self._checked_start = self.start_step
+            self._start_at_last_check = self.start_step
 
-    def _update_start_step(self, committed: Committed) -> None:
-        """Move `start_step` to a new worker's first step, or back to the step of its state copy."""
-        step = committed.step
+    def _start_step_after(self, committed: Committed) -> int | None:
+        """Return a new worker's first step, the step of its state copy, or the current start."""
         decision = committed.decision
         active = set(busy_workers(committed.owners))
         next_active = {owner.worker for owner in decision.owners}
         if next_active - active:
             # A planned join: the new worker has its first slots in the next step.
-            self.start_step = step + 1
-        elif decision.audit.credits_references:
-            # The new worker has reproduced all references, so the checks count from the step of
-            # its copy. If a different worker has joined since that copy, its later start is kept,
-            # because that worker still needs its frequent checks.
-            self.start_step = decision.audit.state_copy_step
-            if self._checked_start is not None:
-                self.start_step = max(self.start_step, self._checked_start)
-        elif active - self._first_steps.keys():
+            return committed.step + 1
+        if decision.audit.credits_references:
+            # The new worker has passed its first check, and has reproduced all references.
+            if self._start_at_last_check is None:
+                return decision.audit.state_copy_step
+            # If the copy is from step 100, but a second worker's checks count from step 105, the
+            # result is 105, because that worker still needs its frequent checks.
+            return max(decision.audit.state_copy_step, self._start_at_last_check)
+        if active - self._first_steps.keys():
             # No decision has announced the worker: a recovery gave it slots in this step.
-            self.start_step = step
+            return committed.step
+        return self.start_step
 
-        self._first_steps = {worker: self._first_steps.get(worker, step) for worker in active}
-        self._owners = committed.owners
+    def _record_owners(self, committed: Committed) -> None:
+        self._first_steps = {
+            worker: self._first_steps.get(worker, committed.step)
+            for worker in busy_workers(committed.owners)
+        }
+        self._previous_owners = committed.owners
 
     def last_verified_step(self, workers: Iterable[str], step: int) -> int:
         """Return the latest step before `step` that was verified or computed without `workers`."""

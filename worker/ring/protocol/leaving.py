@@ -22,14 +22,14 @@ class LoopStatus(NamedTuple):
 
     Suppose that worker A has trained since step 0, and worker B has joined at step 50. A `break` on
     A ends the run. A `break` on B only removes B, because B's local variables, such as a counter
-    for early stopping, do not reflect the whole run. See `recovery_plan.decide_step`.
+    for early stopping, do not reflect the whole run. `recovery_plan.decide_step` therefore takes
+    the minimum of each entry step over all workers, and ends the run if
+    `left_since <= runs_since`. After B's `break`, these are 50 and 0.
     """
 
     left_loop: frozenset[str] = frozenset()  # The workers whose gradients the step lacks.
-    # The step at which the script entered its loop. It is reported as `left_since` after a
-    # voluntary `break`, and as `runs_since` while the script is still in the loop.
-    left_since: int = NEVER
-    runs_since: int = NEVER
+    left_since: int = NEVER  # The entry step of a script that has left its loop voluntarily.
+    runs_since: int = NEVER  # The entry step of a script that is still in its loop.
 
 
 class Leaving:
@@ -210,9 +210,8 @@ class Leaving:
         # The ring does not know of the request, because this worker is a spare, or because the
         # request followed the control message. If too few members remain, a checkpoint is needed.
         staying = self._membership.nodes.keys() - self._leavers - {worker}
-        if self._membership.too_few(staying) and self._checkpoint.waits_for_commit(
-            self._output.now
-        ):
+        will_pause = self._membership.too_few(staying)
+        if will_pause and self._checkpoint.waits_for_commit(self._output.now):
             return False
         return self._is_idle_after(committed)
 

@@ -32,6 +32,9 @@ class Recovery:
         STARTING_SYNC   fetch_state       fetch_state            Members that are not up to date.
         RESENDING       resend_result     _finish                All members.
 
+    For example, the ring broke when only some members had the result of step 7. The plan's
+    `furthest_step` is then 7, whose result is resent, and training continues with its `step`, 8.
+
     Args:
         output: Collects the protocol's effects.
         membership: Provides the members of the ring.
@@ -96,6 +99,7 @@ class Recovery:
         return op.FinishCatchUp(
             membership.ring_world.members,
             membership.generation,
+            # Without weights, the worker syncs after the handshake, and needs no earlier results.
             wait=not self._joining.awaits_weights,
         )
 
@@ -224,14 +228,17 @@ class Recovery:
                 by="own",
             )
             self._divergence.discard_state(reason, mismatch)
-        self._stages.end_ring_after_divergence("next", reason)
+        # Reporting the link to the next member as broken causes a new generation.
+        self._stages.end_ring_after_divergence(side="next", reason=reason)
 
     def _finish(self) -> None:
         self._reporter.on_ring_ready(self._plan)
         self._membership.ring_recovered()
-        # Audits are most frequent after a worker starts to compute. After a graceful join, and in
-        # all later rings (even if the first one failed to connect), `AuditSchedule.advance` derives
-        # the start from the committed steps.
-        if self.connections == 1 and not self._membership.ring_world.planned:
+        # Audits are most frequent after a worker starts to compute. In its first ring, that is in
+        # the plan's step, unless the join is graceful. In all other cases, including a retry after
+        # a failed connection, `AuditSchedule.advance` derives the start from the committed steps.
+        is_first_ring = self.connections == 1
+        is_graceful_join = self._membership.ring_world.planned
+        if is_first_ring and not is_graceful_join:
             self._audit.start_schedule_at(self._plan.step)
         self._stepping.start(self._plan)

@@ -21,11 +21,12 @@ from reknit.events import ReductionSelected
 from reknit.network.reduction.addition import Dtype
 from reknit.network.reduction.block_sum import Blocks
 from reknit.worker.process import agent_channel
-from reknit.worker.reduction.exchange import ServerExchange, ServerTransfer
+from reknit.worker.reduction.exchange import ServerExchange
 from reknit.worker.reduction.flat_layout import BufferChunk, Section, Shape
 from reknit.worker.reduction.link_monitor import LinkMonitor
 from reknit.worker.reduction.plan import ReductionWorkload
 from reknit.worker.reduction.pool import ServerPool
+from reknit.worker.reduction.transfer import ServerTransfer
 from reknit.worker.state.group import Group
 
 _DTYPES: dict[torch.dtype, Dtype] = {

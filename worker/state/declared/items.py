@@ -107,8 +107,8 @@ class Items:
         state.losses = [0.5]  # From here on, a resume assigns a new list to `state.losses`.
 
     Attributes:
-        values: The current items. This is the constructor's dict, and not a copy. Change it through
-            :meth:`assign` or :meth:`replace`, so that a replaced original can be freed.
+        values: The current items. This is the constructor's dict, and not a copy. Callers change it
+            through :meth:`assign` or :meth:`replace`, so that a replaced original can be freed.
         declared_names: The names that were passed to the constructor.
         originals: The values that were passed to the constructor. A replaced tensor, module or
             optimizer remains only while the script refers to it.
@@ -129,6 +129,7 @@ class Items:
         self.originals: Mapping[str, Any] = collections.ChainMap(
             self._kept_originals, self._replaced_originals
         )
+        # The tensors that each container holds now, for `contained_tensors`.
         self._container_tensor_refs = {
             name: [weakref.ref(tensor) for tensor in _tensors_in_container(item)]
             for name, item in values.items()
@@ -273,7 +274,7 @@ class Items:
         """Restore the scalars and RNG states that :meth:`small_values` returned."""
         for name, value in values.items():
             if type(value) in _SCALAR_TYPES:
-                self.values[name] = value
+                self.values[name] = value  # The item was a scalar, so no original must be freed.
             elif is_rng(self.values.get(name)):
                 accessors(self.values[name]).load(value)
 

@@ -25,6 +25,23 @@ from .tensor_reader import (
 )
 
 
+class _DeclaredMemory:
+    """The memory of the declared items, which the restore of a different object must not corrupt.
+
+    Attributes:
+        index_by_weight: The saved index of each live weight, by its ``shard_identity``.
+        saved_weights: The set of those indices.
+        storages: The storages of all parameters, buffers and tensors in plain values.
+    """
+
+    def __init__(
+        self, index_by_weight: dict[Any, int], storages: set[torch.UntypedStorage]
+    ) -> None:
+        self.index_by_weight = index_by_weight
+        self.saved_weights = set(index_by_weight.values())
+        self.storages = storages
+
+
 class LiveTensors:
     """Matches the current tensors of a ``State`` with the saved ones.
 
@@ -36,8 +53,16 @@ class LiveTensors:
     The two tensors differ in the checkpoint, but share memory again in the restarted script.
     Reading the saved average into ``average.value`` would overwrite the model's weight.
 
-    ``identity`` is a key for the memory of a plain tensor. ``shard_identity`` also accepts a
-    DTensor, and returns the key of this rank's shard.
+    The method that selects the targets depends on the item:
+
+    * A module uses :meth:`module_targets`. Its ``load_state_dict()`` overwrites the same tensors
+      anyway, so they need no reservation.
+    * Any other object uses :meth:`claim_sharded_targets`, and gets new memory for its remaining
+      tensors. Only if the device runs out of memory, it falls back to :meth:`claim_targets`.
+
+    A *weight* is a declared parameter, or any tensor in the ``state_dict()`` of a declared module.
+    ``identity`` is a key for the memory of a plain tensor, and ``shard_identity`` is that key for
+    this rank's shard of any tensor.
 
     An instance serves one restore, and never writes to a tensor. The ``claim_`` methods reserve
     their results for the lifetime of the instance, even if the caller does not use them. Finding an
@@ -100,9 +125,9 @@ class LiveTensors:
             path: tensor for path, tensor in current.items() if shard_identity(tensor) in registered
         }
 
-        # `TensorReader.weight_reader` ignores a target in two cases. A tensor that the module may
-        # keep, such as its extra state, gets separate memory. A tensor that is also in a declared
-        # container is read into the container's tensor.
+        # The caller repairs each target that a load hook changes, so omit the tensors that the
+        # reader does not fill: extra state gets separate memory, because the module may keep it,
+        # and a tensor that is also in a declared container is read into the container's tensor.
         kept_by_module = kept_indices(encoded)
         targets = {}
         for index, tensor in self._reader.match(encoded, candidates).items():
@@ -153,30 +178,26 @@ class LiveTensors:
         if not current:
             return {}
 
-        index_by_weight = self._weight_indices()
-        weight_indices = set(index_by_weight.values())
-        declared_storages = self._declared_storages()
-
-        def claim(shard: torch.Tensor, index: int) -> bool:
-            # Tensors that share memory at the start of a run, such as a weight and its average, may
-            # have had different values when they were saved.
-            key = identity(shard)
-            if key in index_by_weight:  # A live weight receives only its own saved values.
-                return index_by_weight[key] == index
-            if index in weight_indices:  # A saved weight belongs only in the live weight.
-                return False
-            if shard.untyped_storage() in declared_storages:  # This would change another item.
-                return False
-            # Any other memory belongs to the first saved tensor that claims it.
-            return self._index_by_target.setdefault(key, index) == index
-
+        declared = _DeclaredMemory(self._index_by_weight(), self._declared_storages())
         targets = {}
         for path, index in indices.items():
             if path not in current or not self._reader.can_hold(current[path], index):
                 continue
-            if claim(dtensors.local(current[path]), index):
+            if self._claim(dtensors.local(current[path]), index, declared):
                 targets[index] = current[path]
         return targets
+
+    def _claim(self, shard: torch.Tensor, index: int, declared: _DeclaredMemory) -> bool:
+        """Reserve ``shard`` for a saved tensor, or return False if overwriting it is unsafe."""
+        key = identity(shard)
+        if key in declared.index_by_weight:  # A live weight receives only its own saved values.
+            return declared.index_by_weight[key] == index
+        if index in declared.saved_weights:  # A saved weight belongs only in the live weight.
+            return False
+        if shard.untyped_storage() in declared.storages:  # This would change another item.
+            return False
+        # Any other memory belongs to the first saved tensor that claims it.
+        return self._index_by_target.setdefault(key, index) == index
 
     def unshared_indices(self, tensors: Mapping[int, torch.Tensor]) -> set[int]:
         """Return the indices of the tensors that share no memory with each other or any item."""
@@ -197,21 +218,21 @@ class LiveTensors:
         parameters = optimizers.parameters_of(optimizer)
         candidates = {parameter for parameter in parameters if not parameter.is_cpu}
         # A state from ring mode does not list its parameters, so any tensor may be one.
-        saved = self._saved.description.parameters or range(len(self._stored_tensors))
-        on_host = {index for index in saved if self._stored_tensors[index].device == "cpu"}
-        were_all_on_host = len(on_host) == len(saved)
+        saved_indices = self._saved.description.parameters or range(len(self._stored_tensors))
+        on_host = {index for index in saved_indices if self._stored_tensors[index].device == "cpu"}
+        were_all_on_host = len(on_host) == len(saved_indices)
         if were_all_on_host:
             return candidates
         if not candidates or not on_host:
             return set()  # Nothing has moved, so the modules need not be read.
-        indices = self._weight_indices()
+        indices = self._index_by_weight()
         return {
             parameter
             for parameter in candidates
             if indices.get(shard_identity(parameter)) in on_host
         }
 
-    def _weight_indices(self) -> dict[Any, int]:
+    def _index_by_weight(self) -> dict[Any, int]:
         """Return the saved index of each declared weight, by its current identity."""
         readers: dict[str, Callable[[], Any]] = {
             name: item.state_dict for name, item in self._items.modules().items()

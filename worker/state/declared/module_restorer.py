@@ -43,7 +43,8 @@ class ModuleRestorer:
     exception leaves the module partly loaded, and another attempt needs a new instance.
 
     A *target* is a live tensor of the module into which a saved tensor is read directly. The
-    *extras* are what ``state_dict()`` omits, such as gradients and non-persistent buffers.
+    *extras* are what ``state_dict()`` omits: gradients, non-persistent buffers, and *flags* such
+    as ``training`` and ``requires_grad``.
 
     If gradients were saved, :meth:`load` removes the live gradients to avoid holding both sets.
     :meth:`load_gradients` then puts each saved dense gradient into one of three tensors:
@@ -191,6 +192,7 @@ class ModuleRestorer:
         """Remove the live gradients, but keep those whose memory can be used again."""
         if was_restored:
             reusable = self._reader.match(self._encoded.extras, _gradients(self._module))
+            # The reader holds these until `load_gradients` retrieves them with `take_reusable`.
             self._reader.offers.offer_released(reusable)
         self._bucket_views.update(module_extras.clear_gradients(self._module))
 

@@ -55,7 +55,7 @@ class SavedLoop(TypedDict):
     variables: list[SavedVariable]
     # The digests of the consumed items.
     order: SavedOrder
-    # Two entries, because datasets may grow: from the start of the loop, and from the snapshot.
+    # `[at_start, at_snapshot]`, because datasets may grow. Checkpoints depend on this order.
     lengths: list[DatasetLengths]
     # The paths of wrapped loaders whose persistent workers an earlier loop had started.
     running_loaders: list[str]
@@ -205,7 +205,7 @@ class DataOrder:
 
     def _trusts_length(self) -> bool:
         """Return whether a resumed epoch must yield ``len()`` items, which may be an estimate."""
-        if self._site.is_length_exact is not None:
+        if self._site.is_length_exact is not None:  # An earlier complete epoch has tested `len()`.
             return self._site.is_length_exact
         # An iterable that loads its position skips no items whose digests could be compared, so
         # its length is the only available check.

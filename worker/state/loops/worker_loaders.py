@@ -147,13 +147,16 @@ class WorkerLoaders:
         if key in self._latest:
             self._ambiguous.add(key)
             if self._latest[key].was_saved:
+                # An existing snapshot has the earlier loader's state under this key, and a resume
+                # could give that state to this loader.
                 self._warn(loader, _AMBIGUOUS)
 
         idle = self._unclaimed.pop(key, None)
         if saved is None:
             saved = idle
         iterator = LoaderIterator(loader, saved, observe)
-        record = _PersistentWorkers(key, was_saved=idle is not None)
+        is_in_resumed_snapshot = idle is not None
+        record = _PersistentWorkers(key, was_saved=is_in_resumed_snapshot)
         self._latest[key] = record
         self._persistent[iterator] = record
 

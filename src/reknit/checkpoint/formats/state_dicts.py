@@ -77,7 +77,7 @@ def state_dicts(
 ) -> tuple[dict[str, Any], list[str]]:
     """Return a checkpoint's state dicts by name, and an error for each undecodable object.
 
-    The tensors are views of `restored.memory`.
+    Unsharded tensors are views of `restored.memory`, and sharded ones are assembled in new memory.
     """
     skeleton = read_skeleton(restored.layout)
     views: dict[int, torch.Tensor] = {}

@@ -25,9 +25,10 @@ from reknit.network.reduction.addition import Dtype
 from reknit.network.reduction.block_sum import Blocks, SlotSum
 from reknit.services.reduction.server import ReductionServer
 from reknit.worker.reduction import bandwidth_probe, flat_layout, pool
-from reknit.worker.reduction.exchange import ServerExchange, ServerTransfer
+from reknit.worker.reduction.exchange import ServerExchange
 from reknit.worker.reduction.flat_layout import BufferChunk, Section, Shape
 from reknit.worker.reduction.pool import ServerPool
+from reknit.worker.reduction.transfer import ServerTransfer
 from reknit.worker.ring.collective.all_reduce import (
     ControlCallbacks,
     Reduction,

@@ -31,8 +31,8 @@ from .result_reader import ResultReader, RollingHash
 from .state_transfer import MAX_FAILURES_KEPT, StateFetcher
 
 _RETRY_DELAY = 0.1
-# The number of workers that are asked to resume the stream of results before the client starts
-# over.
+# The number of members that may fail to resume the stream before the client starts over. The gap
+# grows with each attempt, so trying every member of a large ring would only delay the restart.
 _MAX_GAPS = 4
 
 _MIN_BACKOFF = 0.5
@@ -121,8 +121,17 @@ class CatchUpClient:
     client thread. Once a generation admits the worker, it may call `wait_for_end`, and then calls
     `stop`.
 
-    This class selects the source, and decides when to retry or to start over. `Admission` defines
-    the phases, `CatchUpConnection` owns the socket, and `StateFetcher` copies the state.
+    This class selects the source, and decides when to retry or to start over. `CatchUpConnection`
+    owns the socket, and `StateFetcher` copies the state. The client thread acts on the phase:
+
+        AdmissionPhase   Meaning                                  The client thread
+        FOLLOWING        The ring trains without this worker.     reads, and retries indefinitely.
+        ADMITTED         It is a member, but may lack results.    tries each member once.
+        COMPLETE         It has all earlier results.              waits for a new generation.
+        UNAVAILABLE      No member can send the missing results.  waits for a new generation.
+        STOPPED          It is not catching up.                   exits.
+
+    The `*_locked` methods require `_condition`.
 
     Args:
         limit: Limits the results that wait to be applied. By default it depends on the free memory
@@ -139,8 +148,6 @@ class CatchUpClient:
     ) -> None:
         self._driver = driver
         self._given_limit = limit
-        # `follow` sets the actual limit.
-        self._limit = BacklogLimit(0)
 
         # Both threads modify these attributes only while they hold `_condition`.
         self._condition = threading.Condition()
@@ -152,6 +159,7 @@ class CatchUpClient:
         # While the client thread runs, only that thread modifies these attributes.
         self._reader = ResultReader(driver, rolling_hash)
         self._retries = _Retries()
+        self._limit = BacklogLimit(0)  # `_update_limit` replaces this before the first result.
         # The step of the first result since the latest restart.
         self._first_step = 0
         # The latest errors, for diagnostics.
@@ -181,11 +189,11 @@ class CatchUpClient:
             self._followed_generation = generation
             self._admission.follow(generation)
             if was_stopped:
-                self._start(next_step)
-            self._set_members(members)
+                self._start_locked(next_step)
+            self._set_members_locked(members)
             self._fetcher.set_sources(self._members, generation)
 
-    def _start(self, next_step: int | None) -> None:
+    def _start_locked(self, next_step: int | None) -> None:
         self._first_step = next_step or 0
         if next_step is None:
             self._reader.forget_position()
@@ -214,7 +222,7 @@ class CatchUpClient:
         """
         with self._condition:
             self._admission.admit(generation)
-            self._set_members(members)
+            self._set_members_locked(members)
             while self._admission.phase is AdmissionPhase.ADMITTED:
                 if interrupted():
                     return False
@@ -243,12 +251,12 @@ class CatchUpClient:
         source = self._connection.streaming_source
         return "" if source is None else source.worker
 
-    def _set_members(self, members: Sequence[Member]) -> None:
+    def _set_members_locked(self, members: Sequence[Member]) -> None:
         self._members = tuple(member for member in members if member.worker != self._driver.worker)
-        self._connection.abort_unless(self._is_member)
+        self._connection.abort_unless(self._is_member_locked)
         self._condition.notify_all()
 
-    def _is_member(self, source: Member) -> bool:
+    def _is_member_locked(self, source: Member) -> bool:
         return any(
             (member.worker, member.incarnation, member.address)
             == (source.worker, source.incarnation, source.address)
@@ -289,6 +297,8 @@ class CatchUpClient:
         else:
             self._handle_source_failure(task, error)
 
+        # `invalidate_state` interrupts this thread by shutting down the socket. That error was
+        # counted above like a failure of the source, so the restart also selects the next member.
         if self._state_invalid:
             self._restart("the received state does not match the results from the catch-up source")
 
@@ -314,20 +324,20 @@ class CatchUpClient:
                     case AdmissionPhase.STOPPED:
                         return None
                     case AdmissionPhase.FOLLOWING if self._members:
-                        return self._make_task(is_admitted=False)
-                    case AdmissionPhase.ADMITTED if self._can_resume():
-                        return self._make_task(is_admitted=True)
+                        return self._make_task_locked(is_admitted=False)
+                    case AdmissionPhase.ADMITTED if self._can_resume_locked():
+                        return self._make_task_locked(is_admitted=True)
                     case AdmissionPhase.ADMITTED:
                         self._admission.give_up()
                         self._condition.notify_all()
                     case _:  # Only a new generation can create further work.
                         self._condition.wait()
 
-    def _make_task(self, *, is_admitted: bool) -> _StreamTask:
+    def _make_task_locked(self, *, is_admitted: bool) -> _StreamTask:
         sources = peer_connection.spread(self._members, self._driver.worker, self._retries.rotation)
         return _StreamTask(sources, self._admission.generation, is_admitted)
 
-    def _can_resume(self) -> bool:
+    def _can_resume_locked(self) -> bool:
         """Return whether a member that was not tried since the admission could continue."""
         has_untried_member = self._admission.failed_attempts < len(self._members)
         return has_untried_member and self._reader.next_step is not None
@@ -345,7 +355,7 @@ class CatchUpClient:
         """
         with self._connection.open(source, self._followed_generation):
             with self._condition:
-                if not self._is_member(source):
+                if not self._is_member_locked(source):
                     raise peer_connection.Broken("is no longer a member")
             self._accept_start(self._connection.request_stream(), is_admitted=is_admitted)
             end = self._connection.receive_results(self._on_result)
@@ -354,7 +364,11 @@ class CatchUpClient:
                 self._condition.notify_all()
 
     def _accept_start(self, start: StreamStart, *, is_admitted: bool) -> None:
-        """Adopt a new stream, or raise `_StreamGap` unless it continues the previous one."""
+        """Adopt a new stream, or raise `_StreamGap` unless it continues the previous one.
+
+        An admitted worker never adopts a new stream, because the ring is waiting for it. If it
+        cannot continue its stream, it syncs after the ring's handshake instead.
+        """
         first = start.first_step
         chain = start.chain
 
@@ -389,10 +403,11 @@ class CatchUpClient:
         driver = self._driver
         with driver.lock:
             is_syncing = driver.state.syncing
-            applied = self._first_step
+            next_to_receive = driver.state.step
+            next_to_apply = self._first_step  # No result is applied before the state has arrived.
             if not is_syncing and driver.state.training_step is not None:
-                applied = max(applied, driver.state.training_step)
-            waiting = driver.state.step - applied
+                next_to_apply = max(next_to_apply, driver.state.training_step)
+            waiting = next_to_receive - next_to_apply
         if not self._limit.exceeded(waiting, size):
             return
 
