@@ -116,7 +116,8 @@ class GroupSaver(Saver):
         leader = min(addresses)
         request = _Lead(addresses, after_failure)
         # The leader itself waits `_REPLY_TIMEOUT` for its followers, so this timeout is longer.
-        if not await self._request_all({leader: addresses[leader]}, request, IDLE_TIMEOUT):
+        accepted = await self._request_all({leader: addresses[leader]}, request, IDLE_TIMEOUT)
+        if not accepted:
             return f"node {leader} failed to start the save on all nodes"
         if self._running_save is None and self._snapshots.is_unsaved(after_failure=after_failure):
             return "the save has failed, or has started without this node"
@@ -179,7 +180,7 @@ class GroupSaver(Saver):
                 # If the probe of node "a" times out for only one requester, both "a" and "b" can
                 # become leaders. The smaller name takes precedence: a request from "a" replaces
                 # the saver that "b" has started, and a request from "b" is declined.
-                if self._running_save is not None and self._running_save.leader < group.nodes[0]:
+                if self._running_save is not None and self._running_save.leader < group.leader:
                     return None
                 self._start(group, listener=None)
         return latest.generation
@@ -206,7 +207,7 @@ class GroupSaver(Saver):
             self._running_save.task.cancel()
         task = asyncio.create_task(self._run(group, listener))
         task.add_done_callback(self._on_ended)
-        self._running_save = _RunningSave(group.nodes[0], task)
+        self._running_save = _RunningSave(group.leader, task)
         self._ranks.announce_saver("running")
         return task
 

@@ -25,6 +25,11 @@ class SaverGroup:
     store: str  # The address of the TCPStore, which the first saver serves.
     after_failure: bool  # Whether a rank has made the run fail.
 
+    @property
+    def leader(self) -> str:
+        """The node that has started the save, and serves the store."""
+        return self.nodes[0]
+
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class GroupSave:

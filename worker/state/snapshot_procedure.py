@@ -189,7 +189,7 @@ class SnapshotProcedure:
         """Make the new snapshot the starting point of the step digests and of a rollback."""
         step = self.steps.launched
         self.step_recorder.on_snapshot(step)
-        # A state that did not fit in memory is stored only if it is also a checkpoint.
+        # `store` clears `in_memory` if the state does not fit, and then writes only checkpoints.
         is_stored = self.snapshotter.intervals.in_memory or checkpoint
         if is_stored:
             self.guard.on_snapshot(step)

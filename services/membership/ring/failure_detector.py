@@ -68,6 +68,9 @@ _MAX_NAMES = 4
 class Verdict:
     """The failure detector's result: which workers are dead, finished, suspected or slow.
 
+    `dead`, `done` and `suspect` are disjoint. The remaining sets can include any member that is not
+    `done`.
+
     Attributes:
         dead: Workers with sufficient failure evidence.
         done: Members that finished or left gracefully.
@@ -148,7 +151,7 @@ def classify_workers(log_state: LogState, local: LocalObservations, now: float) 
         reporters: tuple[str, ...] = ()
         if _are_worker_and_agent_late(local, member, now):
             reporters = reachability.unreachable.get(member.node, ())
-            if member.node in reachability.unstable:
+            if member.node in reachability.unstable:  # Too few observers have reported the node.
                 disputed.add(member.worker)
         elif member.node in reachability.unreachable and phi > 0.0:
             nearly_dead.add(member.worker)
@@ -362,12 +365,13 @@ def compute_reachability(log_state: LogState, local: LocalObservations, now: flo
         return NO_REPORTS
 
     names = sorted(name for name, node in log_state.present_nodes.items() if node.gossip_address)
-    watched = _watched(tuple(names), TRAIN)
+    # `TRAIN` is the default gossip preset, which determines the observers of each node.
+    watched = _cached_observers(tuple(names), TRAIN)
     isolated = frozenset(node for node, report in recent.items() if report.is_isolated)
     relevant = {node: peers for node, peers in reports.items() if node in watched}
     return aggregate_reports(relevant, watched, TRAIN, isolated)
 
 
 @functools.lru_cache(maxsize=16)
-def _watched(names: tuple[str, ...], preset: Preset) -> dict[str, tuple[str, ...]]:
+def _cached_observers(names: tuple[str, ...], preset: Preset) -> dict[str, tuple[str, ...]]:
     return observers(names, preset)

@@ -62,6 +62,11 @@ _MAX_ACK_TIMEOUT = 5.0
 # The part of the duplicate window in which a retry relies on the broker's deduplication. The rest
 # is a margin for the time that the retry needs to reach the broker.
 _TRUSTED_WINDOW_FRACTION = 0.75
+# Seconds between retries. The pause doubles up to a limit, which is lower in a NATS cluster so that
+# the end of a leader election is noticed quickly.
+_FIRST_RETRY_PAUSE = 0.01
+_MAX_RETRY_PAUSE = 0.5
+_MAX_CLUSTER_RETRY_PAUSE = 0.2
 
 _log = log.get("event_log")
 T = TypeVar("T")
@@ -89,7 +94,8 @@ class EventLog:
     `ensure`. It can therefore create the stream, or delete and replace an outdated copy of it.
 
     All deadlines are values of `time.monotonic()`. Use an instance only on the event loop of its
-    connection.
+    connection. A connection is *restricted* if its credentials cover only one job. It must then
+    read through consumers with a single filter, whose permissions the broker can check.
 
     Args:
         connection: The connection to the broker.
@@ -427,7 +433,7 @@ class EventLog:
 
     async def _retry(self, deadline: float, attempt: Callable[[], Awaitable[T]]) -> T:
         """Retry an operation until it succeeds, is rejected permanently, or times out."""
-        pause = 0.01
+        pause = _FIRST_RETRY_PAUSE
         while True:
             await self._connection.wait_connected(deadline)
             try:
@@ -448,5 +454,7 @@ class EventLog:
                     f"a request to the broker at {self._connection.url} timed out: {problem}"
                 )
             await asyncio.sleep(pause)
-            longest_pause = 0.2 if self._connection.clustered else 0.5
+            longest_pause = (
+                _MAX_CLUSTER_RETRY_PAUSE if self._connection.clustered else _MAX_RETRY_PAUSE
+            )
             pause = min(2 * pause, longest_pause)

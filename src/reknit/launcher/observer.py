@@ -185,16 +185,19 @@ class RunObserver:
             # continues this node's run.
             if not opens_own_run:
                 return
-            self._log = _LogState(Status(self._job), received.event_log)
-            self._notify(
-                f"the broker has a new event log; run {self.spec.run} continues without its history"
-            )
+            self._switch_event_log(received.event_log)
 
         before = self.status
         self._apply(received)
         if self.is_live:
             self._track_own_node(event)
             self._on_live_event(event, before)
+
+    def _switch_event_log(self, event_log: str) -> None:
+        self._log = _LogState(Status(self._job), event_log)
+        self._notify(
+            f"the broker has a new event log; run {self.spec.run} continues without its history"
+        )
 
     def _apply(self, received: Received) -> None:
         """Update the status first, because the timeline and the run's state depend on it."""

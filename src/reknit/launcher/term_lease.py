@@ -95,6 +95,7 @@ async def wait_for_next_term(
         waited = time.monotonic() - started
         watch = watch.with_reading(leases, waited)
 
+        # Live nodes of the previous run may reconnect to this broker until the join timeout.
         verdict = watch.verdict(broker, awaits_survivors=waited < join_timeout)
         if verdict == "free":
             return int(latest) + 1
@@ -302,8 +303,12 @@ class _LeaseWriter:
         """Renew the lease and claim the term, if this node takes part in one."""
         spec, event_log, state = view
         records = RunRecords.of(spec, self._job)
-        takes_part = self._ensure_marked(records, spec)
-        if spec.term is None or not takes_part:
+        is_submitter = spec.run == self._requested_run
+        if spec.term is None:  # Such a run needs only its mark.
+            if is_submitter and not records.is_marked(spec.run, has_term=False):
+                records.mark(spec.run, has_term=False)
+            return "no term"
+        if not self._ensure_marked(records, spec, is_submitter=is_submitter):
             return "no term"
 
         standing = records.standing(spec, event_log)
@@ -318,25 +323,21 @@ class _LeaseWriter:
         )
         if standing == "held" and self.has_claimed(event_log):
             return "held"
+        # The term is still "claimable", or this launcher has not completed its idempotent claim.
         if not records.claim(spec, event_log):
             # A later renewal that finds the run superseded removes the lease, as does `remove`.
             return "superseded"
         self._claimed_event_log = event_log
         return "held"
 
-    def _ensure_marked(self, records: RunRecords, spec: JobSubmitted) -> bool:
-        """Restore the run's mark if necessary. Return whether this node takes part in its term.
+    def _ensure_marked(
+        self, records: RunRecords, spec: JobSubmitted, *, is_submitter: bool
+    ) -> bool:
+        """Return whether this node's directory has the run's mark, after restoring a lost one.
 
-        The submitting node has left a mark for the run in the checkpoint directory. Another node
-        takes part in the term only if it sees that mark, which proves that the directory is shared.
-        A run without a term needs only the mark.
+        The mark proves that the directory is shared with the submitting node. Only that node, or a
+        node that has already claimed a term in this directory, may therefore restore it.
         """
-        is_submitter = spec.run == self._requested_run
-        if spec.term is None:
-            if is_submitter and not records.is_marked(spec.run, has_term=False):
-                records.mark(spec.run, has_term=False)
-            return False
-
         if not records.is_marked(spec.run):
             if self._claimed_event_log is None and not is_submitter:
                 # This node has a separate directory, whose terms belong to other runs.

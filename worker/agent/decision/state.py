@@ -1,6 +1,7 @@
 """The state of the agent's reducer, and the decision that pairs a new state with actions.
 
-All values are immutable. Times are seconds on the agent's monotonic clock.
+All values are immutable. Times are seconds on the agent's monotonic clock. A *standby* is a process
+that imports the script's packages in advance, and later becomes a worker.
 """
 
 from __future__ import annotations
@@ -377,7 +378,8 @@ def add_worker(state: AgentState, now: float) -> tuple[AgentState, str]:
 def next_incarnation(wall_ms: int, fork_count: int, last: int) -> int:
     """Return the incarnation number for a new worker process, which increases with every restart.
 
-    The number is `wall_ms << 8 | fork_count & 255`, or `last + 1` if the wall clock was set back.
+    The wall clock keeps the numbers increasing across restarts of the agent. The low 8 bits
+    distinguish forks in the same millisecond, and `last + 1` covers a clock that was set back.
     """
     return max((wall_ms << 8) | (fork_count & 255), last + 1)
 

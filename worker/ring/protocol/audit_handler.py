@@ -60,6 +60,7 @@ class AuditHandler:
         audit = self._audit
         is_suspect_skip = False
         if event.caught is not None:  # The script has skipped the micro-batch after an exception.
+            # The error is suspect until a comparison shows that the peers catch it too.
             is_suspect_skip = audit.caught_errors.record(event.caught)
 
         if event.step == self._log.step:
@@ -111,8 +112,9 @@ class AuditHandler:
           rest end the ring.
 
         A worker fails with `Stages.abort`, which stops its ring thread and raises the error in its
-        script. It ends the ring by reporting the link to its previous neighbor as broken, so that
-        the usual recovery follows.
+        script. Each remaining worker ends the ring by reporting the link to its previous neighbor
+        as broken, which starts the usual recovery. Except after `SKIPPED`, that report is marked
+        as a divergence.
         """
         if verdict.cause == Cause.CONTESTED:
             self._audit.contest(verdict.slot)

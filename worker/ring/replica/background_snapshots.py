@@ -44,7 +44,7 @@ class _UnsealedSnapshot(NamedTuple):
     step: int
     file: SnapshotFile
     copy: Future[Snapshot]
-    script: bytes  # The serialized `DatasetPosition`.
+    dataset_position: bytes  # The serialized `DatasetPosition`.
     started_at: float  # In monotonic time.
     stall_seconds: float  # The CPU time that the training thread has spent on it.
 
@@ -52,15 +52,20 @@ class _UnsealedSnapshot(NamedTuple):
 class BackgroundSnapshots:
     """Copies the state into the node's snapshot files during a step. `loader` reads them.
 
-    The worker that obtains the node's lock becomes the writer, and allocates the files on a
-    background thread. It has at most one pending snapshot, which passes through three calls on the
-    training thread:
+    Each worker starts as a `Role.READER`. The worker that obtains the node's ``flock`` becomes the
+    writer, and allocates the files on a background thread. It has at most one pending snapshot,
+    which passes through three calls on the training thread:
 
     1. `begin` starts the copy into the older of the two files.
     2. `wait` blocks until the copy is complete.
     3. `seal_async` starts a thread that verifies the copy and *seals* it, which makes it valid.
 
-    `invalidate` cancels the pending snapshot. An error disables snapshots permanently.
+    Snapshots are discarded or stopped in these cases::
+
+        cause                             existing snapshots   further snapshots
+        `invalidate`                      discarded            yes
+        `StateError` in `begin`           kept                 no (`Role.STOPPED`)
+        an error on a background thread   freed                no (`Role.DISABLED`)
 
     Args:
         context: This worker's configuration.
@@ -78,12 +83,12 @@ class BackgroundSnapshots:
         export_script: Callable[[], bytes],
     ) -> None:
         self._export_ledger = export_ledger
-        self._export_script = export_script
+        self._export_dataset_position = export_script
         self._files = NodeSnapshotFiles(context, tracked)
         self._snapshotter = Snapshotter(tracked)
         self.loader = SnapshotLoader(self._files, tracked, self.invalidate)
-        # It is cleared under the files' lock, so that a canceled snapshot is never sealed. Only the
-        # training thread sets it, and only while it is None, which needs no lock.
+        # It is cleared under the thread lock `_files.lock`, so that a canceled snapshot is never
+        # sealed. Only the training thread sets it, and only while it is None, which needs no lock.
         self._pending: _UnsealedSnapshot | None = None
         # The monotonic time of the next snapshot. `_seal` sets it before it clears `_pending`.
         self._next_due_at = 0.0
@@ -113,9 +118,11 @@ class BackgroundSnapshots:
         except StateError:  # The state is not serializable, which `SerializabilityCheck` reports.
             self._files.stop_writing()
             return
-        script = self._export_script()
+        dataset_position = self._export_dataset_position()
         stall_seconds = time.thread_time() - cpu_start
-        self._pending = _UnsealedSnapshot(step, file, copy, script, started_at, stall_seconds)
+        self._pending = _UnsealedSnapshot(
+            step, file, copy, dataset_position, started_at, stall_seconds
+        )
 
     def wait(self) -> None:
         """Wait until the state has been copied, so that the weights can be modified."""
@@ -166,7 +173,7 @@ class BackgroundSnapshots:
             # An invalid snapshot stays unsealed, but its cost still schedules the next snapshot.
             if problem := check(snapshot):
                 _log.debug("skipped an in-memory snapshot", step=snapshot.step, reason=problem)
-            snapshot.script_state = pending.script
+            snapshot.script_state = pending.dataset_position
             ledger = self._export_ledger()
 
             with self._files.lock:

@@ -58,7 +58,7 @@ class FinalCheckpoint:
         self._ended_incarnations: set[tuple[str, int]] = set()
         # The duration of the latest checkpoint.
         self._previous_seconds: float | None = None
-        # The background check of `_fail_if_unshared`, which starts at most once.
+        # The background check of `_poll_unshared_check`, which starts at most once.
         self._unshared_check: Future[bool] | None = None
         # Whether a worker has found that the nodes see different checkpoint directories.
         self._is_unshared = False
@@ -89,6 +89,8 @@ class FinalCheckpoint:
     def save(self, last: Committed, max_writers: int, copy_share: CopyShare) -> str | None:
         """Save the state after the step ``last``, and return any error that must be reported.
 
+        None means that the state is saved, or that an event has reported an unshared directory.
+
         Each attempt has a fixed list of writers. Until there is an `_Outcome`, the loop acts as
         follows::
 
@@ -117,7 +119,7 @@ class FinalCheckpoint:
                     self._end_early(pending)
 
                 self._cancel_overdue(deadlines)
-                self._fail_if_unshared(pending)
+                self._poll_unshared_check(pending)
                 self._pause(pending)
         finally:
             committer.cancel(pending)
@@ -216,8 +218,11 @@ class FinalCheckpoint:
             if earlier.stage < Stage.REPORTED and is_overdue:
                 self._committer.cancel(earlier)
 
-    def _fail_if_unshared(self, pending: PendingCheckpoint) -> None:
-        """End the wait on all workers if this node does not share the checkpoint directory."""
+    def _poll_unshared_check(self, pending: PendingCheckpoint) -> None:
+        """After a stall, check in the background whether the nodes share the checkpoint directory.
+
+        If they do not, publish `CheckpointFailed`, which gives all workers the outcome `UNSHARED`.
+        """
         if self._driver.state.saved_step:
             return  # An earlier checkpoint was committed, so the directory is shared.
         has_written = pending.stage is Stage.REPORTED and bool(pending.progress.files)

@@ -30,8 +30,9 @@ from .evaluation_scores import ScoreTable, WorkSplit
 from .evaluation_watchdog import HangWatchdog, exit_after_hang
 from .score_exchange import ScoreExchange
 from .score_outbox import ScoreOutbox
+from .script_position import ScriptPosition, current_position, report_back_in_script, report_busy
 from .slot_recorder import to_sums
-from .step_loop import ScriptPosition, StepLoop
+from .step_loop import StepLoop
 
 _MIN_STEAL_DELAY = 0.5
 """The minimum seconds without a result from a peer before its last micro-batch is stolen."""
@@ -74,7 +75,7 @@ class Evaluator:
             self._save_for_keep_best(name, means)
             return means
         finally:
-            self._loop.report_back_in_script()
+            report_back_in_script(self._loop)
 
     def _save_for_keep_best(self, name: str, means: dict[str, float]) -> None:
         keep_best = self._context.keep_best
@@ -104,7 +105,7 @@ class Evaluator:
         """Evaluate a dataset, together with the peers if any, and publish the means."""
         loop = self._loop
         context = self._context
-        position = loop.position()
+        position = current_position(loop)
         samples = length_of(dataset, "ring.evaluate")
         if micro_batch < 1:
             raise UsageError(
@@ -127,7 +128,7 @@ class Evaluator:
 
         def score(batch: int) -> Sums:
             ids = range(batch * micro_batch, min((batch + 1) * micro_batch, samples))
-            loop.report_busy(tuple(ids))
+            report_busy(loop, tuple(ids))
             seed_all(batch_seed(loop.batches.schedule.seed, name, ordinal, position.step, batch))
             fetched = fetch(ids)
             if not fetched.size:

@@ -11,13 +11,13 @@ The ring thread decides what this worker does next, and passes that decision as 
 goes as follows:
 
 1. Get the next task. If the task is to restore a saved state or to load a peer's, do that first
-   (``_run_state_tasks``).
+   (``TaskReader.next_for_script``).
 2. For each of this worker's slots, yield a micro-batch, on which the script runs forward and
    backward (``SlotRunner.compute``).
 3. Add the slot's gradients to those of the previous slots, on the model's device. After the last
    slot, wait for the device, and hand the sums over to the ring thread
    (``SlotRunner.submit_sums``).
-4. Wait for the all-reduce (``_run_state_tasks`` again). If a peer fails meanwhile, its slots arrive
+4. Wait for the all-reduce (``next_for_script`` again). If a peer fails meanwhile, its slots arrive
    as further tasks.
 5. Write the mean gradient to ``.grad`` (``_apply_result``), which ends the inner loop.
 6. The script steps its optimizer, and can evaluate or save. Then it requests the next step.
@@ -28,12 +28,16 @@ Optional features attach at these points:
 * Checkpoints and snapshots attach to ``ReplicaManager.begin_step``, ``before_micro_batches``,
   ``apply`` and ``finish``.
 * Redundant computation is a kind of task (``SlotRunner.compute_redundantly``).
-* Evaluation runs between steps, and uses ``position`` and ``report_busy``.
+* Evaluation runs between steps, and uses the module ``script_position``.
 
 ``index`` always means the ring's step number. With gradient accumulation, one ``Step`` spans
-several of them, called *rounds*. For example, a ``Step`` with the rounds 8 to 11 starts with a
-``step.index`` of 8, which follows the round in progress and remains 11 when the step is complete.
-``replica.position`` counts the applied rounds, so it is then 12.
+several of them, called *rounds*. A ``Step`` with the rounds 8 to 11 moves three counters::
+
+                                    step.index   round_index   replica.position (applied rounds)
+    the script receives the step    8            8             8
+    round 9 is being computed       9            9             9
+    the script steps its optimizer  11           11            12
+    it requests the next step       11           12            12
 
 Single values of ``driver.state`` are read without the driver's lock. Only values that must be
 consistent with each other need it.
@@ -41,7 +45,6 @@ consistent with each other need it.
 
 from __future__ import annotations
 
-import dataclasses
 from collections.abc import Generator, Iterable, Iterator
 from typing import Any, Literal, assert_never
 
@@ -59,16 +62,8 @@ from reknit.worker.ring.protocol.tasks import (
     Audit,
     Begin,
     Compute,
-    Copy,
     Done,
-    Leave,
-    Load,
-    Rejoin,
-    Restore,
     Result,
-    StateCopy,
-    Task,
-    Verify,
 )
 from reknit.worker.ring.runtime.driver import RingDriver
 from reknit.worker.ring.runtime.heartbeat import HeartbeatMeter
@@ -79,18 +74,10 @@ from .replica_manager import ReplicaManager
 from .run_exit import RunExit
 from .slot_runner import SlotRunner
 from .step_api import Step
+from .task_reader import TaskReader
 
 Stage = Literal["before", "after", "end"]
 """Whether the script is before or after a step's micro-batch loop, or at the end of the run."""
-
-
-@dataclasses.dataclass(frozen=True, slots=True)
-class ScriptPosition:
-    """A point in the script between two micro-batch loops. It is the same on all workers."""
-
-    stage: Stage
-    step: int  # The number of committed steps.
-    chain: int  # The rolling hash of their results.
 
 
 class StepLoop:
@@ -142,9 +129,8 @@ class StepLoop:
         self.left_early = False
         self._stage: Stage | None = None
         self._exit = RunExit(driver, job, replica)
+        self._tasks = TaskReader(driver, job, replica, slots, self._exit)
         self._has_applied = False
-        # A peer's state that arrived before the script started the step.
-        self._received_state: StateCopy | None = None
 
     @property
     def stage(self) -> Stage | None:
@@ -155,7 +141,7 @@ class StepLoop:
 
     def steps(self) -> Iterator[Step]:
         """Yield the steps of the run. See :meth:`Ring.steps`."""
-        first = self._run_state_tasks(in_step=False)
+        first = self._tasks.next_for_script(in_step=False)
         assert isinstance(first, Begin), f"a run must start with Begin, not {first}"
         self.round_index = first.step
         self.driver.handle_event(ev.LoopEntered(first.step))
@@ -205,13 +191,13 @@ class StepLoop:
                 hint="iterate over them before requesting the next step",
             )
         if step.complete:
-            self.round_index = step.index
+            self.round_index = step.index  # A failure in the pass is reported for this round.
             yield from further_pass(step, self.slots, self._flat)
             return
 
         self._before_micro_batches(step)
         while not step.complete:
-            match self._run_state_tasks(in_step=True):
+            match self._tasks.next_for_script(in_step=True):
                 case Compute(index, slot, orphan):
                     self.round_index = index
                     yield from self.slots.compute(step, index, slot, orphan=orphan)
@@ -240,76 +226,9 @@ class StepLoop:
             self._move_to_round(step, self.replica.position)
         for hook in self.hooks:
             hook.before_micro_batches(step.index)
-        if self._received_state is not None and self._received_state.step == step.index:
-            # The script may change the state before its micro-batch loop, for example with
-            # `state.count += 1`. The peer made its copy after that line, and this worker has just
-            # run the line again. Reloading the copy undoes the second increment.
-            self.replica.loader.reload_peer_state(self._received_state)
-        self._received_state = None
+        self._tasks.reload_received_state(step.index)
         self.replica.before_micro_batches(step.index)
         self.timeline.mark("step.script")
-
-    def _run_state_tasks(self, *, in_step: bool) -> Compute | Audit | Apply | Begin | Done:
-        """Handle tasks that only concern the state, and return the next task for the script.
-
-        A ``Load`` is returned as a ``Begin`` with the step of the loaded state.
-
-        Args:
-            in_step: Whether the script is in a micro-batch loop. If so, the step of a loaded state
-                starts immediately. Otherwise the state is kept for ``_before_micro_batches``.
-        """
-        while True:
-            match self._submit_and_take_task():
-                case Restore():
-                    self.replica.loader.restore_saved_state()
-                case Load(copy):
-                    self.replica.loader.load_peer_state(copy)
-                    if in_step:
-                        self.replica.begin_step(copy.step)
-                    else:
-                        self._received_state = copy
-                    return Begin(copy.step)
-                case Copy(index):
-                    self.replica.copy_for_joining_workers(index)
-                case Verify(index):
-                    self.replica.report_digests(index)
-                case Rejoin(last_step, has_state):  # This worker was evicted.
-                    if has_state:
-                        self.replica.loader.start_catching_up()
-                    self.job.register(last_step)
-                case Leave(reason):
-                    self._exit.mark_left()
-                    raise Left(reason)
-                case Compute() | Audit() | Apply() | Begin() | Done() as task:
-                    return task
-                case never:
-                    assert_never(never)
-
-    def _submit_and_take_task(self) -> Task:
-        """Return the next task.
-
-        Unless more slots follow, first pass the sums of the computed slots to the ring.
-        """
-        task = self.driver.poll_task()
-        if task is None:
-            self.slots.submit_sums()
-            task = self.driver.next_task()
-        self._finish_device_work_before(task)
-        return task
-
-    def _finish_device_work_before(self, task: Task) -> None:
-        """Complete the work on the device that must precede a task."""
-        if isinstance(task, Compute):
-            return  # The slot is added to the same sums.
-        if isinstance(task, Verify):
-            # The digest and the sums share one wait for the device.
-            self.replica.start_digests(self.downloads)
-        if isinstance(task, Copy | Verify) and self.driver.has_free_slot():
-            # More slots follow. They could not be added to a submitted sum, and would need further
-            # buffers.
-            self.downloads.wait()
-        else:
-            self.slots.submit_sums(digest_follows=isinstance(task, Verify))
 
     def after_backward(self, index: int, scaler: torch.amp.GradScaler | None) -> None:
         """Notify the hooks that a backward pass of the script has ended."""
@@ -380,7 +299,7 @@ class StepLoop:
 
         Raise ``Interrupted`` if the run was stopped early.
         """
-        while not isinstance(task := self._run_state_tasks(in_step=False), Done):
+        while not isinstance(task := self._tasks.next_for_script(in_step=False), Done):
             # This worker was evicted and has rejoined in the meantime, so it has loaded the final
             # state.
             assert isinstance(task, Begin), f"{task} after the last step"
@@ -429,7 +348,7 @@ class StepLoop:
         try:
             # A step with these empty slots is never committed. It only signals to the peers that
             # this script has left.
-            while isinstance(task := self._run_state_tasks(in_step=False), Compute):
+            while isinstance(task := self._tasks.next_for_script(in_step=False), Compute):
                 self.slots.submit_empty(task.step, task.slot)
         except Left:  # The job has released this worker in the meantime.
             return
@@ -481,45 +400,6 @@ class StepLoop:
         elif isinstance(parameters, torch.Tensor):  # Iterating would yield its rows.
             parameters = [parameters]
         return [parameter for parameter in parameters if parameter.grad is not None]
-
-    def position(self) -> ScriptPosition:
-        """Return the script's position in the run.
-
-        Raise ``UsageError`` before the first step or in a micro-batch.
-        """
-        if self._lifecycle.current is not None:
-            raise UsageError(
-                "ring.evaluate was called inside the loop over the micro-batches of step "
-                f"{self.round_index}",
-                hint=(
-                    "call it between two steps or after the last one, because workers have "
-                    "different numbers of micro-batches"
-                ),
-            )
-        if self.stage is None:
-            raise UsageError(
-                "ring.evaluate was called before the first step",
-                hint=(
-                    "call it in or after the loop over the steps; before the loop, a joining "
-                    "worker does not have the current weights"
-                ),
-            )
-        committed = self.driver.state.total if self.stage == "end" else self.replica.position
-        return ScriptPosition(self.stage, committed, self.replica.chain)
-
-    def report_busy(self, samples: tuple[int, ...] = ()) -> None:
-        """Make heartbeats and failure reports show that this worker is evaluating ``samples``."""
-        self.raise_if_ended()
-        self._lifecycle.reset_failure_context(samples)
-        self.driver.set_phase("evaluate")
-
-    def report_back_in_script(self) -> None:
-        """Make heartbeats show that the script's code runs again after :meth:`report_busy`."""
-        self._lifecycle.clear_samples()
-        if self.stage == "end":
-            self.driver.set_phase("finish")
-        else:
-            self.driver.set_phase("user")
 
     def raise_if_ended(self) -> None:
         """Raise the error that stopped the ring thread, or ``Left`` if this worker has left."""

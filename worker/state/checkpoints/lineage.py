@@ -70,11 +70,12 @@ class CheckpointLineage:
         return draft
 
     def _find_parent(self, pending: PendingCheckpoint) -> Manifest | None:
-        """Return the run's latest checkpoint, or else the checkpoint from which it has resumed.
+        """Return the first of these checkpoints that exists, or None.
 
-        The storage takes precedence over ``self.parent``, because another worker may have committed
-        a later checkpoint. If neither identifies the parent, the result is the latest checkpoint
-        that this run is allowed to resume from.
+        1. The latest stored one that belongs to this run or is ``resumed_from``. It takes
+           precedence because another worker may have committed it after ``self.parent``.
+        2. ``self.parent``.
+        3. The latest one that this run is allowed to resume from.
         """
         context = self._context
         try:
@@ -113,8 +114,8 @@ class CheckpointLineage:
         _check_fingerprints(reports, spec.fingerprint)
 
         verified_steps = 0
-        if fields.verified_steps is not None:
-            verified_steps = fields.verified_steps(parent)
+        if (count_verified_steps := fields.verified_steps) is not None:
+            verified_steps = count_verified_steps(parent)
 
         # Retention reads these links to decide which earlier checkpoints it must keep.
         parent_id = _NO_PARENT

@@ -188,7 +188,7 @@ class OpenLoop:
     # The number of items that this process has requested. It excludes those that a resume skips.
     items_fetched: int = 0
 
-    # Written by `PositionTransfer`:
+    # Written by `IterableSaver`:
     # The iterable's `state_dict()` before the latest item, if `frame.fetches_ahead` and
     # `has_global_position` are both true.
     before_fetch: Any = None

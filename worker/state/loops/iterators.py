@@ -132,7 +132,7 @@ class LoopIterators:
         saved_frame = resume.frames[depth]
         is_innermost = resume.is_innermost(depth)
         loop.frame.continue_from(saved_frame, is_innermost=is_innermost)
-        self._transfer.require_saved_size(loop, saved_frame, saved)
+        self._transfer.restrict_size_if_untransferable(loop, saved_frame, saved)
 
         checks_data = is_innermost and not saved_frame.ended
         if checks_data:
@@ -199,7 +199,7 @@ class LoopIterators:
             return source
 
         if saved.resized and not saved_frame.ended:
-            self._transfer.check_wrapper(loop, saved)
+            self._transfer.restrict_size_if_inside_batch(loop, saved)
         # A stream has no indices to divide, so it skips whole batches of the new size.
         if not skipping.is_indexed(source):
             frame.convert_to_batches()

@@ -24,6 +24,7 @@ from reknit.worker.state.options import Options
 from . import accelerate_loaders, skipping, workload, wrapped_loaders
 from .data_order import DataOrder
 from .frames import NOT_REDISTRIBUTABLE, Frame, Moment, OpenLoop
+from .iterable_saver import IterableSaver
 from .iterators import END
 from .loop_stack import LoopStack
 from .loop_starter import LoopStarter
@@ -91,6 +92,7 @@ class Loops:
         self._has_raised = False
         self._histories = Histories()
         self._unfinished_streams = UnfinishedStreams()
+        self._iterable_saver = IterableSaver(coordinator, self._stack.loops)
         self._position_transfer = PositionTransfer(coordinator, self._stack.loops, self._warn)
 
         coordinator.set_resize_window(self._position_transfer.resize_window)
@@ -104,7 +106,7 @@ class Loops:
         )
         self._iterators = self.starter.iterators
         self._position = PositionCapture(
-            coordinator, self._stack, self._iterators, self._position_transfer, self._changes
+            coordinator, self._stack, self._iterators, self._iterable_saver, self._changes
         )
 
     def is_looping_over(self, items: Items) -> bool:
@@ -243,7 +245,7 @@ class Loops:
             loop: An open loop.
             encloses_loops: Whether an inner loop may start in this iteration.
         """
-        self._position_transfer.copy_position(loop)
+        self._iterable_saver.copy_position(loop)
         item = self._iterators.fetch(loop)
         if item is END:
             loop.is_exhausted = True
@@ -367,7 +369,7 @@ class Loops:
     def _can_save(self) -> bool:
         if not self._stack.can_reenter_enclosing_loops():
             return False
-        return self._position_transfer.can_save(self._stack.loops[-1])
+        return self._iterable_saver.can_save(self._stack.loops[-1])
 
     def _iterate(self, loop: OpenLoop, depth: int) -> Iterator[Any]:
         """Yield the items, and report each iteration as a step unless it had an inner loop."""

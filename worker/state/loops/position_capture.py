@@ -15,9 +15,9 @@ from reknit.worker.state.declared import random_state
 from reknit.worker.state.declared.items import Items
 
 from .frames import LoopPosition
+from .iterable_saver import IterableSaver
 from .iterators import LoopIterators
 from .loop_stack import LoopStack
-from .position_transfer import PositionTransfer
 from .saved_values import LoopValues
 from .skipped_steps import SkippedSteps
 
@@ -30,14 +30,14 @@ class PositionCapture:
         coordinator: Provides the history of the batch size, and the order of DDP's buckets.
         stack: The open loops.
         iterators: Tracks the *idle* loaders, whose persistent workers no open loop uses.
-        transfer: Saves the ``state_dict()`` of the innermost loop's iterable.
+        iterable_saver: Saves the ``state_dict()`` of the innermost loop's iterable.
         changes: Records the script, so that a resume can report how it has changed.
     """
 
     coordinator: Coordinator
     stack: LoopStack
     iterators: LoopIterators
-    transfer: PositionTransfer
+    iterable_saver: IterableSaver
     changes: ScriptChanges
 
     def drain_and_capture(
@@ -84,7 +84,7 @@ class PositionCapture:
         # gradients, so it must precede the reading of that order below.
         if collective:
             self.coordinator.bucket_orders.rebuild_buckets()
-        saved_iterable = self.transfer.save(items.values, collective=collective)
+        saved_iterable = self.iterable_saver.save(items.values, collective=collective)
 
         # `LoopValues` documents these keys, which are part of the checkpoint format.
         values: LoopValues = {

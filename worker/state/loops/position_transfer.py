@@ -1,4 +1,4 @@
-"""Saves the position of a loop's iterable, and converts it after a change of the world size.
+"""Converts the saved position of a loop's iterable after a change of the world size.
 
 A *stream* is an iterable whose items cannot be accessed by index. A *global position* is a
 ``state_dict()`` that is equal on all ranks and valid at any world size. Each loop has a
@@ -14,7 +14,6 @@ A *stream* is an iterable whose items cannot be accessed by index. A *global pos
 
 from __future__ import annotations
 
-import copy
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
@@ -23,9 +22,9 @@ from torch import nn
 from reknit._utils.errors import UsageError
 from reknit.worker.state import restorable_sizes
 from reknit.worker.state.measurements import ResizeWindow
-from reknit.worker.state.verification.step_digests import of_value
 
 from . import resizability, skipping
+from .iterable_saver import check_equal_on_all_ranks
 from .resizability import TransferMethod
 from .saved_values import SavedIterable
 
@@ -55,13 +54,12 @@ class PositionTransfer:
     If the ranks have started at a size to which a position cannot be transferred, they *end the
     attempt*: they report the required size, and the call blocks until the agent kills them.
 
-    During training, the loops call :meth:`copy_position`, :meth:`can_save` and :meth:`save`. A
-    resume makes these calls for each loop, where ``saved_frame`` is the position of ``loop`` in the
-    snapshot, and ``loop.frame`` is the live one:
+    ``LoopIterators.resume`` runs the following sequence for each loop. ``saved_frame`` is the
+    position of ``loop`` in the snapshot, and ``loop.frame`` is the live position.
 
-    1. :meth:`require_saved_size`.
-    2. Only after a resize: :meth:`check_wrapper` if the remaining samples are redistributed among
-       the ranks, and otherwise :meth:`convert`.
+    1. :meth:`restrict_size_if_untransferable`.
+    2. Only after a resize: :meth:`restrict_size_if_inside_batch` if the remaining samples are
+       redistributed among the ranks, and otherwise :meth:`convert`.
     3. Only for the innermost loop: :meth:`position_to_load`.
 
     Args:
@@ -77,61 +75,13 @@ class PositionTransfer:
         warn: Callable[[object, str], None],
     ) -> None:
         self._group = coordinator.group
-        self._restriction = coordinator.epoch_restriction
+        self._epoch_restriction = coordinator.epoch_restriction
         self._loops = loops
         self._warn = warn
 
-    def copy_position(self, loop: OpenLoop) -> None:
-        """Copy the position of a resizable stream before a framework prefetches a batch.
-
-        Lightning holds batch 11 when a snapshot follows step 10. A resize discards that batch, so
-        the stream must return to its position before batch 11.
-        """
-        if loop.frame.fetches_ahead and loop.has_global_position:
-            loop.before_fetch = copy.deepcopy(loop.iterable.state_dict())
-
-    def can_save(self, loop: OpenLoop) -> bool:
-        """Return false while a resizable stream may still be at the end of its previous epoch.
-
-        A stream may reset its position only when its first batch is requested.
-        """
-        if not loop.has_global_position:
-            return True
-        # A loop over a single batch has no later point inside its epoch at which it could save.
-        return loop.frame.consumed > 0 or loop.total == 1
-
-    def save(self, declared: Mapping[str, Any], *, collective: bool) -> SavedIterable:
-        """Return the position of the innermost loop's iterable.
-
-        Args:
-            declared: The objects that were passed to ``State()``, by name. If the iterable is one
-                of them, its names are saved, so that a resume does not load it prematurely.
-            collective: Whether all ranks make this call. If so, they verify that the position of
-                an iterable with ``resizable=True`` is equal on all of them.
-
-        Raises:
-            UsageError: If that position differs between the ranks.
-        """
-        loop = self._loops[-1]
-        result = SavedIterable(iterable=None)
-        if not skipping.saves_position(loop.iterable):
-            return result
-
-        result["iterable_names"] = [
-            name for name, item in declared.items() if item is loop.iterable
-        ]
-        resizes_between_epochs = self._restriction.is_resizing and not loop.frame.started
-        if resizes_between_epochs and resizability.is_stateful_stream(loop.iterable):
-            # The position would be invalid at the new size, where a new epoch starts.
-            return result
-
-        result["iterable"] = loop.iterable.state_dict()
-        result["before_fetch"] = loop.before_fetch
-        if collective and loop.has_global_position and not loop.frame.ended:
-            self._check_equal(loop, result["iterable"])
-        return result
-
-    def require_saved_size(self, loop: OpenLoop, saved_frame: Frame, saved: SavedState) -> None:
+    def restrict_size_if_untransferable(
+        self, loop: OpenLoop, saved_frame: Frame, saved: SavedState
+    ) -> None:
         """Restrict the job to the saved world size if any rank cannot transfer this loop.
 
         This is collective. At the saved size, it returns, and resizes wait for the end of the
@@ -142,9 +92,9 @@ class PositionTransfer:
             or _transfer_method(loop, saved_frame) is not TransferMethod.NONE
         )
         if not self._group.is_true_on_all(is_possible):
-            self._restriction.require(saved.world_size)
+            self._epoch_restriction.require(saved.world_size)
 
-    def check_wrapper(self, loop: OpenLoop, saved: SavedState) -> None:
+    def restrict_size_if_inside_batch(self, loop: OpenLoop, saved: SavedState) -> None:
         """End this attempt if a wrapped loader cannot continue at the right sample.
 
         A wrapper such as ``tqdm(loader)`` can skip only whole batches. The caller must already have
@@ -154,8 +104,8 @@ class PositionTransfer:
             return
         is_inside_batch = loop.frame.samples_before % loop.frame.samples_per_step != 0
         if is_inside_batch and not loop.accepts_estimate:
-            # `_restriction` is for loops that permit no resize inside an epoch. This loop permits
-            # one, but the saved position does not fit the new batch size.
+            # Only this saved position is unusable at the new batch size. `_epoch_restriction` would
+            # also defer later resizes until the epoch ends, which this loop does not need.
             restorable_sizes.require(saved.world_size, _INSIDE_WRAPPED_BATCH, self._group)
         if is_inside_batch or loop.wrapped.may_reorder:
             self._warn(loop.iterable, _ESTIMATED_POSITION_WARNING)
@@ -180,6 +130,8 @@ class PositionTransfer:
                 self._warn(loop.iterable, _KEPT_COUNT_WARNING)
             return
 
+        # With `ESTIMATE`, this count is the new position. With `STATE_DICT`, the stream loads its
+        # position, and the count only tracks the progress.
         lengths = saved_frame.length, length
         world_sizes = saved.world_size, self._group.size
         frame.started = resizability.convert_count(
@@ -238,7 +190,11 @@ class PositionTransfer:
                 )
 
     def resize_window(self) -> ResizeWindow:
-        """Return when the open loops permit a resize."""
+        """Return when the open loops permit a resize.
+
+        If all loops can be transferred, the result is ``ALWAYS``. Otherwise, it is ``NOW`` between
+        the epochs of the remaining loops, and ``LATER`` inside an epoch.
+        """
         restricting = [
             loop.frame
             for loop in self._loops
@@ -275,31 +231,18 @@ class PositionTransfer:
                 hint="resume once at the previous world size with resizable=True",
             )
         # The script may have added `resizable=True` after the save, which then had no check.
-        self._check_equal(loop, position)
+        check_equal_on_all_ranks(loop, position, self._group)
         return position
-
-    def _check_equal(self, loop: OpenLoop, position: Any) -> None:
-        if not self._group.are_equal_on_all([of_value(position)]):
-            raise UsageError(
-                "resizable=True declares that the state_dict() of the "
-                f"{type(loop.iterable).__name__} is valid at any world size, but it differs "
-                "between the ranks",
-                hint=(
-                    "return a global position that is equal on all ranks; otherwise, remove "
-                    "resizable=True to resize only between epochs, or pass "
-                    'resizable="approximate" to accept repeated or missed samples'
-                ),
-            )
 
 
 def _transfer_method(loop: OpenLoop, source: Frame) -> TransferMethod:
     """Return how ``loop`` would continue from ``source``, which is its saved or its live frame."""
     may_reorder = loop.wrapped is not None and loop.wrapped.may_reorder
-    has_batch_sizes = loop.frame.is_redistributable and source.is_redistributable
+    are_both_redistributable = loop.frame.is_redistributable and source.is_redistributable
     return resizability.choose_transfer(
         loop.iterable,
         loop.resizable,
-        is_redistributable=has_batch_sizes and not may_reorder,
+        is_redistributable=are_both_redistributable and not may_reorder,
         has_dataset=loop.order.has_dataset,
         encloses_loops=loop.frame.encloses_loops,
     )

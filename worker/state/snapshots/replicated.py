@@ -1,4 +1,4 @@
-"""Stores a rank's snapshots in shared memory, and chooses the node that holds their replicas.
+"""Stores a rank's snapshots in shared memory, and sends their replicas to another node.
 
 A *snapshot* is the training state after one step, of which each rank stores one *part* in a memory
 file. The *agent*, which supervises the ranks of a node, keeps these files open. The next *attempt*
@@ -8,10 +8,9 @@ attempt, but may hold files from an earlier one.
 
 from __future__ import annotations
 
-import collections
 import socket
 import time
-from collections.abc import Collection, Sequence
+from collections.abc import Collection
 
 from reknit._utils import memfd
 from reknit.config.child_process_env import RunContext
@@ -21,11 +20,11 @@ from reknit.worker.state.group import Group
 from . import header
 from .contents import BufferContents, PartContents, WrittenPart
 from .file import SnapshotFile
-from .inherited import InheritedSnapshots, Inventory
+from .inherited import InheritedSnapshots
 from .parts import SnapshotId, StepDigests
-from .placement import MAX_COPIES_PER_PART, Demand, NodeDemand, place_replicas
+from .replica_planner import ReplicaPlanner
 from .replicator import Replicator
-from .store import FilePair, describe_shortage, memory_budget
+from .store import FilePair
 
 
 class ReplicatedSnapshots:
@@ -33,7 +32,8 @@ class ReplicatedSnapshots:
 
     The constructor and :meth:`prepare` are collective. Each rank alternates between two files. It
     overwrites snapshot ``n - 1`` only after every rank has written and replicated snapshot ``n``,
-    so one complete snapshot survives the loss of any rank or of any one node.
+    so one complete snapshot survives the loss of any rank. It also survives the loss of one node,
+    unless no other node can hold the replicas or their transfer has failed.
 
     Each new snapshot needs :meth:`prepare` and then :meth:`write`. The replica is sent in the
     background, and the next :meth:`prepare` waits for it. This class is not thread-safe.
@@ -71,11 +71,7 @@ class ReplicatedSnapshots:
         self._file_contents: dict[int, BufferContents] = {}
         # The file of `latest`. It is None until the first write, even if `latest` is inherited.
         self._latest_file: SnapshotFile | None = None
-        self._budget: int | None = None  # The cached result of `_memory_budget`.
-        # The demand for which `_replica_holder` was chosen, or None if a new placement is needed.
-        self._placed_demand: Demand | None = None
-        # The node that receives this rank's replicas, if any.
-        self._replica_holder: Inventory | None = None
+        self._planner = ReplicaPlanner(group, self.inherited, context)
         self._replicator = Replicator(group.rank, agent, context)
         self.allocation_seconds = 0.0
 
@@ -118,26 +114,11 @@ class ReplicatedSnapshots:
             leaving: Whether this node is leaving the job, so that it must not be given replicas.
         """
         self.wait_for_replication()
-        demand = Demand(size, leaving, self._memory_budget())
-        has_placement = self._placed_demand is not None and self._placed_demand.is_close_to(demand)
         # This collective is also the barrier after which no rank is still sending its replica.
-        if self._group.is_true_on_all(has_placement):
-            return True
-
-        self._placed_demand = None
-        nodes = self._node_demands(self._group.all_gather(demand, Demand))
-        placement = place_replicas(nodes, own_copies=self._own_copies())
-        inventories = {inventory.node: inventory for inventory in self.inherited.inventories}
-        holder = placement.holders.get(self._context.node)
-        self._replica_holder = None if holder is None else inventories[holder]
-
-        for node in nodes:
-            needed = placement.needed_bytes[node.name]
-            if needed > node.budget:
-                self._handle_shortage(node, needed)
-                return False
-        self._placed_demand = demand
-        return True
+        shortage = self._planner.plan(size, leaving=leaving)
+        if shortage is not None:
+            self._handle_shortage(shortage)
+        return shortage is None
 
     def write(self, contents: PartContents, *, in_use: Collection[SnapshotId]) -> WrittenPart:
         """Write this rank's part of a snapshot after :meth:`prepare`, and start to replicate it.
@@ -163,9 +144,9 @@ class ReplicatedSnapshots:
         self.latest = written.part.snapshot
         self._latest_file = file
 
-        if self._replica_holder is not None:
+        if self._planner.holder is not None:
             data = file.metadata(), buffer.data
-            self._replicator.start(self._replica_holder, self._file_name(number), data)
+            self._replicator.start(self._planner.holder, self._file_name(number), data)
         return written
 
     def record(self, step: int, digests: StepDigests | None) -> None:
@@ -186,17 +167,8 @@ class ReplicatedSnapshots:
         """Wait until the latest replica has been sent. A failed transfer only causes a warning."""
         self._replicator.wait()
 
-    def _own_copies(self) -> int:
-        """Return how many versions of its own parts a node may hold at the same time."""
-        if self._context.keep_best:
-            # During a storage outage, the best checkpoint waits in memory behind the one that is
-            # being written.
-            return MAX_COPIES_PER_PART + 1
-        return MAX_COPIES_PER_PART
-
-    def _handle_shortage(self, node: NodeDemand, needed_bytes: int) -> None:
+    def _handle_shortage(self, shortage: str) -> None:
         """Warn that a node lacks memory, and release all files but those of the latest snapshot."""
-        shortage = describe_shortage(node.name, needed_bytes, node.budget)
         self._group.report(
             f"warning: {shortage}, so a failure costs all steps since the latest checkpoint"
         )
@@ -204,35 +176,27 @@ class ReplicatedSnapshots:
         self._release_older_file()
         self._replicator.clear_error()
 
-    def _memory_budget(self) -> int:
-        """Return the bytes that this node's snapshots may take.
-
-        It is measured only once, because this attempt's own snapshots reduce the free memory.
-        """
-        if self._budget is None:
-            self._budget = memory_budget(self._context.snapshot_memory, self.inherited.descriptors)
-        return self._budget
-
     def _prepare_next_file(self, in_use: Collection[SnapshotId]) -> int:
         """Return the number of the file for the next snapshot, and release obsolete files."""
         number = self._file_pair.next_number()
         older = self._file_pair.headers().get(number)
         if older is None:  # The pair is not full yet, as in the first two writes of an attempt.
-            # `latest` is still the snapshot before the one that is being written.
-            self._retire_inherited(keep=self.latest)
+            self._release_obsolete_inherited()
             self._create_file(number)
         elif older.snapshot in in_use:
             self._create_file(number)  # The checkpoint writer keeps the old pages alive.
         return number
 
-    def _retire_inherited(self, *, keep: SnapshotId | None) -> None:
-        """Free the memory of obsolete inherited files for a new file.
+    def _release_obsolete_inherited(self) -> None:
+        """Release all inherited files but those of ``latest``, before a write replaces ``latest``.
 
-        The first write keeps the resumed snapshot. The second one releases it too, and removes the
-        spares from the agent's :attr:`addresses`, because their copies are then obsolete. Both
-        rules require that :meth:`write` updates ``latest`` and ``_latest_file`` after this call.
+        For example, after a resume from the snapshot of step 10::
+
+            writing   latest   inherited files that remain   `addresses` includes the spares
+            step 20   10       those of step 10              yes
+            step 30   20       none                          no
         """
-        self.inherited.release(keep=keep)
+        self.inherited.release(keep=self.latest)
         if self._has_spares:
             agent_channel.send(self._agent, agent_channel.Peers(self._generation, self.addresses))
 
@@ -255,19 +219,3 @@ class ReplicatedSnapshots:
         number = self._file_pair.next_number()
         if self._file_pair.remove(number):
             agent_channel.send(self._agent, agent_channel.ReleaseFile(self._file_name(number)))
-
-    def _node_demands(self, gathered: Sequence[Demand]) -> list[NodeDemand]:
-        """Combine each rank's part size, leaving flag and memory budget by node."""
-        by_node = collections.defaultdict(list)
-        for inventory, demand in zip(self.inherited.inventories, gathered, strict=True):
-            by_node[inventory.node, inventory.location].append(demand)
-        return [
-            NodeDemand(
-                name=name,
-                size=sum(demand.size for demand in demands),
-                budget=min(demand.budget for demand in demands),
-                location=location,
-                leaving=any(demand.leaving for demand in demands),
-            )
-            for (name, location), demands in by_node.items()
-        ]

@@ -123,7 +123,7 @@ def apply_event(state: Leases, event: Event) -> Leases:
 def _apply_liveness_event(state: Leases, event: Event) -> Leases:
     """Requeue the shards of failed workers, and make those of unresponsive ones reassignable."""
     match event:
-        case WorkerFailed():
+        case WorkerFailed():  # The process may still be running, so it is not marked as dead.
             state = _requeue_worker_shards(state, event.worker, event.incarnation)
             state = _resolve_interrupted_shard(state, event.worker, event.error)
         case WorkerDying():
@@ -172,9 +172,9 @@ def _reset_for_new_run(state: Leases, event: JobSubmitted) -> Leases:
     for name, lease in state.leases.items():
         # The end of the earlier run does not count as a failure of the interrupted shards.
         released, _ = release_holders(lease, lambda _holder: True)
-        # While `has_succeeded` is False, repeated failures fail the run as a broken script. A new
-        # run normally has to complete a shard to set it. However, if 95 shards are complete and
-        # only 5 corrupt ones remain, even a correct script cannot complete another shard.
+        # Repeated failures without `has_succeeded` fail the run as a broken script. If an earlier
+        # run completed 95 shards and failed on 5 corrupt ones, even a correct script can only fail
+        # now. The new run therefore inherits the success if there are failures to retry.
         has_succeeded = bool(lease.completed_shards and lease.failures)
         kept[name] = dataclasses.replace(
             requeue_failed(released), failures={}, has_succeeded=has_succeeded

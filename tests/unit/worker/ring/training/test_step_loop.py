@@ -63,7 +63,9 @@ def test_failure_names_the_new_step_after_a_state_sync(monkeypatch: pytest.Monke
         step = next(ring.steps(torch.ones(8, 1), micro_batch=1, slots=1))
         loop: Any = ring._session.loop
         patch.setattr(loop.driver, "handle_event", Mock())
-        patch.setattr(loop, "_run_state_tasks", Mock(side_effect=[Begin(5), ValueError("boom")]))
+        patch.setattr(
+            loop._tasks, "next_for_script", Mock(side_effect=[Begin(5), ValueError("boom")])
+        )
         with pytest.raises(ValueError, match="boom") as raised:
             list(step)
         assert loop.describe_failure(raised.value).step == 5
