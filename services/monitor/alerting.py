@@ -143,7 +143,7 @@ def reconcile(
     due = _due_findings(detected.values(), found_since, now)
     raised_at = _within_flap_window(pending.raised_at, now)
 
-    new_timers: dict[AlertKey, _ReleaseTimer] = {}
+    active_timers: dict[AlertKey, _ReleaseTimer] = {}
     cleared = []
     for alert_key, alert in status.alerts.items():
         variant = _TYPES.get((alert.alert, alert.variant))
@@ -158,7 +158,7 @@ def reconcile(
             timer = timer.advance(
                 detected.get(finding_key), now, was_evaluated=variant in evaluated
             )
-            new_timers[alert_key] = timer
+            active_timers[alert_key] = timer
             # Only the previous evaluation has the start of a finding that has just disappeared.
             found_at = pending.found_since.get(finding_key)
             has_expired = timer.has_expired(raised_at.get(alert_key, {}), now)
@@ -168,12 +168,14 @@ def reconcile(
     raised = [
         _raised(finding, status.alert_numbers.get(alert_key, 0) + 1)
         for alert_key, finding in due.items()
-        if alert_key not in new_timers  # Otherwise, the active incident covers the finding.
+        if alert_key not in active_timers  # Otherwise, the active incident covers the finding.
     ]
     # A superseded variant must be cleared before its successor is raised under the same key.
     publications = (Publication(event, alert_id(status.job, event)) for event in cleared + raised)
     new, in_flight = not_yet_requested(publications, pending.in_flight, now)
-    return PendingAlerts(found_since, new_timers, _with_raised(raised_at, new, now), in_flight), new
+    return PendingAlerts(
+        found_since, active_timers, _with_raised(raised_at, new, now), in_flight
+    ), new
 
 
 def _advance_hold_timers(
@@ -197,6 +199,8 @@ def _is_obsolete(
     """Return whether an absent problem cannot return, because its run or process has ended."""
     if timer.absent_since is None:
         return False
+    # A restart can be the reason why the finding has disappeared, and then precedes `absent_since`.
+    # `found_at`, the start of the finding, is known only in the first evaluation without it.
     observed_at = timer.absent_since if found_at is None else found_at
     return status.finished is not None or _is_replaced(alert, status, observed_at)
 

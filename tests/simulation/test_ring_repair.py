@@ -24,7 +24,7 @@ from reknit.job.run.ring_repair_without_broker import ConfirmedExit, bypassed_me
 from reknit.worker.reduction.flat_layout import Shape
 from reknit.worker.ring.protocol import events as ev
 from reknit.worker.ring.protocol import membership
-from reknit.worker.ring.protocol.audit_state import DataQueries
+from reknit.worker.ring.protocol.audit_selection import DataQueries
 from reknit.worker.ring.protocol.config import Config
 from reknit.worker.ring.protocol.stages import RingStage
 from reknit.worker.ring.protocol.state_machine import RingProtocol

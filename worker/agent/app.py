@@ -22,7 +22,6 @@ from reknit.config.child_process_env import AgentContext
 from reknit.events import (
     AnyHeartbeat,
     Event,
-    JobSubmitted,
     WorkerHeartbeat,
     WorldChanged,
     subscriptions,
@@ -61,6 +60,7 @@ from .decision.state import AgentConfig, AgentState, Health, initial_state
 from .forkserver import Forkserver
 from .group_saver import GroupSaver
 from .health_check import HealthCheck
+from .job_connection import JobConnection
 from .local_workers import LocalWorkers
 from .node_network import NodeNetwork
 from .node_reporter import HeartbeatSources, NodeReporter
@@ -72,7 +72,6 @@ from .ring_saver import RingSaver
 from .saver import Saver
 from .snapshot_store import SnapshotStore
 from .standby_driver import StandbyDriver
-from .tracing import TracingPublisher
 from .worker_launcher import LaunchCallbacks, WorkerLauncher
 from .worker_process import ForkedProcess, WorkerProcess
 
@@ -80,7 +79,6 @@ from .worker_process import ForkedProcess, WorkerProcess
 _PROCESS_SCAN_SECONDS = 1.0
 
 _MEASURE_DISK_SECONDS = 5.0
-_FLUSH_SECONDS = 5.0
 # Seconds for which a dead ring worker is neither cleaned up nor replaced, to leave the CPUs to the
 # survivors.
 _RECOVERY_HEAD_START = 0.15
@@ -98,8 +96,8 @@ class Agent:
     actions to `_perform`. A slow action runs as a task, and dispatches its outcome as a new input.
     All methods run on the event loop's thread, so the state needs no lock.
 
-    This class only connects its components, which the constructor groups by purpose. To add a
-    behavior, put the decision into the reducer and the side effect into a component.
+    The constructor groups the components by purpose. To add a behavior, put the decision into
+    the reducer and the side effect into a component.
 
     A broker that has lost its data starts a new event log. The agent exchanges events and
     heartbeats only with the log of its latest registration. The ranks fence their checkpoint
@@ -117,12 +115,8 @@ class Agent:
         self._ended: asyncio.Future[End] = asyncio.get_running_loop().create_future()
 
         # The connection to the job.
-        self._bus: Bus | None = None
-        self._registration = NodeRegistration(context, forkserver.will, threads, self._dispatch)
-        self._spec: JobSubmitted | None = None
-        self._world: WorldChanged | None = None
-        self._subscribed_workers: set[str] = set()
-        self._publisher = TracingPublisher(context.node, context.run)
+        registration = NodeRegistration(context, forkserver.will, threads, self._dispatch)
+        self._job = JobConnection(context, registration)
         self._outages = OutageReporter()
 
         # The worker processes and their output.
@@ -140,7 +134,7 @@ class Agent:
         # The parts that make a restart fast and lossless.
         self._snapshots = SnapshotStore(context)
         self._ranks = Ranks(
-            context, self._snapshots, self._workers.running, self._dispatch, self._post
+            context, self._snapshots, self._workers.running, self._dispatch, self._job.post
         )
         self._saver = self._create_saver()
         self._launcher = self._create_launcher(threads)
@@ -166,14 +160,14 @@ class Agent:
         context = self._context
         fork = self._factory.fork_saver
         if context.mode != "ring":
-            return GroupSaver(context, self._snapshots, fork, self._post, ranks=self._ranks)
+            return GroupSaver(context, self._snapshots, fork, self._job.post, ranks=self._ranks)
         return RingSaver(
             context,
             self._snapshots,
             fork,
-            self._post,
-            world=lambda: self._world,
-            event_log=lambda: self._registration.event_log,
+            self._job.post,
+            world=lambda: self._job.world,
+            event_log=lambda: self._job.registration.event_log,
         )
 
     def _create_launcher(self, threads_per_worker: int) -> WorkerLauncher:
@@ -181,7 +175,7 @@ class Agent:
             tasks=self._tasks,
             state=lambda: self._state,
             dispatch=self._dispatch,
-            post=self._post,
+            post=self._job.post,
             report=self._report,
             monitor=self._monitor,
         )
@@ -192,7 +186,7 @@ class Agent:
             workers=self._workers,
             ranks=self._ranks,
             snapshots=self._snapshots,
-            publisher=self._publisher,
+            publisher=self._job.publisher,
             threads_per_worker=threads_per_worker,
             agent=callbacks,
         )
@@ -211,7 +205,7 @@ class Agent:
                 if not self._ended.done():
                     ticker.result()  # Raise its error, because no deadline expires without ticks.
             end = await self._ended
-            await self._flush_events()
+            await self._job.flush(self._report)
         finally:
             self._death_notices.close()
             self._network.close()
@@ -219,8 +213,7 @@ class Agent:
             if ticker is not None:
                 ticker.cancel()
             await self._clean_up()
-            if self._bus is not None:
-                await self._bus.close()
+            await self._job.close()
         if end.final_message:
             self._console.report(self._context.node, end.final_message)
         return end.code
@@ -249,8 +242,7 @@ class Agent:
         if context.mode != "ring":
             await self._ranks.output.create_log_directory()
 
-        bus = await Bus.connect(context.endpoint, source=f"agent/{context.node}")
-        self._bus = bus
+        bus = await self._job.connect()
         await endpoints.check_name_is_free(bus, context.job, context.node, self._report)
         await endpoints.serve_name(bus, context.job, context.node, context.host, self._is_leaving)
         await endpoints.serve_output(bus, context.job, context.node, self._workers.logs)
@@ -259,7 +251,7 @@ class Agent:
 
         addresses = await self._network.open(self._report)
         self._ranks.use_event_log(bus.event_log_id)
-        seq = await self._registration.register(bus, addresses)
+        seq = await self._job.registration.register(bus, addresses)
         if addresses.gossip:
             self._network.start_gossip(await gossip_epoch(bus, context.job, seq))
         await bus.follow(
@@ -274,24 +266,16 @@ class Agent:
         self._tasks.start(self._standby_driver.maintain(lambda: self._state, self._reporter))
         return bus
 
-    def _track_run(self, event: Event) -> None:
-        """Keep the run's submission and its latest membership."""
-        match event:
-            case JobSubmitted(run=self._context.run):
-                self._spec = event
-            case WorldChanged(run=self._context.run):
-                if self._world is None or event.generation >= self._world.generation:
-                    self._world = event
-
     def _authorize_commits(self, event: Event) -> None:
-        """Let the ranks commit checkpoints for the current event log if it lists their generation.
+        """Let the ranks commit checkpoints for the registered log once it lists their generation.
 
         A network partition can leave a job with two brokers, each of which starts ranks. Ranks that
-        are unknown to the current log must not commit on its behalf.
+        are unknown to a log must not commit on its behalf. A run's submission precedes its
+        memberships, so the node has already registered with the log of a matching event.
         """
         match event:
             case WorldChanged(run=self._context.run, generation=self._ranks.generation):
-                self._ranks.use_event_log(self._registration.event_log)
+                self._ranks.use_event_log(self._job.registration.event_log)
 
     def _is_leaving(self) -> bool:
         return self._state.is_exiting
@@ -300,21 +284,20 @@ class Agent:
 
     def _dispatch(self, trigger: Input) -> None:
         decision = decide(self._state, trigger)
-        self._state = decision.state
+        self._state = decision.state  # The actions, and any nested dispatch, see the new state.
         for action in decision.actions:
             self._perform(action)
         if not self._state.can_stop_gracefully:
+            # Stop signals wait while the ranks save together, which a failure makes impossible.
             self._ranks.send_deferred_signals()
 
     def _on_event(self, received: Received) -> None:
         event = received.event
-        assert self._bus is not None
+        assert self._job.bus is not None
         # A resubmission of the run registers this node with a new log, so this call must be first.
-        # The next two calls ignore the events of other runs.
-        self._registration.on_event(self._bus, received)
-        self._track_run(event)
+        self._job.on_event(received)
         self._authorize_commits(event)
-        if not self._registration.is_registered_with(received.event_log):
+        if not self._job.registration.is_registered_with(received.event_log):
             return  # This log has not continued the run, so its events concern other nodes.
 
         # Update the components first, because the reducer's actions use their state.
@@ -322,18 +305,12 @@ class Agent:
         self._saver.on_event(event)
         self._launcher.standbys.on_event(event)
         self._ranks.on_event(event)
-        self._publisher.on_event(event, received.trace)
+        self._job.publisher.on_event(event, received.trace)
         self._dispatch(
-            EventReceived(received.event, received.seq, time.monotonic(), self._bus.clock_offset)
-        )
-
-    async def _subscribe_heartbeats(self, worker: str) -> None:
-        """Subscribe to the heartbeats of one worker on this node."""
-        if worker not in self._subscribed_workers and self._bus is not None:
-            self._subscribed_workers.add(worker)
-            await self._bus.subscribe_heartbeats(
-                self._on_heartbeat, job=self._context.job, member=worker
+            EventReceived(
+                received.event, received.seq, time.monotonic(), self._job.bus.clock_offset
             )
+        )
 
     def _on_heartbeat(self, _job: str, heartbeat: AnyHeartbeat) -> None:
         if isinstance(heartbeat, WorkerHeartbeat) and heartbeat.worker in self._workers.running:
@@ -342,7 +319,7 @@ class Agent:
             self._saver.on_heartbeat(heartbeat, time.monotonic())
 
     def _on_signal(self, number: int) -> None:
-        if not self._registration.has_registered:
+        if not self._job.registration.has_registered:
             # The node has not joined yet, so there is nothing to publish.
             self._perform(End(128 + number))
             return
@@ -381,25 +358,23 @@ class Agent:
             self._report(message)
         if self._state.is_run_over:
             return
-        if message := self._death_notices.poll(self._world):
+        if message := self._death_notices.poll(self._job.world):
             self._report(message)
 
     async def _send_heartbeat(self, bus: Bus) -> None:
         heartbeat = self._reporter.heartbeat()
         self._network.bandwidth.measure(heartbeat.rtt)
-        # A log that has not continued this run may have a different node with the same name.
-        if self._registration.is_registered_with(bus.event_log_id):
-            await bus.send_heartbeat(self._context.job, heartbeat)
+        await self._job.send_heartbeat(bus, heartbeat)
 
     def _on_gossip(self, event: GossipEvent) -> None:
-        if self._bus is None:
+        if self._job.bus is None:
             return
         if event.what == "report":
             # Send a heartbeat now, because waiting for the next tick would delay failure detection.
-            self._tasks.start(self._send_heartbeat(self._bus))
+            self._tasks.start(self._send_heartbeat(self._job.bus))
         elif event.what == "superseded":
             self._report(f"a newer agent at {event.detail} has taken the node name {event.name}")
-        elif not self._bus.connected and event.message:
+        elif not self._job.bus.connected and event.message:
             # During a broker outage, gossip is the only source of information about other nodes.
             self._report(f"the broker is unavailable; gossip reports: {event.message}")
 
@@ -432,7 +407,7 @@ class Agent:
     def _perform(self, action: Action) -> None:  # noqa: C901, PLR0912 - There is one case for each action.
         match action:
             case Post():
-                self._post(action)
+                self._job.post(action)
             case Fork():
                 self._tasks.start(self._launcher.fork(action))
             case StartRanks():
@@ -458,12 +433,6 @@ class Agent:
             case End():
                 if not self._ended.done():
                     self._ended.set_result(action)
-
-    def _post(self, action: Post) -> None:
-        """Publish an event, or drop it if this agent is not registered with the current log."""
-        assert self._bus is not None
-        if self._registration.is_registered_with(self._bus.event_log_id):
-            self._publisher.post(self._bus, self._context.job, action)
 
     async def _check_health(self) -> None:
         self._dispatch(await self._health_check.run())
@@ -492,13 +461,13 @@ class Agent:
         self._perform(End(1, message))
 
     def _start_ranks(self, action: StartRanks) -> None:
-        assert self._spec is not None  # A run's submission precedes its memberships in the log.
-        self._ranks.use_event_log(self._registration.event_log)
+        assert self._job.spec is not None  # A run's submission precedes its memberships in the log.
+        self._ranks.use_event_log(self._job.registration.event_log)
         if action.serve_store:
             self._launcher.start_store(action.world, on_error=self._fail)
         try:
             self._standby_driver.record_imports(action.world)
-            self._ranks.start(action.world, self._spec, keep_ports=not action.serve_store)
+            self._ranks.start(action.world, self._job.spec, keep_ports=not action.serve_store)
         except (ReknitError, OSError) as error:
             self._fail(f"failed to start the ranks: {error}")
 
@@ -508,20 +477,13 @@ class Agent:
         """Start to follow the output, the heartbeats and the exit of a new worker process."""
         running = self._workers.add(worker, process, incarnation, oom_kills)
         self._death_notices.forked(worker, process.handle.pid, process.lock)
-        self._tasks.start(self._subscribe_heartbeats(worker))
+        self._tasks.start(self._job.subscribe_heartbeats(worker, self._on_heartbeat))
         running.attach(asyncio.get_running_loop(), lambda: self._on_exit(worker, running))
 
     def _report(self, text: str) -> None:
         self._console.report(self._context.node, text)
 
     # --- Shutdown ---
-
-    async def _flush_events(self) -> None:
-        if self._bus is not None and not await self._bus.flush(_FLUSH_SECONDS):
-            self._report(
-                f"the broker is unavailable: {self._bus.unsent} events of this node were not "
-                "published"
-            )
 
     async def _clean_up(self) -> None:
         for running in list(self._workers.running.values()):

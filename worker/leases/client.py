@@ -34,6 +34,8 @@ _POLL_SECONDS = 0.5
 # After this many seconds a request is repeated, because the broker may have lost its data.
 _REQUEST_TIMEOUT = 30.0
 _RESULT_BATCH_BYTES = 1024 * 1024
+# Seconds after `close` in which a failure of the script still counts against its shard.
+_RELEASE_DELAY = REPORT_INTERVAL
 _FLUSH_TIMEOUT = 10.0
 _MAX_LISTED_SHARDS = 5
 
@@ -144,7 +146,8 @@ class LeaseClient:
         self._session.leases.close(self.release_shards)
         with self._condition:
             self._closed_at = time.monotonic()
-            # Later failures of the script must not be attributed to a shard.
+            # After the final grant, a failure of the script concerns no shard. Before it, the loop
+            # may be closing because of an exception, which must count against the current shard.
             if self._final_grant is not None:
                 self._bus.post(
                     self._context.job, msgspec.structs.replace(self._open_event, has_ended=True)
@@ -193,7 +196,7 @@ class LeaseClient:
         with self._condition:
             if self._closed_at is None:
                 self._publish(self._queue.report(time.monotonic()))
-            elif time.monotonic() - self._closed_at > REPORT_INTERVAL:
+            elif time.monotonic() - self._closed_at > _RELEASE_DELAY:
                 self.release_shards()
 
     def _on_event(self, received: Received) -> None:

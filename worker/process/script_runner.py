@@ -1,6 +1,6 @@
 """Runs the user's script in a forked process as ``python script.py`` would.
 
-Both modes use this module.
+Both restart mode and ring mode use this module.
 """
 
 from __future__ import annotations

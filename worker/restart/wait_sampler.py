@@ -37,7 +37,8 @@ class WaitSampler:
     """Divides a rank's time into windows, and sums the time in collectives and pauses in each.
 
     A *gap* is the time between two collectives. An unusually long gap, such as an evaluation, is a
-    *pause*. Once a gap has become a pause, its whole duration counts as paused.
+    *pause*. Once a gap has become a pause, its whole duration counts as paused. The part that
+    precedes the current window is added to that window too, so its paused share can exceed 1.
 
     For example, a rank alternates between 0.8 s of computation and 0.2 s in an all-reduce, so it
     waits for 20% of each window. A straggler waits less than its peers, because it reaches each

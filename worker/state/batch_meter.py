@@ -24,9 +24,9 @@ from typing import NamedTuple
 # The share of updates that must be equal for their size to count as usual. It is below 1 because a
 # gradient scaler occasionally skips an optimizer step, which joins two accumulations.
 _USUAL_SHARE = 0.9
-# A comparison is abandoned once more updates than this have shown no usual size, and saving is
+# A comparison is abandoned once this many updates have shown no usual size, and saving is
 # then allowed again. The limit fits a short update, two irregular ones and two equal ones.
-_COMPARED_UPDATES = 4
+_MAX_COMPARED_UPDATES = 5
 
 
 class Update(NamedTuple):
@@ -118,7 +118,7 @@ class _Comparison:
                 self.saving = _Saving.ALLOWED
 
     def on_loop_start(self, *, has_pending_iterations: bool) -> None:
-        """Mark the update at the boundary between two loops as irregular."""
+        """Mark the update at the boundary between two loops as irregular in this comparison."""
         if has_pending_iterations:
             self.on_update(_IrregularUpdate())
         elif self.updates:
@@ -238,7 +238,7 @@ class BatchMeter:
 
     @property
     def expected_iterations(self) -> int:
-        """An upper estimate of the length of the current accumulation, also after a resize."""
+        """The length of the latest regular update, scaled up if the world size has shrunk since."""
         latest = self._latest_update
         if latest is None:
             return 1
@@ -309,6 +309,6 @@ class BatchMeter:
         if usual is not None:
             self._comparison = None
             return comparison.findings(usual)
-        if len(comparison.updates) > _COMPARED_UPDATES:
+        if len(comparison.updates) >= _MAX_COMPARED_UPDATES:
             self._comparison = None
         return []

@@ -25,10 +25,10 @@ class ResultWriter:
         group: The ranks.
         steps: Accounts for the time spent on saving.
         trainings: Records each training's final checkpoint.
-        replicas: Replicates the snapshot to other nodes.
+        memory: Replicates the snapshot to other nodes.
         checkpoints: Writes and commits the checkpoint in the background.
         snapshotter: Provides the step of the previous checkpoint.
-        save_protocol: Notifies the agent of the save's start and outcome, and waits for commits.
+        final_save: Notifies the agent of the save's start and outcome, and waits for commits.
         snapshot_procedure: Takes the snapshot, and starts its checkpoint.
         checkpoint_dir: The checkpoint directory, for error messages.
     """
@@ -39,20 +39,20 @@ class ResultWriter:
         group: Group,
         steps: StepTracker,
         trainings: Trainings,
-        replicas: ReplicatedSnapshots,
+        memory: ReplicatedSnapshots,
         checkpoints: Checkpoints,
         snapshotter: RankSnapshotter,
-        save_protocol: FinalSave,
+        final_save: FinalSave,
         snapshot_procedure: SnapshotProcedure,
         checkpoint_dir: str,
     ) -> None:
         self._group = group
         self._steps = steps
         self._trainings = trainings
-        self._replicas = replicas
+        self._memory = memory
         self._checkpoints = checkpoints
         self._snapshotter = snapshotter
-        self._save_protocol = save_protocol
+        self._final_save = final_save
         self._snapshot_procedure = snapshot_procedure
         self._checkpoint_dir = checkpoint_dir
 
@@ -72,7 +72,7 @@ class ResultWriter:
         ``evaluation`` has the metric of ``--keep-best`` by name, or is empty if none was logged.
         """
         # This is first, so that the agent does not start to save an older snapshot meanwhile.
-        self._save_protocol.start(measured, checkpoint_step=self._snapshotter.last_checkpoint.step)
+        self._final_save.start(measured, checkpoint_step=self._snapshotter.last_checkpoint.step)
         with self._steps.counter.saving():
             self._snapshot_procedure.take_snapshot(
                 read,
@@ -83,9 +83,9 @@ class ResultWriter:
             self._trainings.record_final_checkpoint(self._checkpoints.newest_directory)
             # The script may exit after this method, so the replicas and the report to the agent
             # must be complete before any rank passes the barrier.
-            self._replicas.wait_for_replication()
+            self._memory.wait_for_replication()
             outcome = self._checkpoints.finish_result()
-            self._save_protocol.end(is_saved=outcome is not ResultOutcome.RETRYING)
+            self._final_save.end(is_saved=outcome is not ResultOutcome.RETRYING)
             self._group.exit_barrier()
 
     def wait_if_memory_is_low(self) -> None:
@@ -96,7 +96,7 @@ class ResultWriter:
         """
         if self._group.is_true_on_all(fits_in_memory(self._checkpoints.unsaved_final_bytes)):
             return
-        if not self._save_protocol.wait():
+        if not self._final_save.wait():
             raise CheckpointError(
                 f"failed to save the final state of training {self._trainings.number}, which "
                 "cannot remain in memory",

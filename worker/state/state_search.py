@@ -93,7 +93,7 @@ class StateSearch:
             return True
         if self._checkpoints.find_latest_position() is not None:
             return True
-        # Any checkpoint counts, including one that only the event log has.
+        # The event log may have a checkpoint that the storage lacks. Step 0 stands for none.
         return self._is_saved_on_any_rank(min_step=1)
 
     def find_header(self, training: int) -> Part | None:

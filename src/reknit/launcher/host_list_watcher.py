@@ -42,6 +42,8 @@ _WHOLE_LIST = ""  # The subject of a problem that concerns the list instead of o
 async def read(source: HostSource, timeout: float = READ_TIMEOUT) -> dict[str, int]:
     """Read a host list, and return the number of workers of each host.
 
+    `timeout` applies only to a script. A read from a file waits until its file system responds.
+
     Raises `UsageError` if the list cannot be read or is invalid.
     """
     try:

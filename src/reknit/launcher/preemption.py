@@ -74,7 +74,7 @@ class PreemptionWatcher:
         self._notify = notify
         self._unreachable: set[str] = set()
         self._machine: str | None = None  # Azure's name for this machine.
-        self._reader = BackgroundWriter("preemption-file")
+        self._file_thread = BackgroundWriter("preemption-file")
         self._reading: asyncio.Future[str | None] | None = None
 
     def check(self) -> None:
@@ -112,7 +112,7 @@ class PreemptionWatcher:
         If its file system is slow, a later call returns the result.
         """
         if self._reading is None:
-            self._reading = asyncio.wrap_future(self._reader.call(lambda: _notice_in(file)))
+            self._reading = asyncio.wrap_future(self._file_thread.call(lambda: _notice_in(file)))
         reading = self._reading
         await asyncio.wait({reading}, timeout=POLL_INTERVAL)
         if not reading.done():

@@ -54,7 +54,7 @@ class Allocation:
 def find_allocation(env: Mapping[str, str], *, at_terminal: bool) -> Allocation | None:
     """Return the Slurm job of this process, if any.
 
-    Slurm never repeats a command that is typed at a terminal.
+    The result is None for a command that is typed at a terminal, because Slurm never repeats it.
     """
     if at_terminal or not env.get("SLURM_JOB_ID"):
         return None

@@ -63,7 +63,7 @@ class RunSummary:
 def final_summary(summary: RunSummary) -> list[tuple[str, Color]]:
     """Return the summary that `reknit run` prints on exit, as `(text, color)` pairs.
 
-    A root cause is listed first. The line with the outcome looks like this::
+    In ring mode, a root cause is listed first. The line with the outcome looks like this::
 
         completed: demo (300 steps, 12.5 s, 1 membership change, latest checkpoint at step 300)
     """
@@ -185,7 +185,8 @@ def _with_resume_checks(summary: RunSummary, text: str, color: Color) -> tuple[s
 def next_steps(status: Status, outcome: str) -> list[tuple[str, Color]]:
     """Return a line that suggests commands to run after training, such as exporting the weights."""
     commands = []
-    if status.terms is not None:
+    has_registered_worker = status.terms is not None
+    if has_registered_worker:
         commands.append(f"`reknit dashboard --job {status.job}`")
     if _is_worth_exporting(status, outcome):
         commands.append(f"`reknit checkpoints export --job {status.job} --to model.safetensors`")
@@ -226,7 +227,7 @@ def numerical_fault_advice(
             "a bad sample returns in each epoch; to avoid that, replace it and keep the "
             "dataset's length"
         )
-    if fault.good_step:
+    if fault.good_step:  # 0 means that no good state was saved.
         lines.append(f"to resume from the last good state after a correction: `{command({})}`")
         lines.append(
             "to go back further, add --rollback-to with a step from `reknit checkpoints ls --job "

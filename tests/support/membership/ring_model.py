@@ -33,7 +33,7 @@ from reknit.worker.ring.collective.step_agreement import (
     can_exit,
     merge,
 )
-from reknit.worker.ring.protocol import recovery_plan
+from reknit.worker.ring.protocol import early_exit, recovery_plan
 from support.membership.fake_cluster import FakeCluster
 from support.membership.process_model import Copy, Process
 
@@ -339,7 +339,7 @@ class Workers(FakeCluster):
             requests = mine if requests is None else merge(requests, mine)
         assert requests is not None
         current = [p.name for p in ring if p.has_state]
-        settled = recovery_plan.decide_step(
+        settled = early_exit.decide_step(
             requests,
             owners,
             SLOTS,

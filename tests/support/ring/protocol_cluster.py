@@ -25,7 +25,7 @@ from reknit.worker.ring.collective.step_agreement import SlotPlan, merge
 from reknit.worker.ring.protocol import events as ev
 from reknit.worker.ring.protocol import instructions as op
 from reknit.worker.ring.protocol import tasks
-from reknit.worker.ring.protocol.audit_state import DataQueries
+from reknit.worker.ring.protocol.audit_selection import DataQueries
 from reknit.worker.ring.protocol.config import Config
 from reknit.worker.ring.protocol.events import Observations
 from reknit.worker.ring.protocol.state_machine import RingProtocol

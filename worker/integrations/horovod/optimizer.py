@@ -14,6 +14,7 @@ from .collectives import Compression, ReduceOp, allreduce_, torch_op
 from .process_group import size
 
 _BUCKET_BYTES = 64 * 2**20
+# An assignment to one of these attributes changes the wrapped optimizer.
 _FORWARDED = frozenset({"defaults", "param_groups", "state"})
 
 
@@ -134,7 +135,7 @@ class DistributedOptimizer(torch.optim.Optimizer):
         self._optimizer.load_state_dict(state_dict)
 
     def __getattr__(self, name: str) -> Any:
-        if name == "_optimizer":
+        if name == "_optimizer":  # It is missing during unpickling, where a lookup would recurse.
             raise AttributeError(name)
         return getattr(self._optimizer, name)
 

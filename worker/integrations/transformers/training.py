@@ -162,7 +162,11 @@ class Training:
         self._handle.skip_restore_check("trainer")
 
     def run_epoch(self, epoch: _compat.Epoch, original: Callable[[_compat.Epoch], object]) -> None:
-        """Run the saved or the next epoch, or stop if the saved run has finished."""
+        """Run the saved or the next epoch, or stop if the saved run has finished.
+
+        ``original`` is the Trainer's loop over one epoch. It receives an empty loader, because the
+        patched ``get_batch_samples`` reads from the iterator that :meth:`start_step` returns.
+        """
         trainer = self._trainer
         is_first = self._phase is _Phase.BEFORE_EPOCHS
         if is_first:
@@ -186,6 +190,7 @@ class Training:
             if trained_steps >= epoch.num_update_steps_per_epoch:
                 # The dataset has shrunk, so the Trainer would end the epoch without requesting a
                 # batch. The loader must still be opened, because that completes the resume.
+                # No batch is read, so a changed batch size does not matter here.
                 self._loops.open_batches(self._loader, replay=self._replay)
             original(epoch._replace(train_dataloader=empty_loader, start_time=self._start_time))
         except BaseException:

@@ -225,6 +225,8 @@ class Batches(abc.ABC):
             self.dataset, self.schedule.samples, self.seeder.seed_data, seconds=seconds
         )
 
+    # ---------------------------------------------------------------------- Position in the dataset
+
     def epoch_of(self, step: int) -> int:
         """Return the epoch that contains ``step``."""
         return self.schedule.epoch_of(step)
@@ -244,7 +246,7 @@ class Batches(abc.ABC):
         """
 
     def lane_note(self, _step: int, _slot: int, /) -> LaneNote | None:
-        """Return a micro-batch's note for the peers. Only iterable datasets have notes."""
+        """Return a micro-batch's size and stream position for the peers, if they need them."""
         return None
 
     def auditable(self, _step: int, /) -> bool:
@@ -264,6 +266,8 @@ class Batches(abc.ABC):
 
         ``position`` is None if none was saved.
         """
+
+    # ---------------------------------------------------------------------------- Samples of a step
 
     def count(self, step: int) -> int:
         """Return the number of samples in the global batch of ``step``."""
@@ -316,6 +320,8 @@ class Batches(abc.ABC):
         """
         self._last_fetch = self._load_slot(step, slot)
         return self._last_fetch.batch
+
+    # -------------------------------------------------------------------------------------- Seeding
 
     def begin(self, step: int) -> None:
         """Seed the RNGs for the code that runs before the first micro-batch of ``step``."""

@@ -66,7 +66,7 @@ class AuditHandler:
         if event.step == self._log.step:
             audit.record_attempt(event.slot, event.batch, event.gradient, skipped=is_suspect_skip)
         else:  # A joining worker has recomputed a micro-batch of a committed step.
-            audit.record_replay(event.step, event.batch, event.gradient)
+            audit.join.record_replay(event.step, event.batch, event.gradient)
 
     def handle_passed_audit(self, step: int, verdict: AuditVerdict) -> None:
         """Handle a comparison that allows the commit.

@@ -137,6 +137,9 @@ class Contribution:
         saving = self._checkpoints.begin_step(
             now, log.step, observed.saving, training_step=log.training_step
         )
+        # The last workers defer their departure for a joining worker, unless too little of their
+        # grace period remains.
+        can_wait_for_join = is_source and not self._checkpoints.is_urgent(now)
 
         return StepRequests(
             plan=log.plan,
@@ -148,10 +151,10 @@ class Contribution:
             optimizer_digest=optimizer_digest,
             notes=tuple(log.slots.notes[slot] for slot in sorted(log.slots.notes)),
             switch_generation=switch,
-            has_joining_worker=is_source and not self._checkpoints.is_urgent(now),
+            has_joining_worker=can_wait_for_join,
             stopping=leaving.stopping,
             attempts=self._audit.report(),
-            reference=self._audit.reference(),
+            reference=self._audit.join.reference(),
             exact_gradients=self._exact_gradients,
             left_loop=loop.left_loop,
             left_since=loop.left_since,
@@ -167,7 +170,10 @@ class Contribution:
         return self._weights.vote(self._log.step, training_at_step=self._joining.training_at_step)
 
     def _digests(self) -> tuple[int, int]:
-        """Return the digests of the weights and of the optimizer state that the step compares."""
+        """Return the digests of the weights and of the optimizer state that the step compares.
+
+        Both are `NO_DIGEST` if this worker has no slots or does not vote.
+        """
         weights_digest = self._vote()
         if weights_digest is not None and weights_digest != ABSTENTION and self._log.own_slots():
             return weights_digest, self._weights.optimizer_digest

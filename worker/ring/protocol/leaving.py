@@ -22,7 +22,7 @@ class LoopStatus(NamedTuple):
 
     Suppose that worker A has trained since step 0, and worker B has joined at step 50. A `break` on
     A ends the run. A `break` on B only removes B, because B's local variables, such as a counter
-    for early stopping, do not reflect the whole run. `recovery_plan.decide_step` therefore takes
+    for early stopping, do not reflect the whole run. `early_exit.decide_step` therefore takes
     the minimum of each entry step over all workers, and ends the run if
     `left_since <= runs_since`. After B's `break`, these are 50 and 0.
     """

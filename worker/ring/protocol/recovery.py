@@ -142,7 +142,7 @@ class Recovery:
         # `_start_sync` marks this worker as unproven, so that audits treat it as a joining worker.
         # That is undone after a cold start, in which all members start together.
         if self._cold_start:
-            self._audit.mark_proven()
+            self._audit.join.mark_proven()
         self._report_diverged_members(plan)
         self._stages.enter(next_stage)
 

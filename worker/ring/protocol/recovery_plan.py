@@ -1,23 +1,20 @@
 """Pure functions for the recovery decisions that all workers compute from the same inputs.
 
-`plan_recovery` computes a recovery plan from the workers' progress reports. It relies on two
-invariants: an up-to-date worker is at most one all-reduce result behind any other worker, and a
-surviving worker keeps its micro-batches for the current step.
+`plan_recovery` computes a recovery plan from the workers' progress reports. A worker that lacks
+only the latest all-reduce result receives it from a peer. A worker that is further behind, or has
+diverged, must *sync*: it fetches the whole state. Unless the ring was reordered, the other workers
+keep their micro-batches for the current step.
 
 For example, workers A, B and C each compute two micro-batches (*slots*), and B fails while the
 result of step 7 passes around the ring. A has received that result, but C has not. In the plan, A
 resends the result to C, and the ring continues with step 8, in which A and C each take one of B's
 slots. If neither survivor has the result, they recompute only B's slots, and finish step 7.
-
-`decide_step` handles training scripts that exit the training loop early.
 """
 
 from __future__ import annotations
 
-import collections
 import dataclasses
-import itertools
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Sequence
 
 import msgspec
 
@@ -26,12 +23,11 @@ from reknit.job.sampling import micro_batch_assignment
 from reknit.worker.ring.collective import step_agreement
 from reknit.worker.ring.collective.step_agreement import (
     SlotPlan,
-    StepDecision,
-    StepRequests,
     nonempty_ranges,
 )
 
 from . import verification
+from .slot_reassignment import reassign_slots
 from .verification import Ballot, Mismatch
 
 _WIRE_NAMES = {
@@ -55,7 +51,7 @@ class HandshakeReport(msgspec.Struct, frozen=True, rename=_WIRE_NAMES):
         can_resend: It still has the bytes of that result, and can resend them.
         owners: The assignment of step `last_result_step + 1`, if the member knows it.
         computed: The slots of that step that it has computed.
-        plan: The latest plan that it has received for this generation.
+        plan: The latest assignment for future steps that it has received for this generation.
         chain: The rolling hash after step `last_result_step`.
         initial_digest: The digest of its untrained state, or 0. Equal untrained states need no
             transfer.
@@ -66,13 +62,13 @@ class HandshakeReport(msgspec.Struct, frozen=True, rename=_WIRE_NAMES):
         finished: Its script has finished the last step.
         weights_digest: The digest of its weights for step `last_result_step + 1`, or 0 if it has
             not taken one.
-        sketch: The sketch of those weights.
+        sketch: Short hashes of a few regions of those weights, which show how widely they differ.
         optimizer_digest: The digest of its optimizer state, or 0 if it has not taken one.
-        verified: See `Ballot.verified`.
-        total: See `StepLog.total`.
+        verified: False if it has received its weights from a peer, and has not compared them since.
+        total: The number of steps after which the run ends. An early end lowers it.
         ended_by: The workers whose scripts have ended the run before step `total`, if the ring has
             agreed on that.
-        interrupted: See `StepLog.end.interrupted`.
+        interrupted: The run ends at `total` only because its workers were asked to leave.
     """
 
     worker: str
@@ -170,37 +166,40 @@ def plan_recovery(
         return _cold_start(reports)
 
     furthest = max(report.last_result_step for report in with_state)
-    voters = [report for report in with_state if report.last_result_step == furthest]
-    diverged, need_digest = _find_diverged(voters)
+    at_furthest = [report for report in with_state if report.last_result_step == furthest]
+    diverged, need_digest = _find_diverged(at_furthest)
     if need_digest:
         return UndecidedVote(furthest + 1, need_digest)
 
     # The *holders* have reached step `furthest` with a correct state.
-    holders = _without_outvoted(voters, diverged)
+    holders = _without_outvoted(at_furthest, diverged)
 
     # Only the result of step `furthest` can be resent, so a member that is further behind must
     # fetch the whole state. A holder that has reached that step by loading a peer's state has no
     # result to resend. If all holders are of this kind, every member behind them fetches the state.
     senders = [report.worker for report in holders if report.can_resend]
     oldest = furthest - 1 if senders else furthest
-    current = [
+    without_sync = [
         report
         for report in _without_outvoted(with_state, diverged)
         if report.last_result_step >= oldest
     ]
-    receivers = tuple(report.worker for report in current if report.last_result_step < furthest)
+    receivers = tuple(
+        report.worker for report in without_sync if report.last_result_step < furthest
+    )
 
     ring = [report.worker for report in reports]
-    up_to_date = frozenset(report.worker for report in current)
+    up_to_date = frozenset(report.worker for report in without_sync)
     assignments = [report.owners for report in holders if report.owners]
     if assignments:
-        idle = _idle_active_members(current, assignments[0])
+        # All members must choose the same assignment, so the first in ring order applies.
+        idle = _idle_active_members(without_sync, assignments[0])
         owners, reassigned = reassign_slots(assignments[0], ring, up_to_date, slots, idle)
     else:
         owners = _initial_assignment(reports, slots, generation)
         reassigned = 0
 
-    outdated = [worker for worker in ring if worker not in up_to_date]
+    must_sync = [worker for worker in ring if worker not in up_to_date]
     plan = RecoveryPlan(
         furthest_step=furthest,
         chain=holders[0].chain,
@@ -210,7 +209,7 @@ def plan_recovery(
         owners=owners,
         reassigned_slots=reassigned,
         kept_slots=_count_kept_slots(holders, owners),
-        syncing=tuple((worker, _state_source(ring, worker, holders)) for worker in outdated),
+        syncing=tuple((worker, _state_source(ring, worker, holders)) for worker in must_sync),
         up_to_date=up_to_date,
         diverged=diverged,
     )
@@ -307,81 +306,6 @@ def final_states_agree(digests: Sequence[tuple[int, int]]) -> bool:
     return not verification.find_minority("state", "", states)
 
 
-def reassign_slots(
-    previous: Sequence[Range],
-    ring: Sequence[str],
-    current: Collection[str],
-    slots: int,
-    idle: Sequence[str] = (),
-) -> tuple[tuple[Range, ...], int]:
-    """Assign the micro-batch slots of failed workers to their ring neighbors.
-
-    Other workers keep their slots.
-
-    If idle members are located between the owners on both sides of a gap, they take the gap.
-    Otherwise the owner before the gap takes its first half, and the owner after it takes the second
-    half. If the ring was reordered, all slots are split evenly among the surviving owners.
-
-    Args:
-        previous: The previous assignment, in slot order.
-        ring: The members of the new ring, in ring order.
-        current: The members that are up to date.
-        idle: The up-to-date members that have no slots and may take some.
-
-    Returns:
-        The new assignment, and the number of slots that have changed owners.
-    """
-    candidates = [worker for worker in ring if worker in current]
-    survivors = [owner for owner in nonempty_ranges(previous) if owner.worker in candidates]
-    if not survivors:
-        return nonempty_ranges(micro_batch_assignment.split(slots, candidates)), slots
-
-    ranks = {worker: rank for rank, worker in enumerate(ring)}
-    in_slot_order = [owner.worker for owner in survivors]
-    in_ring_order = sorted(in_slot_order, key=lambda worker: ranks[worker])
-    if in_slot_order == in_ring_order:
-        owners = _fill_gaps(survivors, idle, ranks, slots)
-    else:
-        owners = nonempty_ranges(micro_batch_assignment.split(slots, in_ring_order))
-    moved = _assigned_slots(owners) - _assigned_slots(survivors)
-    return owners, len(moved)
-
-
-def _assigned_slots(owners: Sequence[Range]) -> set[tuple[str, int]]:
-    return {(owner.worker, slot) for owner in owners for slot in range(owner.first, owner.end)}
-
-
-def _fill_gaps(
-    survivors: Sequence[Range], idle: Sequence[str], ranks: Mapping[str, int], slots: int
-) -> tuple[Range, ...]:
-    """Divide each gap between the survivors' ranges among its idle members, or its neighbors."""
-    counts = collections.Counter({owner.worker: owner.end - owner.first for owner in survivors})
-    for left, right in itertools.pairwise([None, *survivors, None]):
-        gap_start = 0
-        gap_end = slots
-        takers = list(idle)
-        if left is not None:
-            gap_start = left.end
-            takers = [worker for worker in takers if ranks[worker] > ranks[left.worker]]
-        if right is not None:
-            gap_end = right.first
-            takers = [worker for worker in takers if ranks[worker] < ranks[right.worker]]
-        if gap_start >= gap_end:
-            continue
-
-        if not takers:
-            takers = [neighbor.worker for neighbor in (left, right) if neighbor is not None]
-        for share in micro_batch_assignment.split(gap_end - gap_start, takers):
-            counts[share.worker] += share.end - share.first
-
-    owners = []
-    first = 0
-    for worker in ranks:
-        owners.append(Range(worker=worker, first=first, end=first + counts[worker]))
-        first += counts[worker]
-    return nonempty_ranges(owners)
-
-
 def _cold_start(reports: Sequence[HandshakeReport]) -> ColdStart:
     """Choose the member with the latest state, preferring memory and then the lowest rank."""
 
@@ -418,65 +342,3 @@ def _state_source(ring: Sequence[str], worker: str, holders: Sequence[HandshakeR
     # Spread the syncing members over the sources, so that no single source becomes a bottleneck.
     index = ring.index(worker)
     return holders[index % len(holders)].worker
-
-
-def decide_step(
-    requests: StepRequests,
-    owners: Sequence[Range],
-    slots: int,
-    *,
-    generation: int,
-    ring: Sequence[str],
-    up_to_date_workers: Collection[str],
-    used: int | None = None,
-    too_few: Callable[[Collection[str]], bool] = lambda _staying: False,
-) -> StepDecision:
-    """Decide like `step_agreement.decide`, but also handle early exits from the training loop.
-
-    A worker whose script has exited the training loop contributes no gradients, so the step is not
-    committed. If the script that has run the most steps has exited the loop, the run ends on all
-    workers.
-
-    A script that started later, for example on a replacement worker, may exit at a different step,
-    because its untracked variables have different values. Such a script cannot end the run or
-    continue it alone. If it exits the loop first, the remaining workers repeat the step without it.
-    For example, a `break` in a script that has run since step 0 ends the run, but one in a script
-    that has joined it at step 50 does not.
-
-    Args:
-        up_to_date_workers: The members that are up to date.
-        used: The number of slots that contain samples, or None if all do.
-        too_few: Returns whether the given members are on too few nodes to continue.
-    """
-    if not requests.left_loop:
-        return step_agreement.decide(
-            requests,
-            owners,
-            slots,
-            generation=generation,
-            ring=ring,
-            up_to_date_workers=up_to_date_workers,
-            used=used,
-            too_few=too_few,
-        )
-
-    with_state = set(up_to_date_workers) | {owner.worker for owner in owners}
-    staying = with_state.intersection(ring) - requests.left_loop - requests.leaving
-    # `left_since` is the earliest step at which one of the exited scripts entered its loop, and
-    # `runs_since` is the same for the scripts that are still in the loop.
-    has_oldest_script_left = requests.left_since <= requests.runs_since
-    ends_run = has_oldest_script_left or not staying
-    next_owners: tuple[Range, ...] = ()
-    if not ends_run:
-        next_owners, _ = reassign_slots(owners, ring, staying, slots)
-
-    return StepDecision(
-        owners=next_owners,
-        leaving=requests.leaving,
-        ledger_stored=requests.ledger_stored,
-        chain=requests.chain,
-        weights_digest=requests.weights_digest,
-        optimizer_digest=requests.optimizer_digest,
-        left_loop=requests.left_loop,
-        ends_run=ends_run,
-    )

@@ -25,7 +25,8 @@ from . import events as ev
 from . import instructions as op
 from . import tasks
 from .audit_handler import AuditHandler
-from .audit_state import AuditState, DataQueries
+from .audit_selection import DataQueries
+from .audit_state import AuditState
 from .checkpoint_requests import CheckpointRequests
 from .config import Config
 from .contribution import Contribution
@@ -405,7 +406,7 @@ class RingProtocol:
 
     def _on_copy_started(self, event: ev.CopyStarted) -> None:
         self.source.on_copy_started(event)
-        self.audit.state_copied(event.step)
+        self.audit.join.state_copied(event.step)
 
     def _on_catch_up_result_received(self, event: ev.CatchUpResultReceived) -> None:
         try:

@@ -17,8 +17,8 @@ from .tasks import Result, StateCopy
 class ProtocolStatus:
     """The current state of a `RingProtocol`. To change it, send an event.
 
-    The protocol changes under `RingDriver.lock`. Any thread may read a single value without that
-    lock, but must hold it to obtain several consistent values or to iterate over a mapping.
+    The protocol changes under `RingDriver.lock`. A caller must hold that lock for the queries in
+    the last section, to iterate over a mapping, or to obtain consistent values from several reads.
 
     A request to leave sets `leave_reason`, and also `stopping` if it concerns the whole run. The
     worker trains on until it has left (`exit_reason`), or until the ring ends the run early
@@ -35,6 +35,8 @@ class ProtocolStatus:
     def config(self) -> Config:
         """The settings of the protocol."""
         return self._protocol.config
+
+    # ----------------------------------------------------------------------------------- Membership
 
     @property
     def incarnation(self) -> int:
@@ -58,21 +60,20 @@ class ProtocolStatus:
 
     @property
     def bypassed(self) -> tuple[str, ...]:
-        """The failed members of that generation, which the current ring excludes."""
+        """The failed members of `generation`, which the current ring excludes."""
         return self._protocol.membership.bypassed
 
     @property
     def interrupted(self) -> bool:
-        """Whether a membership change or a shutdown has interrupted the current ring.
-
-        The driver's lock need not be held.
-        """
+        """Whether a membership change or a shutdown has interrupted the current ring."""
         return self._protocol.membership.interrupted
 
     @property
     def closed(self) -> bool:
         """Whether the training session has been closed."""
         return self._protocol.membership.closed
+
+    # ------------------------------------------------------------------------------------ Reporting
 
     @property
     def trace(self) -> str:
@@ -86,13 +87,15 @@ class ProtocolStatus:
 
     @property
     def phase_since(self) -> float:
-        """The monotonic time at which that activity began."""
+        """The monotonic time at which `phase` started."""
         return self._protocol.output.phase_since
 
     @property
     def error(self) -> BaseException | None:
         """The fatal error that the training thread raises when it requests its next task."""
         return self._protocol.output.error
+
+    # ------------------------------------------------------------------------ Steps and their slots
 
     @property
     def step(self) -> int:
@@ -139,25 +142,15 @@ class ProtocolStatus:
         """The results that are not applied yet, and always the latest one."""
         return self._protocol.log.results
 
-    @property
-    def ended_by(self) -> frozenset[str]:
-        """The workers whose scripts have ended the run early."""
-        return self._protocol.log.end.ended_by
+    def used_slots(self, step: int) -> int:
+        """Return the number of slots of a step that contain samples."""
+        return self._protocol.log.data.used_slots(step)
 
-    @property
-    def run_interrupted(self) -> bool:
-        """Whether the ring ends at `total` only because its workers were asked to leave."""
-        return self._protocol.log.end.interrupted
+    def slots_of(self, step: int) -> list[int]:
+        """Return the indices of this worker's nonempty micro-batches in `step`."""
+        return self._protocol.log.slots_of(step)
 
-    @property
-    def must_resume(self) -> bool:
-        """Whether the run was interrupted although this worker was not asked to leave."""
-        return self.run_interrupted and self.leave_reason is None and not self.stopping
-
-    @property
-    def data_exhausted(self) -> bool:
-        """Whether the run ends because its data stream has ended."""
-        return self._protocol.log.end.data_exhausted
+    # ------------------------------------------------------------------------ This worker's weights
 
     @property
     def up_to_date(self) -> bool:
@@ -179,6 +172,16 @@ class ProtocolStatus:
         """How often a mismatch of the weights was attributed to this worker's script."""
         return self._protocol.weights.mismatches_toward_eviction
 
+    def digests(self, step: int) -> tuple[int, int]:
+        """Return the digests of the weights and of the optimizer state in `step`.
+
+        A missing digest is 0. Only the latest digests are kept, so `step` must be the training
+        thread's current step.
+        """
+        return self._protocol.weights.digest_of(step), self._protocol.weights.optimizer_digest
+
+    # --------------------------------------------------------------------------- The end of the run
+
     @property
     def leave_reason(self) -> str | None:
         """Why this worker is leaving, or None."""
@@ -195,14 +198,45 @@ class ProtocolStatus:
         return self._protocol.leaving.exit_reason
 
     @property
+    def ended_by(self) -> frozenset[str]:
+        """The workers whose scripts have ended the run early."""
+        return self._protocol.log.end.ended_by
+
+    @property
+    def run_interrupted(self) -> bool:
+        """Whether the ring ends at `total` only because its workers were asked to leave."""
+        return self._protocol.log.end.interrupted
+
+    @property
+    def must_resume(self) -> bool:
+        """Whether the run was interrupted although this worker was not asked to leave.
+
+        The training thread reads this after the run has ended.
+        """
+        return self.run_interrupted and self.leave_reason is None and not self.stopping
+
+    @property
+    def data_exhausted(self) -> bool:
+        """Whether the run ends because its data stream has ended."""
+        return self._protocol.log.end.data_exhausted
+
+    @property
     def finished(self) -> bool:
         """Whether all members have agreed on the final state."""
         return self._protocol.finishing.finished
+
+    # ---------------------------------------------------------------------------------- Checkpoints
 
     @property
     def saved_step(self) -> int:
         """The number of steps in the latest checkpoint that is known to be on disk."""
         return self._protocol.checkpoints.saved_steps
+
+    def remaining_grace(self, now: float) -> float:
+        """Return the seconds left for checkpoints, or infinity unless this worker is leaving."""
+        return self._protocol.checkpoints.remaining_grace(now)
+
+    # ------------------------------------------------------- Queries that require the driver's lock
 
     @property
     def can_serve_catch_up(self) -> bool:
@@ -215,31 +249,6 @@ class ProtocolStatus:
         if joining.awaits_weights or joining.catching_up:
             return False
         return joining.has_state and not self.closed
-
-    def used_slots(self, step: int) -> int:
-        """Return the number of slots of a step that contain samples."""
-        return self._protocol.log.data.used_slots(step)
-
-    def slots_of(self, step: int) -> list[int]:
-        """Return the indices of this worker's nonempty micro-batches in `step`.
-
-        The driver's lock need not be held.
-        """
-        return self._protocol.log.slots_of(step)
-
-    def digests(self, step: int) -> tuple[int, int]:
-        """Return the digests of the weights and of the optimizer state in `step`.
-
-        A missing digest is 0. Only the latest digests are kept, so `step` must be the training
-        thread's current step.
-        """
-        return self._protocol.weights.digest_of(step), self._protocol.weights.optimizer_digest
-
-    def remaining_grace(self, now: float) -> float:
-        """Return the seconds left for checkpoints, or infinity unless this worker is leaving."""
-        return self._protocol.checkpoints.remaining_grace(now)
-
-    # The following queries combine several values, so the driver's lock must be held.
 
     def surviving_members(self) -> list[Member]:
         """Return the members of the current ring that have neither failed nor been removed."""

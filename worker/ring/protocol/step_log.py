@@ -11,7 +11,7 @@ from reknit.worker.ring.collective.step_agreement import SlotPlan
 
 from . import events as ev
 from . import instructions as op
-from .audit_state import DataQueries
+from .audit_selection import DataQueries
 from .membership import Membership
 from .output import ProtocolOutput
 from .slot_progress import SlotProgress

@@ -8,9 +8,9 @@ from reknit.worker.ring.collective.step_agreement import (
     StepRequests,
 )
 
+from . import early_exit
 from . import events as ev
 from . import instructions as op
-from . import recovery_plan
 from .audit_handler import AuditHandler
 from .audit_state import AuditState
 from .checkpoint_requests import CheckpointRequests
@@ -130,7 +130,7 @@ class Stepping:
         """
         operation = self._all_reduce
         assert operation is not None
-        return recovery_plan.decide_step(
+        return early_exit.decide_step(
             requests,
             operation.owners,
             self._num_slots,

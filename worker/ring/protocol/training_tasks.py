@@ -74,7 +74,7 @@ class TrainingTasks:
         """
         if not self._divergence.verify_weights_or_recover(step, result):
             return None
-        slot = self._audit.start_replay(result.commit)
+        slot = self._audit.join.start_replay(result.commit)
         if slot is not None:
             return tasks.Audit(step, slot)
         return tasks.Apply(step, result)

@@ -44,7 +44,7 @@ from reknit.worker.ring.collective.shared_buffers import SharedBuffers
 from reknit.worker.ring.collective.step_agreement import StepDecision, StepRequests
 from reknit.worker.ring.protocol import events as ev
 from reknit.worker.ring.protocol import instructions as op
-from reknit.worker.ring.protocol.audit_state import DataQueries
+from reknit.worker.ring.protocol.audit_selection import DataQueries
 from reknit.worker.ring.protocol.config import Config
 from reknit.worker.ring.protocol.state_machine import RingProtocol
 from reknit.worker.ring.protocol.status import ProtocolStatus

@@ -89,7 +89,11 @@ class PartialSlot:
             return True
 
     def advance(self, ready_bytes: int) -> None:
-        """Mark the first `ready_bytes` of the current micro-batch's gradients as ready."""
+        """Mark the first `ready_bytes` of the current micro-batch's gradients as ready.
+
+        The caller (``gradients.overlap``) must hold back at least the last chunk, so that the step
+        cannot commit while `invalidate` is still possible.
+        """
         with self._lock:
             if self._open is not None:
                 self._open.ready_bytes = ready_bytes

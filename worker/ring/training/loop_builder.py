@@ -37,7 +37,7 @@ from reknit.worker.ring.gradients.flat_buffer import FlatPacker, read_summary
 from reknit.worker.ring.gradients.overlap import BackwardOverlap
 from reknit.worker.ring.gradients.slot_sums import SlotSums
 from reknit.worker.ring.protocol import events as ev
-from reknit.worker.ring.protocol.audit_state import DataQueries
+from reknit.worker.ring.protocol.audit_selection import DataQueries
 from reknit.worker.ring.protocol.tasks import Result
 from reknit.worker.ring.replica import serialization
 from reknit.worker.ring.replica.checkpointing import Checkpointer

@@ -162,7 +162,7 @@ class ReplicaRestorer:
             # A memory snapshot is sufficient. Without one, this worker waits below.
             store_error = str(error)
 
-        skipped: tuple[str, ...] = ()
+        skipped: tuple[str, ...] = ()  # Why each preferred state was unusable.
         snapshots = [part for part in self._usable_snapshots(saved) if part.step >= preloaded_steps]
         for part in snapshots:
             try:
@@ -228,7 +228,7 @@ class ReplicaRestorer:
             checkpoint=manifest.checkpoint,
             verified_steps=manifest.verified_steps_for(self._terms()),
         )
-        if manifest.step != step:
+        if manifest.step != step:  # The checkpoint has counted steps of a different batch size.
             announcement = msgspec.structs.replace(announcement, counted=manifest.step)
         self._driver.handle_event(ev.StateRestored(step, manifest.chain, announcement=announcement))
         return RestoredState(step, manifest.chain, checkpoint.index.script)

@@ -13,6 +13,7 @@ from .incident import FAILURES
 MIN_SHARE = 0.02
 # Saving has a higher threshold, because snapshots alone take about 1.5 % of the time by design.
 MIN_SAVING_SHARE = 0.05
+# Fewer failures on one node may be a coincidence.
 MIN_NODE_FAILURES = 3
 
 
@@ -54,8 +55,8 @@ def advise(
 
     failures = sum(node["failures"] for node in report["nodes"])
     for node in report["nodes"]:
-        has_most_failures = node_count > 1 and 2 * node["failures"] > failures
-        if has_most_failures and node["failures"] >= MIN_NODE_FAILURES:
+        has_majority = node_count > 1 and 2 * node["failures"] > failures
+        if has_majority and node["failures"] >= MIN_NODE_FAILURES:
             advice.append(
                 f"Node {node['node']} caused {node['failures']} of {failures} failures. Examine "
                 f"it, remove it with `reknit drain {node['node']}`, or let `--health-check` test "

@@ -152,6 +152,7 @@ def _saving_between_incidents(timeline: Timeline, heartbeat: WorkerHeartbeat | N
     )
     if heartbeat is None or timeline.attempt is None or timeline.attempt.saving_in_recovery is None:
         return seconds
+    # The heartbeat includes the saving during the recovery, which belongs to an incident.
     return seconds + max(0.0, heartbeat.saving_seconds - timeline.attempt.saving_in_recovery)
 
 

@@ -1,6 +1,6 @@
 """Validates user requests against the status of a job, and creates the events that carry them out.
 
-The CLI (`reknit drain`, `scale` and `alerts silence`) and the dashboard share these functions.
+The CLI and the dashboard share these functions.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ def drain(
     job = status.job
     nodes = [node.node for node in status.nodes.values() if node.up]
     present = status.members
-    if status.ringless:
+    if status.ringless:  # The workers only process leased work items, and are not members.
         present = tuple(worker for worker in status.workers.values() if worker.state not in GONE)
     targets = sorted({*nodes, *(worker.worker for worker in present)})
     if target in status.servers and target not in targets:

@@ -187,11 +187,12 @@ class UpdateHandler:
         A later epoch at another address means that a new process has superseded this one. An
         earlier epoch is outdated, so this node announces itself again. Within the current epoch,
         the node refutes a reported failure by raising its incarnation.
+
+        A later epoch at this node's address belongs to a predecessor, so the node raises its epoch.
         """
         own = self.own_update
         if update.epoch > own.epoch and update.address == own.address:
-            # The update is about an earlier process at this address, so the clock must have been
-            # set back.
+            # Only one process can listen at an address, so the other one has exited.
             self._outbox.advance_epoch(update.epoch + 1)
             self.own_update = msgspec.structs.replace(
                 own, epoch=self._outbox.me.epoch, incarnation=0

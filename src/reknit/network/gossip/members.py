@@ -379,7 +379,7 @@ class MemberList:
         """Remove the entries of nodes that died or left by time `before`.
 
         The addresses of dead nodes are kept, so that they can be contacted again after a network
-        partition.
+        partition. A node in the roster also keeps its entry until `compact`.
         """
         while self._tombstones:
             name, departed_at = next(iter(self._tombstones.items()))
@@ -407,7 +407,7 @@ class MemberList:
         return (*dead, *self._dead_addresses.values())
 
     def compact(self, now: float, quiet: float) -> None:
-        """Compact the list into a shared roster once it has not changed for `quiet` seconds.
+        """Build a shared roster once no member has been added or removed for `quiet` seconds.
 
         A list with tombstones or suspected members is not compacted.
         """

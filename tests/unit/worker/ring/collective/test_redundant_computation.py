@@ -273,10 +273,10 @@ def test_last_verified_step_is_not_before_worker_started() -> None:
 def test_joining_worker_is_unproven_until_its_slot_is_compared() -> None:
     driver = exchange("a", slots=8, total=100)
     auditing = driver._protocol.audit
-    assert not auditing.unproven
+    assert not auditing.join.unproven
     auditing.reset_for_sync()
     for step, mine in ((0, False), (1, True)):
-        assert auditing.unproven
+        assert auditing.join.unproven
         driver._protocol.log.step = step
         if mine:
             auditing.record_attempt(0, 1, 1, skipped=False)
@@ -290,7 +290,7 @@ def test_joining_worker_is_unproven_until_its_slot_is_compared() -> None:
                 0,
             )
         )
-    assert not auditing.unproven
+    assert not auditing.join.unproven
 
 
 def test_every_pair_of_workers_is_eventually_compared() -> None:

@@ -13,7 +13,7 @@ from reknit.worker.ring.collective.step_agreement import (
     StepDecision,
     StepRequests,
 )
-from reknit.worker.ring.protocol import recovery_plan
+from reknit.worker.ring.protocol import early_exit
 
 RING = ["a", "b", "c"]
 
@@ -39,7 +39,7 @@ def decision(*requests: StepRequests) -> StepDecision:
     decoded = step_agreement.decode(step_agreement.encode(merged))
     assert decoded == merged
     owners = split(8, RING)
-    decided = recovery_plan.decide_step(
+    decided = early_exit.decide_step(
         merged, owners, 8, generation=1, ring=RING, up_to_date_workers=RING
     )
     assert step_agreement.decode(step_agreement.encode(decided)) == decided

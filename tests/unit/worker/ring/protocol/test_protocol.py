@@ -29,7 +29,7 @@ from reknit.worker.ring.collective.step_agreement import Committed, StepDecision
 from reknit.worker.ring.protocol import events as ev
 from reknit.worker.ring.protocol import instructions as op
 from reknit.worker.ring.protocol import tasks
-from reknit.worker.ring.protocol.audit_state import DataQueries
+from reknit.worker.ring.protocol.audit_selection import DataQueries
 from reknit.worker.ring.protocol.config import Config
 from reknit.worker.ring.protocol.recovery_plan import HandshakeReport
 from reknit.worker.ring.protocol.stages import RingStage

@@ -13,7 +13,8 @@ from reknit.job.sampling import micro_batch_assignment
 from reknit.worker.ring.collective import step_agreement
 from reknit.worker.ring.collective.step_agreement import SlotPlan
 from reknit.worker.ring.protocol import recovery_plan
-from reknit.worker.ring.protocol.recovery_plan import HandshakeReport, plan_recovery, reassign_slots
+from reknit.worker.ring.protocol.recovery_plan import HandshakeReport, plan_recovery
+from reknit.worker.ring.protocol.slot_reassignment import reassign_slots
 from reknit.worker.ring.protocol.verification import Diverged, Mismatch
 
 
