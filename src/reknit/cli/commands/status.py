@@ -290,16 +290,17 @@ def _show_history(history: _MembershipHistory, *, as_json: bool) -> None:
 
 
 def _show_nodes(settings: Settings, *, as_json: bool) -> None:
-    nodes = asyncio.run(_read_nodes(settings))
+    nodes, broker_time = asyncio.run(_read_nodes(settings))
     if as_json:
         output.document(nodes)
     elif not nodes:
         output.note("no node has joined yet")
     else:
-        output.table(_NODE_COLUMNS, [node_row(node, time.time()) for node in nodes])
+        output.table(_NODE_COLUMNS, [node_row(node, broker_time) for node in nodes])
 
 
-async def _read_nodes(settings: Settings) -> list[dict[str, Any]]:
+async def _read_nodes(settings: Settings) -> tuple[list[dict[str, Any]], float]:
+    """Return the nodes, and the Unix time on the broker's clock, by which quarantines expire."""
     async with open_job(settings) as reader:
         status, liveness = await build_status(reader)
         # A node that may be running is `unresponsive` instead of `gone`.
@@ -309,8 +310,9 @@ async def _read_nodes(settings: Settings) -> list[dict[str, Any]]:
                 if not isinstance(heartbeat, ServerHeartbeat):
                     status = apply_heartbeat(status, heartbeat, time.monotonic())
                     live = True
-    unix_time = time.time() if live else None
-    return describe_nodes(status, time.monotonic(), unix_time, live=live)
+        broker_time = time.monotonic() + reader.bus.clock_offset
+    unix_time = broker_time if live else None
+    return describe_nodes(status, time.monotonic(), unix_time, live=live), broker_time
 
 
 def node_row(node: dict[str, Any], now: float) -> tuple[object, ...]:

@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 import time
+from types import SimpleNamespace
 
 import msgspec
+import pytest
 
+from reknit.cli.commands import status as status_command
 from reknit.cli.commands.status import node_row
 from reknit.events import (
     AgentJoined,
@@ -21,6 +26,7 @@ from reknit.events import (
     WorkerStarted,
 )
 from reknit.job.status.json_report import report
+from reknit.job.status.liveness import Liveness
 from reknit.job.status.node_report import describe_nodes
 from reknit.job.status.reducer import apply_event, apply_heartbeat
 from reknit.job.status.status import Status
@@ -164,6 +170,25 @@ def test_expected_exits_do_not_count_as_restarts() -> None:
             JobSubmitted(run="r1", script="t.py"), agent_joined("a"), *before, end
         )
         assert describe_nodes(status)[0]["restarts"] == 0, before
+
+
+def test_quarantine_expires_by_the_broker_clock(monkeypatch: pytest.MonkeyPatch) -> None:
+    status = status_after(
+        JobSubmitted(run="r1", script="t.py"),
+        agent_joined("a"),
+        quarantined("a", "flapping", 2000.0),
+    )
+    reader = SimpleNamespace(bus=SimpleNamespace(clock_offset=1980.0))
+
+    async def build_status(_reader: object) -> tuple[Status, Liveness]:
+        return with_heartbeats(status, "a", now=10.0), Liveness("running")
+
+    local_clock = SimpleNamespace(monotonic=lambda: 10.0, time=lambda: 5000.0)
+    monkeypatch.setattr(status_command, "time", local_clock)
+    monkeypatch.setattr(status_command, "open_job", lambda _: contextlib.nullcontext(reader))
+    monkeypatch.setattr(status_command, "build_status", build_status)
+    (node,), now = asyncio.run(status_command._read_nodes(None))  # type: ignore[arg-type]
+    assert (node["state"], now) == ("quarantined", 1990.0)
 
 
 def test_quarantine_shows_reason_and_expiry() -> None:
