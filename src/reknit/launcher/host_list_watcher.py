@@ -233,7 +233,7 @@ class HostListWatcher:
                 addresses = set(await resolve_host(host))
         except UsageError as error:
             if previous:
-                consequence = f"keeping its last address {previous[0]}"
+                consequence = f"keeping its known addresses: {', '.join(previous)}"
             else:
                 consequence = "it will match only a node with exactly that name"
             self._report_problem(host, f"{self.source}: {error}; {consequence} ({error.hint})")

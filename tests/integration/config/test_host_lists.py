@@ -275,7 +275,7 @@ def test_previous_addresses_are_kept_while_resolution_fails(
     """The first lookup uses the real resolver. Only the later failure is simulated."""
 
     async def scenario() -> None:
-        watch = HostListWatcher(listing(tmp_path, "localhost\n"))
+        watch = HostListWatcher(listing(tmp_path, "localhost\n"), own_address="10.0.0.7")
         hosts = await watch.poll()
 
         def fails(*_args: object, **_named: object) -> None:
@@ -285,7 +285,7 @@ def test_previous_addresses_are_kept_while_resolution_fails(
             patched.setattr(socket, "getaddrinfo", fails)
             assert await watch.poll() is None
         assert watch.hosts == hosts
-        assert "its last address" in watch.take_messages()[0]
+        assert "its known addresses: 10.0.0.7, 127." in watch.take_messages()[0]
         assert await watch.poll() is None
         assert "resolves again" in watch.take_messages()[0]
 
