@@ -44,7 +44,7 @@ from reknit.worker.process.script_runner import WorkerSpec
 from . import hang_detection, rank_error
 from .progress_reporter import ProgressReporter
 
-_THREAD_TIMEOUT = 1.0
+_THREAD_TIMEOUT = 1.0  # Seconds to wait at exit for the threads of gloo to become idle.
 
 
 def main(
@@ -73,8 +73,7 @@ def main(
             os.set_inheritable(connection.fileno(), False)
     os.dup2(stdout.fileno(), 1)
     os.dup2(stderr.fileno(), 2)
-    _open_output_streams()
-    flight_recorder.enable_flight_recorder()
+    _set_up_interpreter()
 
     recording = None
     if imports_channel is not None:
@@ -179,6 +178,12 @@ def _set_up_process(spec: WorkerSpec) -> WorkerContext:
     script_runner.become_main_process()
     script_runner.reseed()
     return context
+
+
+def _set_up_interpreter() -> None:
+    """Perform the setup that is needed both after the fork and after an exec."""
+    _open_output_streams()
+    flight_recorder.enable_flight_recorder()
 
 
 def _wait_for_start(agent: socket.socket) -> agent_channel.Start:
@@ -297,8 +302,7 @@ def continue_after_exec(arguments: int, agent: int, imports_channel: int) -> NoR
     for descriptor in (agent, imports_channel):
         os.set_inheritable(descriptor, False)
     _set_title(spec, from_env(WORKER, WorkerContext), "worker")
-    _open_output_streams()
-    flight_recorder.enable_flight_recorder()
+    _set_up_interpreter()
     recording = _Recording(socket.socket(fileno=imports_channel))
     channel = socket.socket(fileno=agent)
     _start(spec, handover.start, channel, recording, no_python=False)

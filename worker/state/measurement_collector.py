@@ -17,7 +17,7 @@ from .step_tracker import StepTracker
 
 
 class MeasurementCollector:
-    """Reads this rank's components, and all-reduces the result.
+    """Prepares this rank's components for a coordination point, and all-reduces their readings.
 
     A *coordination point* is a step boundary at which the ranks decide whether to save or stop.
     Their local views differ: for example, only one node may have received a stop request. The

@@ -58,8 +58,11 @@ def select(log_state: LogState, counts: Mapping[str, int], limits: SizeLimits) -
     """Return the nodes of the largest usable size with their rank counts; empty if there is none.
 
     Suppose that a job grows from nodes a and b to a, b and c, and a rank on c crashes. Either the
-    size or node c may be at fault. The size therefore remains usable with a, b and d. If both
-    selections are equally large, the selection without the suspected nodes is preferred.
+    size or node c may be at fault. The size therefore remains usable with a, b and d.
+
+    This function selects once from all nodes, without the failed sizes, and once without the
+    suspected nodes, but with their failed sizes. The larger selection wins, and the second wins a
+    tie. A fallback node is never suspected, because it has worked at the previous size.
     """
     selected = _select_largest(log_state, counts, limits)
     suspects = {failed.node for failed in limits.failed if failed.node is not None}

@@ -26,7 +26,10 @@ from .order import first_order, next_order
 # waits for it. Without such a ring (at the start, while paused, or after all state was lost), all
 # registered workers are admitted and sync inside the ring.
 #
-# Workers of a quarantined node wait, unless the run cannot continue without them.
+# Workers of a quarantined node wait. The caller overrides that if the quorum needs them, and uses
+# `unquarantined_waiting_workers` to start a new ring.
+#
+# In this module, `gone` names the members that the next membership change removes.
 
 
 # Seconds to wait for more joining workers, so that one membership change admits them all.
@@ -44,9 +47,7 @@ def waiting_workers(log_state: LogState) -> tuple[Worker, ...]:
     """
     if log_state.is_ending:
         return ()
-    return tuple(
-        worker for worker in log_state.waiting if not log_state.is_leaving(worker.member("active"))
-    )
+    return tuple(worker for worker in log_state.waiting if not log_state.is_leaving(worker))
 
 
 def workers_to_admit(
@@ -55,7 +56,8 @@ def workers_to_admit(
     """Return the workers that the next membership change admits, in arrival order.
 
     While a ring is running, a worker must have caught up, and must be neither quarantined nor
-    suspect. An unresponsive worker would stall the ring as soon as it was admitted.
+    suspect. An unresponsive worker would stall the ring as soon as it was admitted. If no member
+    can send its state, all waiting workers are returned, including quarantined ones.
     """
     workers = waiting_workers(log_state)
     if not log_state.has_state_source(gone):

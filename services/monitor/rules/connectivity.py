@@ -25,7 +25,7 @@ from .rule import Rule
 
 
 # Seconds. A worker that saves a checkpoint or holds the GIL can miss heartbeats for a while.
-TIMEOUT = 15.0
+PROCESS_TIMEOUT = 15.0
 # Seconds without any heartbeat after which the whole job is reported.
 JOB_TIMEOUT = 10.0
 # The monitor notices the silence only after `OUTAGE_SECONDS`, so the alert waits for the remainder.
@@ -38,7 +38,7 @@ SERVER_HOLD = 3.0
 
 def _missed_heartbeats(view: View, now: float) -> Iterable[Finding]:
     """Find the workers and agents that send no heartbeats, or the job if none of them does."""
-    if view.heartbeats_stopped(now) or view.seconds_subscribed(now) < TIMEOUT:
+    if view.heartbeats_stopped(now) or view.seconds_subscribed(now) < PROCESS_TIMEOUT:
         return [*_already_raised(view), *_check_job_heartbeats(view, now)]
     return [*_check_worker_heartbeats(view, now), *_check_agent_heartbeats(view, now)]
 
@@ -61,11 +61,11 @@ def _check_worker_heartbeats(view: View, now: float) -> Iterable[Finding]:
         return
     for worker in view.status.members:
         last = max(worker.last_heartbeat or 0.0, worker.since, view.subscribed_at or 0.0)
-        if worker.state not in ("finished", "dead") and now - last > TIMEOUT:
+        if worker.state not in ("finished", "dead") and now - last > PROCESS_TIMEOUT:
             phase = f" (last phase: {worker.heartbeat.phase})" if worker.heartbeat else ""
             reason = (
-                f"no heartbeat from {worker.worker} on {worker.node} for more than {TIMEOUT:.0f} "
-                f"s{phase}"
+                f"no heartbeat from {worker.worker} on {worker.node} for more than "
+                f"{PROCESS_TIMEOUT:.0f} s{phase}"
             )
             hint = f"check that {worker.node} is reachable and that process {worker.pid} is running"
             yield Finding(
@@ -80,8 +80,10 @@ def _check_agent_heartbeats(view: View, now: float) -> Iterable[Finding]:
         if not node.up or node.node not in needed_since:
             continue
         last = max(node.last_heartbeat or needed_since[node.node], view.subscribed_at or 0.0)
-        if now - last > TIMEOUT:
-            reason = f"no heartbeat from the agent of {node.node} for more than {TIMEOUT:.0f} s"
+        if now - last > PROCESS_TIMEOUT:
+            reason = (
+                f"no heartbeat from the agent of {node.node} for more than {PROCESS_TIMEOUT:.0f} s"
+            )
             hint = f"check that {node.host or node.node} is reachable and that its agent is running"
             if view.status.mode != "ring":
                 hint += (
@@ -117,10 +119,10 @@ def _lost_servers(view: View, now: float) -> Iterable[Finding]:
     """Report the reduction servers that have stopped sending heartbeats without being drained."""
     for name, server in view.status.servers.items():
         last = max(server.last_heartbeat or 0.0, server.since)
-        if not server.is_draining and now - last > TIMEOUT:
+        if not server.is_draining and now - last > PROCESS_TIMEOUT:
             reason = (
                 f"no heartbeat from reduction server {name} at {server.address} for more than "
-                f"{TIMEOUT:.0f} s"
+                f"{PROCESS_TIMEOUT:.0f} s"
             )
             hint = "restart the server under the same name; training continues without it"
             yield Finding(AlertType.REDUCTION_SERVER_LOST, name, reason, hint, hold=SERVER_HOLD)
@@ -154,10 +156,12 @@ def _check_unreachable_nodes(view: View, now: float) -> Iterable[Finding]:
         for name, heartbeat in heartbeats.items()
         if heartbeat.isolated
     }
+    # For each node, the peers that do not respond to its probes.
     reports = {
         name: heartbeat.silent for name, heartbeat in heartbeats.items() if not heartbeat.isolated
     }
     if any(reports.values()):
+        # `TRAIN` is the default preset of the gossip protocol.
         reachability = aggregate_reports(reports, observers(heartbeats, TRAIN), TRAIN)
         for name, reporters in reachability.unreachable.items():
             if name in heartbeats:
@@ -218,7 +222,7 @@ RULES = (
         (AlertType.REDUCTION_SERVER_LOST,),
         _lost_servers,
         clears_at_end=True,
-        heartbeat_seconds=TIMEOUT,
+        heartbeat_seconds=PROCESS_TIMEOUT,
     ),
     Rule(
         (AlertType.NODE_UNREACHABLE,),

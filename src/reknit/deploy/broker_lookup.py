@@ -33,6 +33,8 @@ DEFAULT_PORT = 4222
 # Lock holder name of read-only commands. They finish quickly, so other processes wait for them.
 READ_ONLY_HOLDER = "read"
 READER_TIMEOUT = 15.0  # Seconds to wait for a read-only command to release a broker's store.
+_HOLDER_CHECK_INTERVAL = 0.3  # Seconds between checks of which command holds a lock.
+_BROKER_EXIT_TIMEOUT = 5.0  # Seconds to wait for a previous broker process to exit.
 
 
 def parse_endpoint(nats: str, replicas: int = 0) -> Endpoint:
@@ -166,9 +168,9 @@ def store_directory(home: Home, job: JobDirectory) -> ControlDirectory | None:
     if endpoint is None:
         return job if _stored_credential(job, "password") else None
 
-    # A store's random password normally identifies it. The name of its server is used instead if
-    # the endpoint has a credentials file (`key`) and thus no password, or if it names a store. The
-    # latter is needed in a rendezvous, where the stores of all nodes share one password.
+    # A store's random password normally identifies it. However, an endpoint with a credentials file
+    # (`key`) has no password, and all stores of a rendezvous share one. These endpoints identify
+    # the store by its server name, which is in `endpoint.store`.
     if endpoint.key or endpoint.store:
         field = "server_name"
         expected = endpoint.store  # This is empty for an external broker, so no store matches.
@@ -228,7 +230,7 @@ def start_broker(
 
 
 def wait_for_store(store: Path) -> None:
-    """Wait up to 5 seconds for a previous broker process to exit and unlock its store.
+    """Wait briefly for a previous broker process to exit and unlock its store.
 
     A timeout is not an error here, because `Broker.start` fails if the store is still locked.
     """
@@ -237,7 +239,7 @@ def wait_for_store(store: Path) -> None:
     except OSError:
         return
     try:
-        lock(fd, 5.0)
+        lock(fd, _BROKER_EXIT_TIMEOUT)
     finally:
         os.close(fd)
 
@@ -287,7 +289,9 @@ def _lock_unless_served(
     Return False if `reknit run` or `reknit up` holds the lock, and therefore runs the broker.
     """
     deadline = time.monotonic() + READER_TIMEOUT
-    while not stack.enter_context(directory.lock_broker(READ_ONLY_HOLDER, wait=0.3)):
+    while not stack.enter_context(
+        directory.lock_broker(READ_ONLY_HOLDER, wait=_HOLDER_CHECK_INTERVAL)
+    ):
         # Another read-only command may stop its temporary broker at any time, so wait for its lock
         # instead of connecting to that broker.
         if not directory.holder().startswith(READ_ONLY_HOLDER):

@@ -4,8 +4,8 @@
 
 `reknit run` starts at `run_command.run_node`, and uses these modules in order:
 
-1. `user_script`, `job_name`, `run_spec` and `preflight` turn the settings into a validated
-   description of the run.
+1. `user_script`, `job_name`, `run_spec`, `preflight` and `storage_checks` turn the settings into a
+   validated description of the run.
 2. `launcher` connects to a control plane from `reknit.deploy`, and drives the remaining steps.
 3. `submission` starts a run or joins one. `starting_point` selects the checkpoint of a new run, and
    `term_lease` keeps other runs of the job out of its checkpoint directory.

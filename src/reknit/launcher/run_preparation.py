@@ -24,9 +24,9 @@ from reknit.job.run import lifecycle, resume
 from reknit.job.run.join_policy import StartDecision
 from reknit.job.run.resume import RunRecord
 
-from .preflight import wait_for_checkpoint_dir
 from .run_spec import LaunchSpec
 from .starting_point import choose_starting_point, with_weights
+from .storage_checks import wait_for_checkpoint_dir
 from .term_lease import wait_for_next_term
 
 

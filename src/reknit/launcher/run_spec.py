@@ -36,7 +36,8 @@ from reknit.security.key_file import Key
 
 from .credentials import job_secret
 from .history_options import create_request
-from .preflight import check_checkpoint_dir, check_data_dir, count_workers
+from .preflight import count_workers
+from .storage_checks import check_checkpoint_dir, check_data_dir
 from .user_script import Script
 
 _CONVERTED_SETTINGS = (

@@ -32,10 +32,10 @@ from reknit.job.run.join_policy import ExitDecision, JoinDecision, StartDecision
 from reknit.job.status.worker_counts import format_worker_counts
 
 from .entry_decision import EntryDecider
-from .preflight import probe_lasting_fault
 from .run_preparation import PreparedRun, prepare_run
 from .run_spec import LaunchSpec, check_torch_connections
 from .starting_point import FRESH_START_HINT, describe_size
+from .storage_checks import probe_lasting_fault
 from .term_lease import wait_for_next_term
 
 _RETRY_INTERVAL = 0.2

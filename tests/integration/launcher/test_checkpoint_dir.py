@@ -13,7 +13,7 @@ import pytest
 from reknit._utils.errors import UsageError
 from reknit.checkpoint.run_record import RunRecords
 from reknit.events import JobSubmitted
-from reknit.launcher.preflight import check_checkpoint_dir, probe_directory
+from reknit.launcher.storage_checks import check_checkpoint_dir, probe_directory
 from reknit.launcher.submission import check_shared_checkpoint_dir
 
 
@@ -69,7 +69,7 @@ def test_concurrent_checks_succeed(tmp_path: Path) -> None:
 _OWN_MOUNTS = """
 import subprocess, sys
 from pathlib import Path
-from reknit.launcher.preflight import probe_directory
+from reknit.launcher.storage_checks import probe_directory
 root = Path(sys.argv[1])
 for name, options in (("locked", "size=1m,ro"), ("full", "size=16k")):
     (root / name).mkdir()

@@ -164,10 +164,12 @@ def _receive_event(state: AgentState, trigger: EventReceived) -> AgentDecision:
 def _on_event(state: AgentState, trigger: EventReceived) -> AgentDecision:  # noqa: PLR0911 - One return per event type.
     """Handle an event from the event log, which the agent also replays at startup.
 
-    The events that are named here apply even if they precede this agent's `node.joined`. An earlier
-    stop request must follow the submission of this run, and a rank's failure affects only the
-    incarnation that it names. Any other earlier event concerns a previous agent, and is ignored.
+    An event from before this agent's `node.joined` usually concerns a previous agent, and is
+    ignored. The event types that are named here are the exceptions. A replayed stop request counts
+    only if this run had already been submitted. A replayed failure of a rank affects only the
+    incarnation that it names.
     """
+    is_since_joining = trigger.seq > state.joined_seq
     match trigger.event:
         case JobSubmitted(run=state.run):
             return AgentDecision(replace(state, submitted=True))
@@ -184,9 +186,9 @@ def _on_event(state: AgentState, trigger: EventReceived) -> AgentDecision:  # no
             return membership.on_targets(state, event, trigger.now)
         case NodeQuarantined() as event:
             return membership.on_quarantined(state, event, trigger.broker_clock_offset, trigger.now)
-        case JobStopRequested() as event if state.submitted or trigger.seq > state.joined_seq:
+        case JobStopRequested() as event if state.submitted or is_since_joining:
             return _stop(state, event, trigger.now)
-        case event if trigger.seq > state.joined_seq:
+        case event if is_since_joining:
             return _on_event_since_joining(state, event, trigger.now)
     return AgentDecision(state)
 

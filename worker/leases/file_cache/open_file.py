@@ -109,12 +109,12 @@ class Files:
         The sources are tried in this order: a peer's copy from this run, a local or a peer's copy
         of the same version from any run, and the origin.
         """
-        nodes = self._peers.nodes()
+        other_nodes = self._peers.nodes()
         copies = self._context.data_copies
-        ranking = rank_nodes(address, [*nodes, self._context.node])
+        ranking = rank_nodes(address, [*other_nodes, self._context.node])
         # Query one node more than there are copies, because a node that has just joined may have
         # displaced an owner.
-        owners = [nodes[node] for node in ranking[: copies + 1] if node in nodes]
+        owners = [other_nodes[node] for node in ranking[: copies + 1] if node in other_nodes]
         keys = [run_key]
         cached = self._get_from_peers(owners, run_key)
         if cached is None:
@@ -134,8 +134,8 @@ class Files:
                 self._disk.link(keys, cached.digest)
 
         for node in ranking[:copies]:
-            if node in nodes:
-                self._peers.put(nodes[node], keys, cached.file, cached.digest)
+            if node in other_nodes:
+                self._peers.put(other_nodes[node], keys, cached.file, cached.digest)
         return cached.file
 
     def _get_from_peers(self, members: Sequence[Member], key: str) -> CachedFile | None:

@@ -7,7 +7,7 @@ buffers, and the second worker adds the rest. Each then copies the half that it 
 A step has three all-gathers of small messages, and no worker waits for a message to pass around the
 ring and return:
 
-1. The workers exchange the positions of their sums and of their results in shared memory. Each
+1. The workers exchange the offsets of their sums and of their results in shared memory. Each
    active worker then adds its slice of all sums, in the canonical order, into its own result.
 2. They exchange their requests (see `step_agreement`). Each worker then copies the other slices,
    and hashes its result.
@@ -67,7 +67,7 @@ class _Mode(enum.Enum):
     RING_LINKS = enum.auto()  # Some worker cannot map all buffers.
 
 
-class _Agreement(NamedTuple):
+class _RingSetup(NamedTuple):
     """The result of `_negotiate`, which is valid for one ring."""
 
     # The incoming link, or None without peers. A rebuilt ring has new `Link` objects, so a
@@ -75,26 +75,34 @@ class _Agreement(NamedTuple):
     link: Link | None
     mode: _Mode
     memories: Mapping[str, Buffer]  # With `SHARED_MEMORY`, the buffers of all workers by name.
-    is_layout_known: bool = False  # All workers have the same layout.
+    are_shapes_equal: bool = False  # Whether all workers had the same shape when they negotiated.
 
 
-_NO_AGREEMENT = _Agreement(None, _Mode.NOT_NEGOTIATED, {})
+_NO_SETUP = _RingSetup(None, _Mode.NOT_NEGOTIATED, {})
 
 
 class _Offer(msgspec.Struct, frozen=True, array_like=True):
     """The offsets of one worker's buffers for a step."""
 
     name: str  # See `Address`.
-    result: int
+    result: int  # The offset of the result.
     sums: tuple[tuple[int, int, int], ...]  # The first slot, the end and the offset of each sum.
-    has_new_shape: bool  # Some worker may not know the layout of the sums.
+    has_new_shape: bool  # Whether this worker needs an announcement. See `SlicedTransport`.
 
 
 class SlicedTransport:
     """Adds the gradients in shared memory if all workers can map it, or else over the ring.
 
     The workers make that choice together in the first all-reduce of each ring. A step still uses
-    the ring if a single worker owns all slots, or if the layout must be announced.
+    the ring if a single worker owns all slots.
+
+    The *shape* describes the tensors in the gradient buffer. Only the all-reduce over the ring,
+    `work.run`, can *announce* a shape, which means sending it to all workers. All workers therefore
+    use the ring for a step in which any offer has `has_new_shape`. That happens in two cases:
+
+    * The worker's sums have a new shape, for example because the script has unfrozen a layer.
+    * `work.announce_shape` is set, as in the first step of a ring. The negotiation clears that flag
+      if it finds that all shapes are already equal.
 
     Args:
         buffers: The allocator of this worker's sums and results, or None if they are not in shared
@@ -104,19 +112,19 @@ class SlicedTransport:
     def __init__(self, buffers: SharedBuffers | None) -> None:
         self._buffers = buffers
         self._cpus = usable_cores()
-        self._agreement = _NO_AGREEMENT
+        self._setup = _NO_SETUP
         # The previous ring's mappings. Unmapping is slow, so it waits until the second step.
         self._retired_memories: Mapping[str, Buffer] = {}
 
     @property
     def needs_complete_slots(self) -> bool:
         """Whether this ring's next all-reduce has to wait for all of this worker's slots."""
-        return self._agreement.mode is not _Mode.RING_LINKS
+        return self._setup.mode is not _Mode.RING_LINKS
 
     def reduce(self, work: Reduction) -> tuple[StepDecision, int]:
         """All-reduce one step, and return the step's decision and the new rolling hash."""
-        self._update_agreement(work)
-        if self._agreement.mode is not _Mode.SHARED_MEMORY or work.route.has_single_owner:
+        self._update_setup(work)
+        if self._setup.mode is not _Mode.SHARED_MEMORY or work.route.has_single_owner:
             return work.run()
 
         assert work.previous is not None
@@ -130,7 +138,7 @@ class SlicedTransport:
             offers = [_decode(payload) for payload in payloads]
             if not any(offer.has_new_shape for offer in offers):
                 return self._reduce(work, offers)
-        # The ring announces the new layout, or reports that the workers' layouts differ.
+        # The ring announces the new shape, or reports that the workers' shapes differ.
         return work.run()
 
     def close(self) -> None:
@@ -138,21 +146,21 @@ class SlicedTransport:
 
         If all workers do so, the next all-reduce maps them again.
         """
-        self._agreement = _NO_AGREEMENT
+        self._setup = _NO_SETUP
         self._retired_memories = {}
 
-    def _update_agreement(self, work: Reduction) -> None:
+    def _update_setup(self, work: Reduction) -> None:
         """Negotiate in the first step of a ring, and release the old mappings in the second.
 
-        If the negotiation shows that all layouts are equal, this clears `work.announce_shape`.
+        If the negotiation shows that all shapes are equal, this clears `work.announce_shape`.
         """
-        if work.previous is self._agreement.link:
+        if work.previous is self._setup.link:
             self._retired_memories = {}
         else:
             # This step ends a recovery, so it must not wait until a dead worker's memory is freed.
-            self._retired_memories = self._agreement.memories
-            self._agreement = _negotiate(work, self._buffers, mapped=self._retired_memories)
-            if self._agreement.is_layout_known:
+            self._retired_memories = self._setup.memories
+            self._setup = _negotiate(work, self._buffers, mapped=self._retired_memories)
+            if self._setup.are_shapes_equal:
                 work.announce_shape = False
 
     def _wait_for_own_offer(self, work: Reduction) -> _Offer:
@@ -173,7 +181,7 @@ class SlicedTransport:
         """Add this worker's slice, copy the other slices, and agree on the step's decision."""
         result = work.result
         own_position = work.route.position
-        memories = self._agreement.memories
+        memories = self._setup.memories
         terms = [
             (range(first, end), memories[offer.name][offset:])
             for offer in offers
@@ -200,13 +208,13 @@ class SlicedTransport:
 
 def _negotiate(
     work: Reduction, buffers: SharedBuffers | None, mapped: Mapping[str, Buffer]
-) -> _Agreement:
+) -> _RingSetup:
     """Map the buffers of all workers, and choose shared memory if all have succeeded.
 
     This is a collective. It reuses the mappings in `mapped`.
     """
     if work.previous is None:
-        return _NO_AGREEMENT
+        return _NO_SETUP
     gather = functools.partial(
         all_gather, work.route.position, work.route.size, work.previous, work.following
     )
@@ -216,16 +224,16 @@ def _negotiate(
         address = msgspec.to_builtins(buffers.address)
     addresses = gather(address)
     if None in addresses:
-        return _Agreement(work.previous, _Mode.RING_LINKS, {})
+        return _RingSetup(work.previous, _Mode.RING_LINKS, {})
 
     memories = _map_reachable(msgspec.convert(addresses, list[Address]), mapped)
     has_mapped_all = len(memories) == len(addresses)
-    layouts = gather(xxhash.xxh3_128_digest(work.shape.encode()) if has_mapped_all else None)
-    has_any_worker_failed = None in layouts
+    shapes = gather(xxhash.xxh3_128_digest(work.shape.encode()) if has_mapped_all else None)
+    has_any_worker_failed = None in shapes
     if has_any_worker_failed:
-        return _Agreement(work.previous, _Mode.RING_LINKS, {})
-    return _Agreement(
-        work.previous, _Mode.SHARED_MEMORY, memories, is_layout_known=len(set(layouts)) == 1
+        return _RingSetup(work.previous, _Mode.RING_LINKS, {})
+    return _RingSetup(
+        work.previous, _Mode.SHARED_MEMORY, memories, are_shapes_equal=len(set(shapes)) == 1
     )
 
 
@@ -241,7 +249,11 @@ def _map_reachable(addresses: Sequence[Address], mapped: Mapping[str, Buffer]) -
 
 
 def _exchange_requests(work: Reduction) -> list[StepRequests]:
-    """Return the requests of the active workers. All slices are complete afterward."""
+    """Exchange the requests, and compare this worker's digests with those of the first worker.
+
+    The last active worker decides the step, so it gets the requests of all active workers. Any
+    other worker gets only the first worker's. All slices are complete when this function returns.
+    """
     route = work.route
     own = None
     message = b""
@@ -250,8 +262,6 @@ def _exchange_requests(work: Reduction) -> list[StepRequests]:
         message = step_agreement.encode(own)
     payloads = _exchange(work, _REQUESTS, message)
 
-    # Only the last active worker needs all requests. Each worker compares its digests with those of
-    # the first worker.
     needed = payloads[: route.last_position + 1] if route.is_last else payloads[:1]
     requests = [decode_control(payload, StepRequests) for payload in needed]
     if own is not None:

@@ -1,10 +1,11 @@
-"""Prefetches this worker's expected micro-batches with a ``DataLoader``'s worker processes.
+"""Prefetches this worker's expected micro-batches with a ``DataLoader``'s subprocesses.
 
 An internal ``DataLoader`` loads the micro-batches that are assigned to this worker. If the
 assignment changes, micro-batches that are no longer needed are discarded, and the newly assigned
 ones are loaded next. Each micro-batch has its own random seed, so its content does not depend on
 the process that loads it or on the loading order.
 
+A *worker* is a training process, and a *loader process* is one of its ``num_workers`` subprocesses.
 A *stream* is an iterable dataset. It is divided into partitions, which are each read sequentially.
 """
 
@@ -299,7 +300,7 @@ class _MicroBatchDataset(Dataset[Any]):
             wrapper = torch_internals.exception_wrapper()
             return request.key, wrapper(where=f"in loader process {info.id}")
         # `pin_memory` looks inside a tuple, but not inside a `Fetched`.
-        return request.key, fetched.batch, fetched.size, fetched.size_warning, fetched.metadata
+        return request.key, *msgspec.structs.astuple(fetched)
 
 
 class ProcessInit:
@@ -310,9 +311,9 @@ class ProcessInit:
     """
 
     def __init__(
-        self, worker: int, loader: DataLoader[Any], script_init: Callable[[int], None] | None
+        self, worker_pid: int, loader: DataLoader[Any], script_init: Callable[[int], None] | None
     ) -> None:
-        self._worker_pid = worker
+        self._worker_pid = worker_pid
         self._dataset = loader.dataset
         self._script_init = script_init
 

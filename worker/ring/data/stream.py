@@ -1,9 +1,9 @@
 """Builds micro-batches from an iterable dataset.
 
-A *slot* is the index of a micro-batch within its step. The dataset is split into one partition per
-slot (see ``partitions``), and a *lane* is the index of a partition. If the dataset cannot be split,
-all slots share lane 0. An *offset* is the index of a sample in its lane. A *location* identifies
-one micro-batch to read, and the *position* is the progress of the whole run.
+A *slot* is the index of a micro-batch within its step. The dataset is split into one partition, or
+*lane*, per slot (see ``partitions``). If the dataset cannot be split, all slots share lane 0. An
+*offset* is the index of a sample in its lane. A step starts at the same offset in every lane, which
+is ``start_offset(step, slot=0)``.
 
 Suppose that worker A computes slot 2, and fails in step 500. Worker B takes over the slot, and must
 continue lane 2 at the same sample. For this purpose, A has occasionally sent its peers a *note*

@@ -8,9 +8,9 @@ Three rules keep the result exact:
   consecutive slots.
 * Nothing is sent until the copies were bitwise identical to the final gradients in ``DRY_RUNS``
   slots.
-* The copies of every slot are compared in the same way before its last chunks are sent, so no
-  worker commits a step in which they differ. That step is reduced again, and this worker stops
-  overlapping.
+* `BackwardOverlap.end` compares the copies of every slot in the same way. The hooks never release
+  the buffer's trailer, which follows the gradients, so no worker can commit the step before that
+  comparison. If a copy differs, the step is reduced again, and this worker stops overlapping.
 """
 
 from __future__ import annotations
@@ -102,6 +102,7 @@ class BackwardOverlap:
         self._flat = flat
         self._sums = sums
         self._driver = driver
+        # Passes the chunks of an unfinished slot to the ring thread, and can retract them.
         self._partial_slot = driver.partial_slot
         self._warn = warn
         # The number of slots that released chunks before their backward pass ended.
@@ -157,7 +158,7 @@ class BackwardOverlap:
         """Start a dry run during the warm-up, and afterward a copy that is sent, if possible."""
         verified = self._verified_slots >= DRY_RUNS
         if verified and not full:
-            return  # The gradients of a partial batch must be scaled before they are sent.
+            return  # The gradients of a short batch must be scaled before they are sent.
 
         buffer = self._sums.allocate(self._driver.state.slot_shape)
         if verified:
@@ -224,7 +225,7 @@ class BackwardOverlap:
 
     def _find_incompatibility(self, copy: _SlotCopy, *, scaled: bool) -> str | None:
         """Return why this micro-batch shows that the script is incompatible, or None."""
-        # A partial batch is scaled even without a weight from the script. It is copied only in a
+        # A short batch is scaled even without a weight from the script. It is copied only in a
         # dry run, and the caller of `end` scales those copies.
         if scaled and copy.is_full_batch:
             return "the script passes a weight to step.backward"

@@ -57,22 +57,22 @@ class _SnapshotPool:
         # refer to them.
         self._reserved_buffers: weakref.WeakSet[SnapshotMemory] = weakref.WeakSet()
         # The size of the state in bytes, or 0 until it has been measured.
-        self._size = 0
+        self._state_size = 0
         # Reentrant, because a garbage collection inside `_take` can call `_keep`.
         self._lock = threading.RLock()
         self._preparing: threading.Thread | None = None
 
     def set_state_size(self, size: int) -> None:
         """Record the size of the whole state in bytes."""
-        self._size = size
+        self._state_size = size
 
     def prepare(self, part: Callable[[int], range]) -> None:
         """Fault in the idle buffer in the background, unless the state is too large to keep one."""
-        if self._size > self._max_cached_bytes:
+        if self._state_size > self._max_cached_bytes:
             return
         if self._preparing is not None:
             self._preparing.join()
-        size = len(part(self._size))
+        size = len(part(self._state_size))
         self._preparing = threading.Thread(
             target=self._fault_in_idle_buffer, args=(size,), name="snapshot-memory", daemon=True
         )
@@ -82,7 +82,7 @@ class _SnapshotPool:
         """Allocate a buffer for the whole state, which `acquire` can use while it is referenced."""
         memory = SnapshotMemory(self._spill)
         try:
-            memory.reserve(self._size)
+            memory.reserve(self._state_size)
         except StateError as error:
             _log.warning(
                 "failed to allocate memory for a joining worker's snapshot", reason=str(error)
@@ -137,7 +137,7 @@ class _SnapshotPool:
     def _keep(self, memory: SnapshotMemory) -> None:
         """Keep a buffer for the next checkpoint if none is idle and the state is small enough."""
         with self._lock:
-            if not self._idle_buffers and 0 < self._size <= self._max_cached_bytes:
+            if not self._idle_buffers and 0 < self._state_size <= self._max_cached_bytes:
                 self._idle_buffers.append(memory)
             else:
                 memory.drop()
@@ -208,8 +208,8 @@ class Snapshotter:
             chain: The rolling hash of all results before ``step``, which identifies the state.
             part: Returns the byte range to copy, given the size of the state. By default the whole
                 state is copied.
-            digest: Computes `Snapshot.digests` from the copy and the rest of the live state, before
-                `wait` returns.
+            digest: Returns the digests of the weights and of the optimizer state. It reads the copy
+                and the rest of the live state, before `wait` returns.
             for_joining_workers: Whether the snapshot is for joining workers. It then uses a
                 separate buffer, which is freed when the snapshot is no longer referenced.
             allocate: Returns the buffer for a snapshot of the given number of bytes, instead of

@@ -57,7 +57,7 @@ def further_pass(step: Step, slots: SlotRunner, flat: FlatPacker) -> Generator[A
             # A pass that only inspects the micro-batches is harmless.
             if contributed and not all(were_processed):
                 raise unprocessed_slot_error(index)
-            slots.sums.add(index, recorder, SlotNote(slot), samples=slots.lifecycle.samples)
+            slots.sums.add(index, recorder, SlotNote(slot), samples=slots.lifecycle.tracker.samples)
     except BaseException:
         slots.sums.discard()
         # If the script has left a pass that computed results, `Step.check_finished` must raise.
@@ -68,7 +68,7 @@ def further_pass(step: Step, slots: SlotRunner, flat: FlatPacker) -> Generator[A
         # An exception in the script arrives here as `GeneratorExit`, just like a `break`. The slot
         # and its samples are therefore kept for a failure report. After a complete pass,
         # `reset_failure_context` clears them below.
-        slots.lifecycle.abandon_slot()
+        slots.lifecycle.tracker.abandon_slot()
 
     summary, notes = slots.sums.apply_locally(index, used)
     metrics = [note.metrics for note in notes]
@@ -79,7 +79,7 @@ def further_pass(step: Step, slots: SlotRunner, flat: FlatPacker) -> Generator[A
         flat.set_gradients(previous)
         step.set_result(None, ordered_means(metrics), step.nonfinite)
 
-    slots.lifecycle.reset_failure_context()
+    slots.lifecycle.tracker.reset_failure_context()
     slots.driver.set_phase("user")
     step.passes += 1
     slots.batches.seed_after_micro_batches(index, step.passes)

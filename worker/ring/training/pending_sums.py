@@ -24,7 +24,7 @@ from .slot_recorder import SlotRecorder
 
 # For a gradient above this size, the ring thread starts the all-reduce while the training thread
 # still hashes the weights. For a smaller gradient, the two threads would only contend for the GIL.
-_MIN_OVERLAP_BYTES = 8 << 20
+_EARLY_WAKEUP_BYTES = 8 << 20
 
 
 class PendingSums:
@@ -102,6 +102,8 @@ class PendingSums:
         flat = self._flat
         slot = note.slot
         has_gradients = flat.has_gradients()
+        # Gradients count by the weight of the loss, and module buffers by the number of samples.
+        # Both factors are 1 for a full micro-batch without an explicit weight.
         scale = recorder.scale / self._micro_batch
         shape = self._driver.state.slot_shape
         self._sums_step = step
@@ -168,7 +170,7 @@ class PendingSums:
         for seconds in durations:
             self._meter.record_slot(seconds + waited / len(durations))
 
-        wakes_ring_thread = shape.nbytes > _MIN_OVERLAP_BYTES or not digest_follows
+        wakes_ring_thread = shape.nbytes > _EARLY_WAKEUP_BYTES or not digest_follows
         for partial_sum, notes in sums:
             nonempty = tuple(note for note in notes if not _is_empty(note))
             self._driver.handle_event(

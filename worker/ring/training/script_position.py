@@ -23,7 +23,7 @@ def current_position(loop: StepLoop) -> ScriptPosition:
 
     Raise ``UsageError`` before the first step or in a micro-batch.
     """
-    if loop.slots.lifecycle.current is not None:
+    if loop.slots.lifecycle.tracker.current is not None:
         raise UsageError(
             "ring.evaluate was called inside the loop over the micro-batches of step "
             f"{loop.round_index}",
@@ -47,13 +47,13 @@ def current_position(loop: StepLoop) -> ScriptPosition:
 def report_busy(loop: StepLoop, samples: tuple[int, ...] = ()) -> None:
     """Make heartbeats and failure reports show that this worker is evaluating ``samples``."""
     loop.raise_if_ended()
-    loop.slots.lifecycle.reset_failure_context(samples)
+    loop.slots.lifecycle.tracker.reset_failure_context(samples)
     loop.driver.set_phase("evaluate")
 
 
 def report_back_in_script(loop: StepLoop) -> None:
     """Make heartbeats show that the script's code runs again after :func:`report_busy`."""
-    loop.slots.lifecycle.clear_samples()
+    loop.slots.lifecycle.tracker.clear_samples()
     if loop.stage == "end":
         loop.driver.set_phase("finish")
     else:

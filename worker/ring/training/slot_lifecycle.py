@@ -18,24 +18,26 @@ from reknit.worker.ring.runtime.driver import RingDriver
 from .layout_follower import LayoutFollower
 from .slot_audit import SlotAudit
 from .slot_recorder import SlotRecorder
+from .slot_tracker import SlotTracker
 from .step_api import Step
 
 
 class SlotLifecycle:
-    """Prepares each micro-batch, yields it to the script, and tracks it for failure reports.
+    """Prepares each micro-batch, yields it to the script, and checks the model afterward.
 
-    A caller uses :meth:`run` for each slot, reads the gradients, and then leaves the slot:
+    A caller uses :meth:`run` for each slot, reads the gradients, and then leaves the slot through
+    :attr:`tracker`.
 
-    * ``SlotRunner.compute`` adds the gradients to the step's sum, and calls :meth:`leave_slot`.
-    * ``SlotRunner.compute_redundantly`` only reports their digests, and calls
-      :meth:`drop_gradients_and_leave`.
-    * ``further_pass`` runs all slots when the script iterates over a complete step again, as L-BFGS
-      does. It calls :meth:`abandon_slot`, because a generator cannot distinguish a ``break`` from
-      an exception, whose report must still name the slot.
+    Args:
+        driver: Receives the phase that the heartbeats report.
+        batches: Provides the micro-batches.
+        flat: Resets the model's gradients and buffers, and maps them to the all-reduce's buffer.
+        tracked: Provides the parameters that are currently trainable.
+        audit: Hashes the batches that are checked for silent data corruption.
+        layout: Notifies the ring when the set of trained parameters changes.
 
     Attributes:
-        current: The slot that the script is computing, or None between micro-batches.
-        samples: The sample IDs of the current micro-batch, for failure reports.
+        tracker: Records which slot the script is computing.
     """
 
     def __init__(
@@ -55,11 +57,7 @@ class SlotLifecycle:
         self._audit = audit
         self._layout = layout
         self._thread = threading.current_thread()
-
-        self.current: int | None = None
-        self.samples: tuple[int, ...] = ()
-        # The slot in which the script left a further pass over the current step.
-        self._abandoned_slot: int | None = None
+        self.tracker = SlotTracker()
 
     def run(
         self,
@@ -72,15 +70,16 @@ class SlotLifecycle:
     ) -> Generator[Any, None, SlotRecorder]:
         """Let the script compute a micro-batch, and return its losses and metrics.
 
-        The gradients are left in ``.grad``. The slot remains :attr:`current` while the caller uses
-        them, until :meth:`leave_slot`, :meth:`abandon_slot` or the next slot.
+        The gradients are left in ``.grad``. The slot remains current in :attr:`tracker` until the
+        caller leaves it or runs the next slot.
 
         Args:
             step: The object through which the script reports its losses.
             step_index: The step's number.
             slot: The slot.
             present: :meth:`yield_batch`, or a generator that wraps it.
-            on_return: Receives whether the script has processed or skipped the micro-batch.
+            on_return: Called when the script requests the next micro-batch. The argument is False
+                if the script has ignored this one, without a backward pass or ``step.skip()``.
         """
         batch = self._fetch(step, step_index, slot)
         yield from present(batch)
@@ -101,36 +100,10 @@ class SlotLifecycle:
         if self._batches.size:
             yield batch
 
-    @property
-    def failed_slot(self) -> int | None:
-        """The slot to name in the report of an exception that the script has raised, if any."""
-        if self.current is not None:
-            return self.current
-        return self._abandoned_slot
-
-    def reset_failure_context(self, samples: tuple[int, ...] = ()) -> None:
-        """Attribute later exceptions to ``samples`` instead of an earlier micro-batch."""
-        self._abandoned_slot = None
-        self.samples = samples
-
-    def clear_samples(self) -> None:
-        """Stop attributing exceptions to the samples of an evaluation."""
-        self.samples = ()
-
-    def leave_slot(self) -> None:
-        """Record that the script is no longer computing a micro-batch."""
-        self.current = None
-        self.samples = ()
-
     def drop_gradients_and_leave(self) -> None:
         """Drop the gradients of the current slot, and leave it."""
         self._flat.drop_gradients()
-        self.leave_slot()
-
-    def abandon_slot(self) -> None:
-        """Leave the current slot, if any, but still attribute an exception to it."""
-        self._abandoned_slot = self.current
-        self.current = None
+        self.tracker.leave_slot()
 
     def check_thread(self) -> None:
         """Raise ``UsageError`` unless this is the thread that called ``Ring.steps``."""
@@ -148,8 +121,7 @@ class SlotLifecycle:
     def _fetch(self, step: Step, step_index: int, slot: int) -> Any:
         """Reset the gradients and buffers, seed the generators, and return a micro-batch."""
         self._flat.begin_slot()
-        self.samples = self._batches.samples(step_index, slot)
-        self.current = slot
+        self.tracker.enter_slot(slot, self._batches.samples(step_index, slot))
 
         long_seek = self._batches.needs_long_seek(step_index, slot)
         if long_seek:  # A worker in this phase is not considered hung.
@@ -159,7 +131,7 @@ class SlotLifecycle:
             self._driver.set_phase("compute")
 
         # The samples of a stream are known only now.
-        self.samples = self._batches.samples(step_index, slot)
+        self.tracker.samples = self._batches.samples(step_index, slot)
         self._audit.on_fetched(step_index, slot, batch)
         step.begin_slot(self._batches.size, self._batches.size_warning)
         return batch
@@ -172,7 +144,7 @@ class SlotLifecycle:
                 parameter.grad = None
 
     def _is_processed(self, step: Step) -> bool:
-        """Return whether the script has processed or skipped the current micro-batch."""
+        """Return True if the micro-batch had a backward pass, was skipped or is empty."""
         if step.has_skipped_slot() or not self._batches.size or step.backward_called:
             return True
         # This is faster than `trainable`, which visits all modules.

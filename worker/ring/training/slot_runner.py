@@ -88,9 +88,14 @@ class SlotRunner:
         # `copied` identifies the gradients that the backward pass has already written to `buffer`.
         buffer, copied = self.overlap.end(scaled=needs_scaling)
         self.sums.add(
-            index, recorder, note, samples=self.lifecycle.samples, buffer=buffer, copied=copied
+            index,
+            recorder,
+            note,
+            samples=self.lifecycle.tracker.samples,
+            buffer=buffer,
+            copied=copied,
         )
-        self.lifecycle.leave_slot()
+        self.lifecycle.tracker.leave_slot()
 
         seconds = time.monotonic() - started
         self.sums.record_duration(seconds)
@@ -124,7 +129,7 @@ class SlotRunner:
         self.sums.submit(digest_follows=digest_follows)
         # During a slot, the sums contain only earlier slots. The gradient that `overlap` tracks is
         # then still incomplete.
-        if had_sums and self.lifecycle.current is None:
+        if had_sums and self.lifecycle.tracker.current is None:
             self.overlap.submitted()
 
     def submit_empty(self, index: int, slot: int) -> None:

@@ -166,7 +166,7 @@ class StepLoop:
 
             step.check_finished()
             self._accumulation.lr_scaler.check_and_reset()
-            self._lifecycle.reset_failure_context()
+            self._lifecycle.tracker.reset_failure_context()
             for hook in self.hooks:
                 hook.after_step(step.index)
             self.round_index = step.index + 1
@@ -329,12 +329,12 @@ class StepLoop:
 
         if leave_reason is not None:
             self.job.request_leave(leave_reason)
-        if self._lifecycle.current is not None:
+        if self._lifecycle.tracker.current is not None:
             self.driver.partial_slot.invalidate(
                 "the script has left the loop in the middle of a micro-batch"
             )
             self._flat.restore_buffers()
-            self._lifecycle.leave_slot()
+            self._lifecycle.tracker.leave_slot()
 
         self.round_index = self.current.index
         if self.current.complete:
@@ -364,8 +364,8 @@ class StepLoop:
             worker=self.driver.worker,
             incarnation=self.driver.state.incarnation,
             step=self.round_index,
-            slot=self._lifecycle.failed_slot,
-            samples=self._lifecycle.samples,
+            slot=self._lifecycle.tracker.failed_slot,
+            samples=self._lifecycle.tracker.samples,
         )
 
     def discard_diverged_state(self) -> None:

@@ -157,33 +157,22 @@ def load(
     for number, parameter in numbered_parameters(optimizer, state_dict):
         state = optimizer.state.get(parameter, {})
         saved = _saved_entries(state_dict, number)
-        keep_on_host = parameter not in moved
+        was_moved = parameter in moved
         for key in saved:
             if (number, key) in withheld:  # Replace the empty tensor that the optimizer has loaded.
                 saved[key] = withheld.pop((number, key))
                 state[key] = saved[key]
-            _correct_entry(state, saved, key, parameter, keep_on_host=keep_on_host)
+            if isinstance(saved[key], torch.Tensor) and isinstance(state.get(key), torch.Tensor):
+                state[key] = _undo_conversion(
+                    state[key], saved[key], parameter, was_moved=was_moved
+                )
+                saved[key] = state[key]  # Free the saved tensor before the next one is converted.
 
 
 def _saved_entries(state_dict: Mapping[str, Any], number: int) -> dict[str, Any]:
     """Return a parameter's saved state, or no entries if it has another type, such as a tuple."""
     saved = state_dict["state"].get(number)
     return saved if isinstance(saved, dict) else {}
-
-
-def _correct_entry(
-    state: dict[str, Any],
-    saved: dict[str, Any],
-    key: str,
-    parameter: torch.Tensor,
-    *,
-    keep_on_host: bool,
-) -> None:
-    """Correct one entry of a parameter's loaded ``state``, and share the result with ``saved``."""
-    if isinstance(saved[key], torch.Tensor) and isinstance(state.get(key), torch.Tensor):
-        corrected = _corrected(state[key], saved[key], parameter, keep_on_host=keep_on_host)
-        state[key] = corrected
-        saved[key] = corrected  # This frees the saved tensor before the next one is converted.
 
 
 def _withhold_from_conversion(
@@ -220,16 +209,16 @@ def _withhold_from_conversion(
     return withheld
 
 
-def _corrected(
-    loaded: torch.Tensor, saved: torch.Tensor, parameter: torch.Tensor, *, keep_on_host: bool
+def _undo_conversion(
+    loaded: torch.Tensor, saved: torch.Tensor, parameter: torch.Tensor, *, was_moved: bool
 ) -> torch.Tensor:
     """Return a state tensor with its saved dtype and its parameter's memory format.
 
-    With ``keep_on_host``, a tensor that was saved from the CPU also returns there.
+    A tensor that was saved from the CPU returns there, unless its parameter ``was_moved`` from the
+    CPU to an accelerator.
     """
-    device = loaded.device
-    if keep_on_host and saved.is_cpu:
-        device = saved.device
+    stays_on_cpu = saved.is_cpu and not was_moved
+    device = saved.device if stays_on_cpu else loaded.device
     if (loaded.dtype, loaded.device) != (saved.dtype, device):
         loaded = saved.to(device)
     if loaded.shape == parameter.shape and not parameter.is_contiguous():

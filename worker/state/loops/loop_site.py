@@ -18,7 +18,7 @@ moment, and its *history* identifies it across loops. After a restart, it is ide
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Literal, TypedDict
 
 from . import pipeline_state
@@ -60,18 +60,14 @@ class SiteState(TypedDict):
     is_length_exact: bool | None
 
 
-@dataclasses.dataclass(slots=True)
-class LoopStart:
-    """What a site has found at the start of a loop.
+@dataclasses.dataclass(frozen=True, slots=True)
+class Carryover:
+    """The problems with carrying values from one loop to the next. The defaults mean none.
+
+    A site's first loop in a process either has no predecessor, or may have lost and ambiguous
+    values. Only its second loop can find wrongly restored values.
 
     Attributes:
-        is_first: Whether this is the first loop that this process runs at the site. If a loop has
-            already advanced its variables, two ``state.loop()`` calls share a loader.
-        readings: The variables with which the loop starts.
-        new_readings: Those of them that the site's previous loop in this process did not have.
-            With ``state.loop(loaders[epoch % 2])``, all readings are new in each epoch.
-        must_check_length: Whether this is the first new epoch after a restart, and ``len()`` has
-            been exact so far.
         has_predecessor: Whether the loop follows a known loop at this site. It is false in the
             first epoch of a training, and after a restart if no saved variable matches the loader
             or the length of a dataset differs.
@@ -83,14 +79,31 @@ class LoopStart:
             with the same seed in each epoch, and restarted before a second epoch could show that.
     """
 
-    is_first: bool
-    readings: list[VariableReading] = dataclasses.field(default_factory=list)
-    new_readings: list[VariableReading] = dataclasses.field(default_factory=list)
-    must_check_length: bool = False
     has_predecessor: bool = True
     has_lost_values: bool = False
-    ambiguous: list[str] = dataclasses.field(default_factory=list)
-    wrongly_restored: list[str] = dataclasses.field(default_factory=list)
+    ambiguous: Sequence[str] = ()
+    wrongly_restored: Sequence[str] = ()
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class LoopStart:
+    """What a site has found at the start of a loop.
+
+    Attributes:
+        is_first: Whether this is the first loop that this process runs at the site.
+        readings: The variables with which the loop starts.
+        new_readings: Those of them that the site's previous loop in this process did not have.
+            With ``state.loop(loaders[epoch % 2])``, all readings are new in each epoch.
+        must_check_length: Whether fewer than ``len()`` items would indicate a faulty resume. This
+            holds for the first new epoch after a restart, if ``len()`` has been exact so far.
+        carryover: What has become of the values with which the previous loop ended.
+    """
+
+    is_first: bool
+    readings: list[VariableReading]
+    new_readings: list[VariableReading]
+    must_check_length: bool = False
+    carryover: Carryover = dataclasses.field(default_factory=Carryover)
 
 
 # The current reading of each variable, and the value with which the previous loop ended.
@@ -133,8 +146,8 @@ class Site:
             self._state = _copy(saved)
         # Whether this process has started or resumed a loop at the site.
         self._has_run = False
-        # True from a restart until the next `start_loop`. A resumed loop is not a new epoch.
-        self._awaits_new_epoch = saved is not None
+        # The first `start_loop` after a restart requests this check, even after a `resume_loop`.
+        self._is_length_check_due = saved is not None
         self._used_by_latest_loop: set[VariableHistory] = set()
         # The variables that `_restore` has set. The next loop verifies that decision.
         self._restored_paths: set[str] = set()
@@ -158,28 +171,22 @@ class Site:
         The first loop of this process restores the eligible values. Any later loop records what
         the script has done to the values since the previous loop.
         """
-        start = LoopStart(is_first=not self._has_run)
-        if self._awaits_new_epoch:
-            start.must_check_length = bool(self.is_length_exact)
-
         previous = self._histories.match(pipeline, self._state["at_end"])
         if self._has_run:
-            start.wrongly_restored = self._observe_changes(previous)
-        elif previous and self._state["lengths"] == lengths:
-            untouched = [
-                (current, saved) for current, saved in previous if current.is_untouched(saved)
-            ]
-            # A value that the restarted script has set itself is neither restored nor reported.
-            self._restore(self._select(untouched, "kept"))
-            start.has_lost_values = bool(self._select(untouched, "changed"))
-            start.ambiguous = [saved["paths"][0] for _, saved in self._select(untouched, "unknown")]
+            carryover = Carryover(wrongly_restored=self._observe_changes(previous))
         else:
-            # Either no saved value matches, or other dataset lengths suggest a different loader.
-            start.has_predecessor = False
+            carryover = self._restore(previous, lengths)
 
-        start.readings, start.new_readings = self._enter_loop(pipeline, lengths)
+        readings, new_readings = self._enter_loop(pipeline, lengths)
+        start = LoopStart(
+            is_first=not self._has_run,
+            readings=readings,
+            new_readings=new_readings,
+            must_check_length=self._is_length_check_due and bool(self.is_length_exact),
+            carryover=carryover,
+        )
         self._has_run = True
-        self._awaits_new_epoch = False
+        self._is_length_check_due = False
         return start
 
     def resume_loop(self, pipeline: Pipeline, lengths: DatasetLengths) -> LoopStart:
@@ -224,10 +231,21 @@ class Site:
             (current, saved) for current, saved in matches if self._between_loops(saved) == behavior
         ]
 
-    def _restore(self, matches: _Matches) -> None:
-        for current, saved in matches:
+    def _restore(self, previous: _Matches, lengths: DatasetLengths) -> Carryover:
+        """Restore the values that meet the three conditions in the class docstring."""
+        is_same_loader = bool(previous) and self._state["lengths"] == lengths
+        if not is_same_loader:
+            return Carryover(has_predecessor=False)
+
+        # A value that the restarted script has set itself is neither restored nor reported.
+        untouched = [(current, saved) for current, saved in previous if current.is_untouched(saved)]
+        for current, saved in self._select(untouched, "kept"):
             pipeline_state.restore(current, saved)
             self._restored_paths.add(saved["paths"][0])
+        return Carryover(
+            has_lost_values=bool(self._select(untouched, "changed")),
+            ambiguous=[saved["paths"][0] for _, saved in self._select(untouched, "unknown")],
+        )
 
     def _observe_changes(self, previous: _Matches) -> list[str]:
         """Record what has happened between two loops, and return the wrongly restored paths."""

@@ -73,22 +73,22 @@ class OrderDiagnostics:
 
         Call this before ``Histories.claim``, which removes the unclaimed values that it examines.
         """
-        for path in start.wrongly_restored:
+        for path in start.carryover.wrongly_restored:
             self._context.coordinator.report_difference(
                 f"State restored {self._name}{without_type(path)} to its value at the end of the "
                 "previous epoch, but the script changes it between epochs, so one epoch may have "
                 "had a different data order; derive the order from the epoch"
             )
-        if start.has_lost_values:
+        if start.carryover.has_lost_values:
             self._warn(_ONLY_WHILE_IN_USE)
-        for path in start.ambiguous:
+        for path in start.carryover.ambiguous:
             self._warn(
                 f"{self._name}{without_type(path)} was not restored, because the first epoch was "
                 "too short to show whether it counts epochs or batches. If it counts epochs, set "
                 "it before each epoch"
             )
         # A loop that continues no known epoch, live or saved, may reuse a finished loop's loader.
-        if not start.has_predecessor and self._pipeline.has_dataset:
+        if not start.carryover.has_predecessor and self._pipeline.has_dataset:
             self._warn_if_unclaimed()
 
         if self._shares_unsaved_variables(start.new_readings):

@@ -23,6 +23,7 @@ MAX_COPIES_PER_PART = 3
 Two snapshots alternate. A third copy exists while a replica arrives, or while a slow checkpoint is
 being written.
 """
+# A part can grow by about 1.6% plus one page before its file must be enlarged.
 _HEADROOM_DIVISOR = 64
 _MIN_HEADROOM = 4096
 
@@ -79,7 +80,7 @@ def place_replicas(
         nodes: The nodes in rank order.
         own_copies: The number of copies of its own parts that a node may have to hold.
     """
-    balanced = _opposite_nodes(nodes)
+    balanced = _balanced_placement(nodes)
     for holders in _separated_placements(balanced):
         needed_bytes = _memory_needed(nodes, holders, own_copies)
         if all(needed_bytes[node.name] <= node.budget for node in nodes):
@@ -97,7 +98,7 @@ def _memory_needed(
     return needed_bytes
 
 
-def _opposite_nodes(nodes: Sequence[NodeDemand]) -> dict[NodeDemand, NodeDemand]:
+def _balanced_placement(nodes: Sequence[NodeDemand]) -> dict[NodeDemand, NodeDemand]:
     """Map each node to the one that is half of the nodes away, in the order of their locations.
 
     The opposite node is outside every zone and rack that has at most half of the nodes. Without
@@ -111,17 +112,17 @@ def _opposite_nodes(nodes: Sequence[NodeDemand]) -> dict[NodeDemand, NodeDemand]
 
 
 def _separated_placements(
-    opposite: Mapping[NodeDemand, NodeDemand],
+    balanced: Mapping[NodeDemand, NodeDemand],
 ) -> Iterator[dict[NodeDemand, NodeDemand]]:
     """Yield placements that put each replica into a different region, then zone, then rack."""
-    levels = min((len(node.location) for node in opposite), default=0)
+    levels = min((len(node.location) for node in balanced), default=0)
     for depth in range(1, levels + 1):
-        if len({node.location[:depth] for node in opposite}) > 1:
-            yield _separate(opposite, depth)
+        if len({node.location[:depth] for node in balanced}) > 1:
+            yield _separate(balanced, depth)
 
 
 def _separate(
-    opposite: Mapping[NodeDemand, NodeDemand], depth: int
+    balanced: Mapping[NodeDemand, NodeDemand], depth: int
 ) -> dict[NodeDemand, NodeDemand]:
     """Move each replica that is in its node's location to the least loaded node outside it.
 
@@ -129,18 +130,18 @@ def _separate(
     """
     holders = {
         node: holder
-        for node, holder in opposite.items()
+        for node, holder in balanced.items()
         if node.location[:depth] != holder.location[:depth]
     }
     replica_counts = collections.Counter(holder.name for holder in holders.values())
-    remaining = [node for node in opposite if node not in holders]
+    remaining = [node for node in balanced if node not in holders]
     # Only a location with more than half of the nodes is opposite to itself, so there is at most
     # one.
     crowded = {node.location[:depth] for node in remaining}
     # A heap of the possible holders, with the fewest replicas first. The index breaks ties.
     outside = [
         (replica_counts[node.name], index, node)
-        for index, node in enumerate(opposite)
+        for index, node in enumerate(balanced)
         if node.location[:depth] not in crowded
     ]
     heapq.heapify(outside)
@@ -160,6 +161,7 @@ def _avoid_leaving(
     is still charged for it, because that node keeps the older copies until it leaves. If no node
     has enough memory, the replica is omitted.
     """
+    nodes = holders.keys()  # With two or more nodes, every node has a holder.
     needed_bytes = dict(initial_bytes)
     holder_names = {
         node.name: holder.name for node, holder in holders.items() if not holder.leaving
@@ -170,12 +172,12 @@ def _avoid_leaving(
 
     # By location, least loaded first.
     staying: dict[tuple[str, ...], list[NodeDemand]] = collections.defaultdict(list)
-    for node in sorted(holders, key=memory_load):
+    for node in sorted(nodes, key=memory_load):
         if not node.leaving:
             staying[node.location].append(node)
 
     # A node that leaves has priority, because its replica is the only copy that remains.
-    unplaced = [node for node in holders if node.name not in holder_names]
+    unplaced = [node for node in nodes if node.name not in holder_names]
     unplaced.sort(key=lambda node: not node.leaving)
     for node in unplaced:
         choices = _holders_with_space(node, staying, needed_bytes)

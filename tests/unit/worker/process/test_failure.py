@@ -27,7 +27,8 @@ class FakeLoop:
             worker="w", state=types.SimpleNamespace(incarnation=77, stopping=False)
         )
         self.round_index = 4
-        self._lifecycle = types.SimpleNamespace(failed_slot=1, samples=(8, 9))
+        tracker = types.SimpleNamespace(failed_slot=1, samples=(8, 9))
+        self._lifecycle = types.SimpleNamespace(tracker=tracker)
         self._calls = calls
 
     def leave_loop(self, _reason: str) -> None:

@@ -135,7 +135,7 @@ class CatchUpConnection:
             return self._source if self._is_streaming else None
 
     def abort(self) -> None:
-        """Shut down the socket, if there is one. This takes no lock."""
+        """Shut down the socket, if there is one. The caller may hold the lock."""
         peer_connection.shutdown(self._sock)
 
     def abort_unless(self, is_valid_source: Callable[[Member], bool]) -> None:
