@@ -13,6 +13,8 @@ submission and membership. The result depends on what the replacement node has d
 * It has opened run B with term 4, but no worker has started. The service *withdraws* B, which ends
   B but lets its nodes join another run, and continues A with term 5.
 * The workers of B have started, and may have written checkpoints. The service *refuses* A.
+* B has term 5 or higher, or is itself a continued run. Another run may then have trained without
+  a record in this log, so the service also refuses A.
 
 No other process publishes `job.submitted` or `job.finished`. These decisions never wait for
 checkpoint storage, which only the launchers read. See docs/design/runs.md.
@@ -73,15 +75,16 @@ def apply(runs: RunRequests, log_state: LogState, event: Event, seq: int, at: fl
         case RunRefused():
             runs = replace(runs, decided_runs=runs.decided_runs | {event.run})
         case JobSubmitted():
+            # The pending and standing requests are reset. The history of the whole log is kept.
             runs = RunRequests(
                 submitted_seq=seq,
                 remembered=runs.remembered,
                 decided_runs=runs.decided_runs | {event.run},
-                has_started=runs.has_started,
+                has_any_run_started=runs.has_any_run_started,
             )
         case WorldChanged(status="running") | LeaseLoopChanged() if event.run == log_state.run:
-            if log_state.open and not runs.has_started:
-                runs = replace(runs, has_started=True)
+            if log_state.open and not runs.has_any_run_started:
+                runs = replace(runs, has_any_run_started=True)
         case JobScaled() | HostsListed() | JobStopRequested():
             runs = replace(runs, standing_requests=runs.standing_requests | {type(event)})
     return runs
@@ -137,9 +140,9 @@ def _end(log_state: LogState, request: RunEndRequested, *, withdrawn: bool = Fal
 def _end_on_request(
     runs: RunRequests, log_state: LogState, request: RunEndRequested
 ) -> JobFinished:
-    """End the run, or withdraw it if it is new and another run has claimed its term."""
-    is_new = log_state.settings.continuation is None and not runs.has_started
-    if request.superseded and is_new:
+    """End the run, or withdraw it if it has lost its term before any run here has trained."""
+    can_withdraw = log_state.settings.continuation is None and not runs.has_any_run_started
+    if request.superseded and can_withdraw:
         return _end(log_state, msgspec.structs.replace(request, outcome="stopped"), withdrawn=True)
     return _end(log_state, request)
 
@@ -163,12 +166,11 @@ def _continue_or_refuse(
     spec = memory.spec
     current = log_state.spec
     current_term = _term_of(current)
-    # Suppose that the remembered run had term 3. A new run in this log then has term 4, and
-    # `has_started` shows whether it has trained. If it has term 5, an unknown run has held term 4.
+    # If the remembered run had term 3 and the current run has term 5, another run has held term 4.
     has_missed_term = spec.term is not None and current_term > spec.term + 1
-    # A continued run may have trained in its earlier log, which `has_started` does not cover.
+    # A continued run may have trained in its earlier log, without a record in this log.
     is_continuing = current is not None and current.continuation is not None
-    if runs.has_started or has_missed_term or is_continuing:
+    if runs.has_any_run_started or has_missed_term or is_continuing:
         refusal = RunRefused(
             run=spec.run, reason=f"run {log_state.run} has replaced run {spec.run}"
         )

@@ -401,7 +401,7 @@ class RunRequests:
         submitted_seq: Stream sequence of the latest `job.submitted`, for compare-and-set.
         remembered: The most recent `RunRemembered` event of each run from an earlier event log.
         decided_runs: The runs that this log has opened or refused.
-        has_started: Whether any run in this log has started its workers.
+        has_any_run_started: Whether any run in this log has started its workers.
         requested_run: The run that a launcher has requested, until a run is submitted.
         requested_at: When `requested_run` was requested, on the broker's clock.
         end_request: The first request to end the current run.
@@ -412,7 +412,7 @@ class RunRequests:
     submitted_seq: int = 0
     remembered: Mapping[str, RunRemembered] = dataclasses.field(default_factory=dict)
     decided_runs: frozenset[str] = frozenset()
-    has_started: bool = False
+    has_any_run_started: bool = False
     requested_run: JobSubmitted | None = None
     requested_at: float = 0.0
     end_request: RunEndRequested | None = None

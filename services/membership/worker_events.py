@@ -12,6 +12,9 @@ For a registered worker of a ring that ends unexpectedly, they have these effect
     exit code              ignored       ignored                ignored
 
 Only `WorkerExited` increments the number of restarts, so each process counts at most once.
+
+The first event decides whether the `Termination` is graceful. Before the exit code is known,
+`_is_exit_requested` excuses a stop or a drain. `_is_graceful_exit` also considers the exit code.
 """
 
 from __future__ import annotations
@@ -137,9 +140,8 @@ def _on_started(log_state: LogState, event: WorkerStarted) -> LogState:
         process = StartedProcess(event.worker, event.incarnation, event.node)
         started = put(started, event.worker, process)
     log_state = mark_node_found(log_state, event.node)
-    return frozen.replace(
-        log_state, started_processes=started, drains=log_state.drains - {event.worker}
-    )
+    drains = log_state.drains - {event.worker}  # A drain does not apply to the worker's successor.
+    return frozen.replace(log_state, started_processes=started, drains=drains)
 
 
 def _is_older_on_same_node(worker: Worker, event: WorkerStarted) -> bool:
@@ -149,8 +151,9 @@ def _is_older_on_same_node(worker: Worker, event: WorkerStarted) -> bool:
 def _end_previous_agent_workers(log_state: LogState, event: WorkerStarted) -> LogState:
     """Mark the workers of a node's previous agent as dead, since a node has only one agent.
 
-    The new agent's workers may register before its `node.joined` is stored. They are recognized
-    by their higher incarnation numbers, which derive from the node's clock at the time of the fork.
+    The join order alone does not identify those workers, because the new agent's workers may
+    register before its `node.joined` is stored. An old worker must therefore also have a lower
+    incarnation than `event`. Incarnations derive from the node's clock at the time of the fork.
     """
     node = log_state.nodes.get(event.node)
     if node is None:
@@ -260,7 +263,7 @@ def _on_failed(log_state: LogState, event: WorkerFailed) -> LogState:
         return log_state
 
     worker = live_incarnation(log_state, *process)
-    log_state = record_failure(log_state, process, event, registered=worker is not None)
+    log_state = record_failure(log_state, process, event)
     evidence = make_evidence(
         "exit", event.worker, event.worker, f"script raised {failure_line(event)}"
     )
@@ -278,6 +281,7 @@ def _is_unexplained_death(
 
 
 def _on_finished(log_state: LogState, worker: Worker, event: WorkerFinished) -> LogState:
+    """Record the end of a worker's loop, which is incomplete if interrupted with steps left."""
     is_interrupted = event.interrupted or _is_exit_requested(log_state, worker)
     complete = not is_interrupted or _is_last_step(log_state.terms, event.step)
     evidence = make_evidence("leave", event.worker, event.worker, f"finished at step {event.step}")

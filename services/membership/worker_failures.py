@@ -1,4 +1,13 @@
-"""Records the failures of workers, and counts them toward restarts and quarantines."""
+"""Records the failures of workers, and counts them toward restarts and quarantines.
+
+    cause of the failure       increments `LogState.restarts`    counts against the node
+    exception or error code    once per `RingAttempt`            yes
+    crash                      yes                               yes
+    external                   yes                               no
+    any, in a leased shard     yes                               no
+
+The failure of a worker that waits on a quarantined node never counts as a restart.
+"""
 
 from __future__ import annotations
 
@@ -32,12 +41,11 @@ _KEPT_FAILURES = 256
 def count_unexpected_exit(
     log_state: LogState, process: WorkerIncarnation, event: WorkerExited
 ) -> LogState:
-    """Record the failure unless `WorkerFailed` has done so, and count it as a restart if due."""
+    """Record the failure unless `WorkerFailed` has done so, and update the number of restarts."""
     # Recording the failure may itself quarantine the node, so this must be checked first.
     is_exempt = _is_quarantined_non_member(log_state, event.node, process)
     if not failures_of(log_state, process):
-        registered = log_state.is_registered(process)
-        log_state = record_failure(log_state, process, event, registered=registered)
+        log_state = record_failure(log_state, process, event)
 
     if not is_exempt and any(
         failure.counts_as_restart for failure in failures_of(log_state, process)
@@ -71,17 +79,10 @@ def _cause_of_exit(event: WorkerExited) -> Literal["exit", "crash", "external"]:
 
 
 def record_failure(
-    log_state: LogState,
-    process: WorkerIncarnation,
-    event: WorkerFailed | WorkerExited,
-    *,
-    registered: bool,
+    log_state: LogState, process: WorkerIncarnation, event: WorkerFailed | WorkerExited
 ) -> LogState:
-    """Record a failure, and apply it to the retries, its node's history and the run's progress.
-
-    `registered` is whether the process had published `worker.registered` before it failed.
-    """
-    failure = _make_failure(log_state, process, event, registered=registered)
+    """Record a failure, and apply it to the retries, its node's history and the run's progress."""
+    failure = _make_failure(log_state, process, event)
     if not failure.leased:  # A failure in a leased shard counts against the shard instead.
         if failure.is_script_error:
             log_state, failure = _count_against_attempt(log_state, failure)
@@ -98,11 +99,7 @@ def _reported_step(event: WorkerFailed | WorkerExited) -> int | None:
 
 
 def _make_failure(
-    log_state: LogState,
-    process: WorkerIncarnation,
-    event: WorkerFailed | WorkerExited,
-    *,
-    registered: bool,
+    log_state: LogState, process: WorkerIncarnation, event: WorkerFailed | WorkerExited
 ) -> Failure:
     name, incarnation = process
     step = _reported_step(event)
@@ -112,7 +109,7 @@ def _make_failure(
         worker=name,
         incarnation=incarnation,
         step=failed_step,
-        registered=registered,
+        registered=log_state.is_registered(process),
         committed=log_state.committed,
         at=log_state.clock,
         leased=process in log_state.leasing_workers,

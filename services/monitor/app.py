@@ -56,12 +56,12 @@ def main() -> None:
 async def _run() -> None:
     settings = from_environment(MonitorSettings, os.environ)
     notifier = Notifier(recipients(settings))
-    provision = Provisioner(settings)
+    provisioner = Provisioner(settings)
     instance_id = f"monitor-{socket.gethostname()}-{os.getpid()}-{secrets.token_hex(3)}"
 
     async def act(bus: Bus, job: str, action: Any) -> None:
         if isinstance(action, ProviderRequest):
-            provision.request(bus, action)
+            provisioner.request(bus, action)
         elif isinstance(action, RecoveryTrace):
             _record_trace(job, action)
         else:
@@ -84,7 +84,7 @@ async def _run() -> None:
         )
         async with (
             notifier.sending(active_alerts),
-            provision.tasks,
+            provisioner.tasks,
             Tasks() as tasks,
             _dashboard(bus, runner, collector, settings),
         ):
@@ -95,7 +95,7 @@ async def _run() -> None:
         name="monitor",
         about="raises alerts and serves the dashboard, metrics and job status",
         initial=lambda job: View(
-            Status(job), has_provider=bool(provision), instance_id=instance_id
+            Status(job), has_provider=bool(provisioner), instance_id=instance_id
         ),
         decide=decide,
         history=HistoryHooks(mark_abridged=mark_abridged, merge=with_history),

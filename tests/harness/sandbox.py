@@ -28,7 +28,7 @@ The agent starts three times faster without preloading it.
 """
 WITH_TORCH = {
     "REKNIT_PRELOAD_MODULES": "torch,torch._dynamo,reknit.worker.restart.rank_process,"
-    "reknit.worker.state.api,reknit.worker.state.loops.nested_loops"
+    "reknit.worker.state.api,reknit.worker.state.loops.script_loop"
 }
 """Environment for restart mode tests that are not about preloading.
 

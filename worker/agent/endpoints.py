@@ -108,7 +108,7 @@ class Owner(msgspec.Struct, frozen=True):
     leaving: bool = False  # Whether the agent is shutting down.
 
 
-def _service(job: str) -> str:
+def _name_service(job: str) -> str:
     return f"agent-{job}"
 
 
@@ -132,7 +132,7 @@ async def check_name_is_free(bus: Bus, job: str, node: str, report: Callable[[st
 
 async def _owner(bus: Bus, job: str, node: str) -> Owner | None:
     try:
-        reply = await bus.request_once(_service(job), node, timeout=OWNER_TIMEOUT)
+        reply = await bus.request_once(_name_service(job), node, timeout=OWNER_TIMEOUT)
         if reply is None:
             return None
         return msgspec.json.decode(reply, type=Owner)
@@ -147,7 +147,7 @@ async def serve_name(bus: Bus, job: str, node: str, host: str, leaving: Callable
     async def reply(_request: bytes) -> bytes:
         return msgspec.json.encode(Owner(who, leaving()))
 
-    await bus.serve(_service(job), node, reply)
+    await bus.serve(_name_service(job), node, reply)
 
 
 # --- Worker output for the dashboard ---

@@ -84,7 +84,7 @@ class SnapshotStore:
         self._request_handler = handler
 
     def listen(self) -> str:
-        """Start serving state snapshots to other nodes.
+        """Start serving state snapshots to other nodes. Call `set_request_handler` first.
 
         This raises the agent's limit of open files, to allow for `_MAX_CONNECTIONS`.
 

@@ -287,13 +287,15 @@ class _Runner:
         self, iterable: Iterable[T], *, replay: bool, resizable: Resizable
     ) -> Iterator[T]:
         """Run a loop with snapshots. An outermost loop also starts and ends a training."""
+        from .loops.script_loop import ScriptLoop  # noqa: PLC0415
+
         loops = _ensure_process_loops(is_trainer=False)
         if loops.is_looping_over(self.items):
-            yield from loops.run(iterable, replay=replay, resizable=resizable)
+            yield from ScriptLoop(loops).run(iterable, replay=replay, resizable=resizable)
             return
         loops.start_training(self.items, self.options)
         try:
-            yield from loops.run(iterable, replay=replay, resizable=resizable)
+            yield from ScriptLoop(loops).run(iterable, replay=replay, resizable=resizable)
         finally:
             loops.end_training()
 

@@ -120,23 +120,23 @@ def _may_be_secondary(exit_: WorkerExited, *, after_timeout: bool) -> bool:
 
     `after_timeout` specifies whether any rank of the attempt has timed out.
     """
-    was_interrupted = after_timeout and _reported_collective_stall(exit_)
+    was_in_collective_at_timeout = after_timeout and _reported_collective_stall(exit_)
     error = exit_.error
     if error is None:
         if exit_.code == -signal.SIGABRT:
             return True
         # A script may catch the error of a collective and exit with any code.
-        return was_interrupted and exit_.code != -signal.SIGKILL
+        return was_in_collective_at_timeout and exit_.code != -signal.SIGKILL
     if error.fatal:
         return False
     # After its own timeout, a rank may raise anything, because the output of the collective is
     # invalid.
-    if _failed_in_communication(exit_):
+    if _has_timeout_or_communication_error(exit_):
         return True
-    return was_interrupted and bool(_COMMUNICATION_ERROR.search(error.traceback))
+    return was_in_collective_at_timeout and bool(_COMMUNICATION_ERROR.search(error.traceback))
 
 
-def _failed_in_communication(exit_: WorkerExited) -> bool:
+def _has_timeout_or_communication_error(exit_: WorkerExited) -> bool:
     if _has_timed_out(exit_):
         return True
     return exit_.error is not None and exit_.error.communication
@@ -170,7 +170,7 @@ def _final_stall(exit_: WorkerExited) -> Stall | None:
     `diagnose` suspects the ranks that were not waiting in a collective. A communication error shows
     that a rank was waiting, even if it has reported no stall.
     """
-    if _failed_in_communication(exit_) and not _reported_collective_stall(exit_):
+    if _has_timeout_or_communication_error(exit_) and not _reported_collective_stall(exit_):
         return _UNOBSERVED_WAIT
     return exit_.stall
 

@@ -97,7 +97,7 @@ def on_ring_changed(log_state: LogState, world: WorldChanged) -> LogState:
     else:
         # A pause creates no ring. An existing one survives if at least one of its members remains.
         has_ring = log_state.has_ring and not processes.isdisjoint(log_state.member_keys)
-    if not world.planned:
+    if not world.planned:  # After a graceful change, the old ring still finishes its step.
         log_state = frozen.replace(log_state, oldest_running_generation=world.generation)
     return frozen.replace(log_state, world=world, breaks=(), has_ring=has_ring)
 
@@ -144,7 +144,8 @@ def _inherit_workers(log_state: LogState, world: WorldChanged) -> LogState:
             member.address,
             seq=log_state.world_seq,
         )
-        if workers.setdefault(member.worker, inherited).key != inherited.key:
+        registered = workers.setdefault(member.worker, inherited)
+        if registered.key != inherited.key:
             evidence = make_evidence(
                 "join", member.worker, member.worker, "replaced by another process"
             )
@@ -171,20 +172,19 @@ def _update_link_history(log_state: LogState, event: WorldChanged) -> LogState:
             log_state.links,
             history=log_state.links.history.among({worker for worker, _ in processes}),
         )
-        return frozen.replace(log_state, links=links)
-    if not is_rebuild:
+    elif is_rebuild:
+        links = frozen.replace(
+            log_state.links,
+            rebuilds_without_progress=log_state.links.rebuilds_without_progress + 1,
+            # One break makes the other workers close their links too, so only the first one counts.
+            break_counts=break_counts_with(log_state, log_state.breaks[0]),
+            history=log_state.links.history.after(log_state.members, log_state.breaks),
+        )
+    else:
         links = frozen.replace(
             log_state.links,
             rebuilds_without_progress=0,
             history=LinkHistory(),
             partitioned=log_state.links.partitioned | set(event.partitioned),
         )
-        return frozen.replace(log_state, links=links)
-    links = frozen.replace(
-        log_state.links,
-        rebuilds_without_progress=log_state.links.rebuilds_without_progress + 1,
-        # One break makes the other workers close their links too, so only the first one counts.
-        break_counts=break_counts_with(log_state, log_state.breaks[0]),
-        history=log_state.links.history.after(log_state.members, log_state.breaks),
-    )
     return frozen.replace(log_state, links=links)

@@ -167,7 +167,7 @@ class ControlDirectory:
         with _open_lock_file(self.path / "control.lock") as fd:
             acquired = lock(fd, wait)
             if acquired:
-                name_holder(fd, f"{owner} {os.getpid()}")
+                write_lock_holder(fd, f"{owner} {os.getpid()}")
             yield acquired
 
     @property
@@ -360,7 +360,7 @@ def lock(fd: int, wait: float = 0.0) -> bool:
             time.sleep(0.02)
 
 
-def name_holder(fd: int, holder: str) -> None:
+def write_lock_holder(fd: int, holder: str) -> None:
     """Write the name of its holder to a lock file.
 
     The lock also works if a full disk prevents that.

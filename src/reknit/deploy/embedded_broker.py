@@ -32,7 +32,7 @@ from reknit._utils.prctl import with_parent_death_signal
 from reknit.config.address import join
 from reknit.config.address_family import family_of, loopback
 from reknit.config.child_process_env import Endpoint
-from reknit.config.home import name_holder, write_private
+from reknit.config.home import write_lock_holder, write_private
 from reknit.security.key_file import BROKER_NAME, broker_context, key_path
 
 from .broker_files import (
@@ -332,7 +332,7 @@ class Broker:
             # Ctrl-C must reach only the supervisor, which stops the broker last.
             start_new_session=True,
         )
-        name_holder(lock, str(self._process.pid))
+        write_lock_holder(lock, str(self._process.pid))
         self._wait_until_ready(self._process, port, credentials, log_from)
         self._write_errors = WriteErrorDetector(log_from)
 

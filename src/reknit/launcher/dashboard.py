@@ -131,7 +131,7 @@ def _serve(reader: JobReader, directory: Path) -> subprocess.Popen[bytes]:
 
 
 async def _wait_for_port(process: subprocess.Popen[bytes], file: Path) -> int:
-    """Wait until the dashboard server has loaded the event log, and return its port."""
+    """Wait until the dashboard server writes its port or an error to `file`. Return the port."""
     started = time.monotonic()
     deadline = started + _STARTUP_TIMEOUT
     notified = False

@@ -124,33 +124,31 @@ def with_history(
         return replace(spec, history=_pending_history(request)), notice
 
     changes = _read_changes(spec, job, (spec.first_run, spec.resume_run))
-    remaining = None if request is None else history.without_repeated_rollback(request, changes)
-    run_history = history.with_records(_pending_history(remaining), spec.run, changes)
-    repetition = None
-    if request is not None and remaining != request:
-        repetition = (
+    unapplied = None if request is None else history.without_repeated_rollback(request, changes)
+    run_history = history.with_records(_pending_history(unapplied), spec.run, changes)
+    repetition_notice = None
+    if request is not None and unapplied != request:
+        repetition_notice = (
             f"an earlier run has already applied --rollback-to {request.rollback_to} (to roll "
             f"back again, pass --resume {spec.resume_run})"
         )
-        notice += f"; {repetition}"
+        notice += f"; {repetition_notice}"
 
     if run_history.pending:
         pending = run_history.pending[0]  # A command has at most one request.
         usable = candidates(listed, RunSelection(resume_from=spec.resume_run or Resume.LATEST))
-        # Both calls reject an invalid request, so that the command fails before any rank starts.
+        # `rollback_target` and `_check_skips` reject an invalid request before any rank starts.
         if pending.rollback_to is not None:
-            notice = _rollback_notice(spec.resume_run, usable, pending.rollback_to)
-        _check_skips(pending, run_history.skipped_steps, usable, hint=repetition)
+            target = rollback_target(usable, pending.rollback_to)
+            notice = (
+                f"rolling back run {spec.resume_run} to step {target.step}, "
+                f"checkpoint {target.checkpoint}"
+            )
+        _check_skips(pending, run_history.skipped_steps, usable, hint=repetition_notice)
 
     if run_history.skipped_steps:
         notice += f"; recorded steps to skip: {run_history.skipped_steps}"
     return replace(spec, history=run_history), notice
-
-
-def _rollback_notice(run: str, usable: Sequence[Listed], step: int) -> str:
-    """Describe a rollback to `step`, or raise an error if that step has no usable checkpoint."""
-    target = rollback_target(usable, step)
-    return f"rolling back run {run} to step {target.step}, checkpoint {target.checkpoint}"
 
 
 def _check_skips(

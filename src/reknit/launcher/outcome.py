@@ -202,7 +202,7 @@ class Failures:
         return self.all[0] if self.all else None
 
     @property
-    def secondary_failures(self) -> list[WorkerFailure]:
+    def other_failures(self) -> list[WorkerFailure]:
         """All worker failures of the run except the root cause, in chronological order."""
         root = self.root
         return [failure for failure in self.all if failure is not root]
@@ -275,20 +275,20 @@ def _has_finished_work(status: Status, failures: Failures, node: str) -> bool:
     exits = [worker.exit for worker in workers if worker.exit is not None]
     if not workers or len(exits) < len(workers):
         return False
-    if not all(_succeeded_or_left(end) for end in exits):
+    if not all(_succeeded_or_left(exit_) for exit_ in exits):
         return False
     if status.terms is None:
         # The script never joined a ring, so there is no step count to compare. It is done if a
         # worker exited without a request to leave.
-        return any(not end.asked_to_leave for end in exits)
+        return any(not exit_.asked_to_leave for exit_ in exits)
     return 0 < status.steps <= status.committed and failures.unsaved_result is None
 
 
-def _succeeded_or_left(end: WorkerExited) -> bool:
+def _succeeded_or_left(exit_: WorkerExited) -> bool:
     """Return whether a worker exited with code 0, or left on request before it had registered."""
-    if end.code == 0:
+    if exit_.code == 0:
         return True
-    return end.asked_to_leave and end.code == 128 + signal.SIGTERM
+    return exit_.asked_to_leave and exit_.code == 128 + signal.SIGTERM
 
 
 def nodes_that_may_continue(status: Status, end: LocalOutcome, node: str) -> list[str]:

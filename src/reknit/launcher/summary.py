@@ -391,7 +391,7 @@ def _root_cause_lines(summary: RunSummary) -> list[tuple[str, Color]]:
 
     workers = Counter([root.worker])
     follow_ups: Counter[str] = Counter()
-    for failure in summary.failures.secondary_failures:
+    for failure in summary.failures.other_failures:
         if failure.description == root.description:
             workers[failure.worker] += 1
         else:

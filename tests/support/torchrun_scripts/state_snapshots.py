@@ -26,7 +26,7 @@ else:
 optimizer = torch.optim.AdamW(model.parameters())
 torch.manual_seed(1 + rank)
 state = reknit.State(model=model, teacher=teacher, optimizer=optimizer, table=table, snapshot_every=4)
-import reknit.worker.state.loops.nested_loops  # Imports must not count as reads of the state.
+import reknit.worker.state.loops.script_loop  # Imports must not count as reads of the state.
 before = bytes_read()
 for step in state.loop(range(1, steps + 1)):
     if before is not None:

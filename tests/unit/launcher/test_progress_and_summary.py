@@ -99,7 +99,7 @@ def test_root_cause_is_first_failure_not_resulting_ring_errors() -> None:
         "ValueError: boom",
         "/logs/w3.log",
     )
-    assert [f.worker for f in found.secondary_failures] == ["w1", "w2"]
+    assert [f.worker for f in found.other_failures] == ["w1", "w2"]
 
 
 def test_root_worker_of_job_finished_overrides_event_order() -> None:

@@ -54,7 +54,7 @@ def _pack(batch: Any, enclosing_ids: frozenset[int]) -> _Packed:
     children = _map(pack_child, _contents(batch))
     contents = _map(lambda child: child.value, children)
     packed_children = children.values() if isinstance(children, dict) else children
-    is_complete = all(child.is_complete for child in packed_children)
+    are_children_complete = all(child.is_complete for child in packed_children)
 
     attributes = getattr(batch, "__dict__", {})
     extras = None
@@ -62,11 +62,13 @@ def _pack(batch: Any, enclosing_ids: frozenset[int]) -> _Packed:
         non_fields = {name: value for name, value in attributes.items() if name not in contents}
         items = dict(batch) if isinstance(batch, dict) else {}
         packed_extras = pack_child((non_fields, items))
-        is_complete = is_complete and packed_extras.is_complete
-        if is_complete and _can_save(packed_extras.value):
+        are_children_complete = are_children_complete and packed_extras.is_complete
+        # If a child has lost an attribute, this class's constructor may be what assigns it.
+        if are_children_complete and _can_save(packed_extras.value):
             extras = packed_extras.value
-    if attributes and extras is None:
-        is_complete = False
+
+    loses_attributes = bool(attributes) and extras is None
+    is_complete = are_children_complete and not loses_attributes
     return _Packed((kind.__module__, kind.__qualname__, contents, extras), is_complete)
 
 

@@ -1,11 +1,12 @@
 """A transport that adds the gradients on reduction servers if the workers agree to use them.
 
-The trailer, the control message and the agreement on the servers use the ring's own links. A failed
-server therefore never breaks the ring: the workers add its chunks again in the same all-reduce.
+Only the gradients pass through the servers. The rest of the buffer (the *trailer*), the control
+message and the agreement on the servers use the ring's own links. A failed server therefore never
+breaks the ring: the workers add its chunks again in the same all-reduce.
 
-Without servers, this transport adds no messages to those of the ring. A worker whose connections to
-servers have changed sets a flag in the control message, and all workers then agree on a new plan in
-the next step.
+Without servers, this transport adds no messages to those of the ring. A step starts with a new
+agreement if the previous control message shows that a worker's connections to servers have changed,
+or if servers are available and the assignment of slots may have changed.
 
 A *term* is the sum of the gradients of a range of slots (micro-batches). Neighbors on one node can
 combine their terms and share one download, as each worker's `TransferRole` specifies. For example,
@@ -67,7 +68,7 @@ class _RingPeers:
         return all(self.all_gather(condition, bool))
 
     def rotate(self, size: int) -> None:
-        """Send `size` bytes of zeros to the next worker, and receive as many from the previous."""
+        """Pass `size` bytes, a multiple of `PIECE`, along each link to measure its bandwidth."""
         assert self.previous is not None
         assert self.following is not None
         zeros = bytes(PIECE)
@@ -184,8 +185,9 @@ class ServerTransport:
     def _reduce_gradients(self, work: Reduction) -> bool:
         """Write the sum of the gradients to the result, or return False if no servers are left.
 
-        If a server fails, the workers agree on a plan without it, and transfer only its chunks
-        again.
+        `agree` and `confirm` are collectives, so all workers take the same branches. For example,
+        if server S fails only for worker A, `confirm` returns False on every worker. `agree` then
+        selects servers without S and returns {S}, so all workers transfer the chunks of S again.
         """
         exchange = self._exchange
         work.assemble()
@@ -205,6 +207,7 @@ class ServerTransport:
             _download(work, transfer)
             if exchange.confirm(transfer.failed, workload):
                 return True
+            # `agree` excludes a server only once, so earlier failures must be passed again.
             known_failures = failed_for_any_worker | transfer.failed
             failed_for_any_worker = exchange.agree(slots, workload, known_failures)
             missing = transfer.chunks_of(failed_for_any_worker)

@@ -37,11 +37,13 @@ Larger chunks miss the cache and are slower.
 
 @dataclasses.dataclass(slots=True)
 class GradientTotals:
-    """The sums over the rounds so far. `GradientSum.add` describes the fields."""
+    """The sums over the rounds so far."""
 
-    names: list[str]
-    values: list[torch.Tensor]
-    counts: list[float]
+    names: list[str]  # The names of the trained parameters.
+    values: list[torch.Tensor]  # Their flat gradients, as one tensor per dtype.
+    counts: list[float]  # For each parameter, the number of slots in which it had a gradient.
+    # Three sums over the slots: their weight, their weighted loss, and the weight of those that
+    # reported a loss.
     loss_stats: list[float]
 
 
@@ -94,14 +96,7 @@ class GradientSum:
     ) -> tuple[list[torch.Tensor], list[float], list[float]]:
         """Add the gradients of one accumulation round, and return the totals.
 
-        A single round is not copied.
-
-        Args:
-            names: The names of the trained parameters.
-            values: Their flat gradients, as one tensor per dtype.
-            counts: For each parameter, the number of slots in which it had a gradient.
-            loss_stats: Three sums over the slots: their weight, their weighted loss, and the weight
-                of those that reported a loss.
+        The arguments are the fields of `GradientTotals`. A single round is not copied.
 
         Raises:
             UnsupportedInRingMode: If this round trains other parameters than the earlier rounds.
@@ -161,8 +156,9 @@ class AccumulatedStep(msgspec.Struct, frozen=True):
 class Accumulation:
     """Counts the rounds of each optimizer step, and sums their results.
 
-    The step loop calls `add` after each round, and `end` after the last one. `end` also passes the
-    number of rounds to `lr_scaler`, for the next ``optimizer.step()``.
+    In each round, the step loop has the replica add its result to `gradients`, and then calls
+    `add`. After the last round, `end` reads the norm from `gradients` and clears the sums. It also
+    passes the number of rounds to `lr_scaler`, for the next ``optimizer.step()``.
 
     Args:
         slots: The number of slots per round.

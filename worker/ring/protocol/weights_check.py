@@ -21,24 +21,25 @@ class WeightsCheck:
 
     Other classes only read the attributes. These vary independently, through the following methods:
 
-        attribute    set by                                 cleared by
-        the digests  record                                 invalidate, reset_for_sync
-        requested    request_digest                         withdraw_request
-        verified     mark_verified_if_equal                 reset_for_sync
-        corrupted    record_corruption, record_lost_vote    record_replacement
+        attribute        set by                                 cleared by
+        the digests      record                                 invalidate, reset_for_sync
+        requested        request_digest                         withdraw_request
+        verified         mark_verified_if_equal                 reset_for_sync
+        corrupted        record_corruption, record_lost_vote    record_replacement
+        mismatch_reason  record_corruption                      reset_for_sync
 
     Attributes:
         enabled: Whether the workers of this run compare their weights.
         step: The step that the digest belongs to, if there is a valid digest.
         digest: The digest of the parameters and buffers.
         sketch: Hashes of eight small regions of the weights. See `Ballot.sketch`.
-        optimizer_digest: It is only taken at checkpoints and after the last step.
+        optimizer_digest: The digest of the optimizer state, at checkpoints and after the last step.
         verified: False from a sync until the weights have matched those of the peers.
         requested: The handshake waits for a digest, which must be taken before the next slot.
         mismatch_reason: Describes a mismatch that this worker has detected itself, until it starts
             to resync.
         corrupted: The weights are known to be wrong, and no state was received since.
-        self_detected: How often this worker has found that its weights differ from the agreed ones.
+        num_self_detected: How often this worker has itself found that its weights are wrong.
         mismatches_toward_eviction: The mismatches that were attributed to this worker's script, and
             the self-detected ones after the first.
     """
@@ -52,7 +53,7 @@ class WeightsCheck:
     requested: bool = False
     mismatch_reason: str = ""
     corrupted: bool = False
-    self_detected: int = 0
+    num_self_detected: int = 0
     mismatches_toward_eviction: int = 0
 
     def digest_of(self, step: int) -> int:
@@ -63,8 +64,8 @@ class WeightsCheck:
         """Return the digest that this worker contributes to the comparison in `step`.
 
         Returns:
-            None while the training thread has yet to reach the step or to hash its weights, and
-            `ABSTENTION` if the run does not compare weights.
+            The digest, or `ABSTENTION` if the run does not compare weights. None is not a vote: the
+            caller must wait until the training thread has reached the step and hashed its weights.
         """
         if not self.enabled:
             return ABSTENTION
@@ -108,8 +109,8 @@ class WeightsCheck:
             # Without a vote, a bit flip cannot be distinguished from a script that changes the
             # weights on this worker only. The first mismatch is therefore tolerated, and only its
             # repetitions count toward an eviction.
-            self.self_detected += 1
-            if self.self_detected > 1:
+            self.num_self_detected += 1
+            if self.num_self_detected > 1:
                 self.mismatches_toward_eviction += 1
 
     def record_lost_vote(self, mismatch: Mismatch) -> None:

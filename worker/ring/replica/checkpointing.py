@@ -10,14 +10,11 @@ Each worker copies only its share of a checkpoint, and passes it to a `Committer
 from __future__ import annotations
 
 import contextlib
-import dataclasses
-import time
 from collections.abc import Callable, Sequence
-from concurrent.futures import Future
 from functools import partial
 
 from reknit._utils.errors import StateError
-from reknit.checkpoint.naming import checkpoint_id, is_final_checkpoint, run_of
+from reknit.checkpoint.naming import is_final_checkpoint, run_of
 from reknit.events import (
     CheckpointCommitted,
     CheckpointFailed,
@@ -32,7 +29,6 @@ from reknit.worker.ring.protocol import events as ev
 from reknit.worker.ring.runtime.driver import RingDriver
 from reknit.worker.state.checkpoints.committer import Committer, no_event_log
 from reknit.worker.state.checkpoints.pending import PendingCheckpoint, Stage
-from reknit.worker.state.snapshots.buffers import Snapshot
 
 from .background_snapshots import BackgroundSnapshots
 from .checkpoint_shares import ShareBuilder
@@ -41,28 +37,10 @@ from .digest import NO_DIGEST, OptimizerDigest, WeightsDigest
 from .file_assignment import max_writers
 from .final_checkpoint import FinalCheckpoint
 from .peer_copies import PeerCopies
+from .periodic_copies import PeriodicCopies
 from .periodic_writes import PeriodicWrites
 from .snapshotter import Snapshotter
 from .tracked import Tracked
-
-
-@dataclasses.dataclass(slots=True)
-class _ScheduledCheckpoint:
-    """The training thread's record of a periodic checkpoint."""
-
-    after: Committed  # The last step that the checkpoint includes.
-    is_due: bool = True  # `start_checkpoint` has neither started nor skipped it yet.
-    stall_seconds: float = 0.0  # The CPU time that the training thread has spent on it.
-
-    @property
-    def step(self) -> int:
-        """The step before which the state is copied."""
-        return self.after.step + 1
-
-    @property
-    def owners(self) -> list[str]:
-        """The workers that have computed the last step, from which the writers are chosen."""
-        return [owner.worker for owner in self.after.owners]
 
 
 def _export_nothing() -> bytes:
@@ -75,7 +53,7 @@ class Checkpointer:
     The training thread takes a checkpoint of the state before step N with these calls:
 
     1. `schedule` receives the decision of step N - 1.
-    2. `start_checkpoint` starts the copy. Once it is complete, `PeriodicWrites` starts to write it.
+    2. `start_checkpoint` makes `PeriodicCopies` start the copy, which `PeriodicWrites` then writes.
     3. `guard_copies` and `before_micro_batches` enclose the script's code at the start of the step,
        and detect whether it modifies the state.
     4. `wait` blocks until the copy is complete, before the result of step N is applied.
@@ -83,8 +61,8 @@ class Checkpointer:
 
     No step follows the final checkpoint, so `save_final` copies and verifies it directly.
 
-    `on_event` runs on the bus thread, `activity` on the thread of the all-reduce, and `_write`
-    normally on the copying thread. All other public methods run on the training thread.
+    `on_event` runs on the bus thread, and `activity` on the thread of the all-reduce. All other
+    public methods run on the training thread.
 
     Args:
         driver: The interface to the ring protocol.
@@ -143,13 +121,20 @@ class Checkpointer:
         )
         self._final = FinalCheckpoint(driver, self._committer)
         self._writes = PeriodicWrites(context.worker, self._committer, self._verifier)
+        self._periodic = PeriodicCopies(
+            driver,
+            self._committer,
+            self._shares,
+            self._writes,
+            export_script=export_script,
+            announce=self._announce,
+        )
         self._is_warmed_up = False
-        self._latest_periodic: _ScheduledCheckpoint | None = None
 
     @property
     def checkpoint_step(self) -> int | None:
         """The step before which the latest periodic checkpoint is taken, if any."""
-        return None if self._latest_periodic is None else self._latest_periodic.step
+        return self._periodic.step
 
     # ---------------------------------------------------------------------------- Events and status
 
@@ -177,29 +162,23 @@ class Checkpointer:
         return SaveActivity.IDLE
 
     def _announce(self, event: CheckpointCommitted | CheckpointFailed) -> None:
+        """Publish a checkpoint's outcome. A notice is printed only if the broker is unavailable."""
         self._driver.sink.post(event)
         if isinstance(event, CheckpointCommitted):
             self._driver.handle_event(ev.Saved(event.step))
-            notice = f"checkpoint of step {event.step} written without the broker: {event.path}"
+            offline_notice = (
+                f"checkpoint of step {event.step} written without the broker: {event.path}"
+            )
         else:
-            notice = f"checkpoint failed: {event.reason}"
+            offline_notice = f"checkpoint failed: {event.reason}"
         if self._driver.sink.offline:  # Otherwise the launcher reports the event.
-            print_notice(notice)
+            print_notice(offline_notice)
 
     # ------------------------------------------------------------------------- Periodic checkpoints
 
     def schedule(self, committed: Committed) -> None:
-        """Schedule the checkpoint that the ring has decided to take after a step, if any.
-
-        If the decision shows that no member is still writing, the earlier checkpoints stop waiting
-        for further files. Otherwise they would keep waiting for a writer that has failed.
-        """
-        if committed.decision.saving.activity is not SaveActivity.WRITING:
-            for pending in self._committer.unfinished:
-                if pending.step < committed.step:
-                    self._committer.expect_no_more_reports(pending)
-        if committed.decision.checkpoint:
-            self._latest_periodic = _ScheduledCheckpoint(committed)
+        """Schedule the checkpoint that the ring has decided to take after a step, if any."""
+        self._periodic.apply_decision(committed)
 
     def record_evaluation(self, step: int, value: float) -> None:
         """Record the metric of ``--keep-best`` for the state before ``step``."""
@@ -209,7 +188,7 @@ class Checkpointer:
         """Take a checkpoint of the state that was just evaluated, which may be the best so far."""
         step = committed.step + 1
         if self._is_enabled and self.checkpoint_step != step:
-            self._latest_periodic = _ScheduledCheckpoint(committed)
+            self._periodic.schedule_after(committed)
             if next_step_started:
                 self.start_checkpoint(step)
         self.wait()  # The script can modify the weights before its micro-batch loop.
@@ -222,12 +201,7 @@ class Checkpointer:
         if needs_copies and step > 0 and not self._is_warmed_up:
             self._warm_up()
 
-        scheduled = self._latest_periodic
-        if scheduled is None or not scheduled.is_due:
-            return
-        scheduled.is_due = False
-        if scheduled.step == step and self._should_write(scheduled):
-            self._start_periodic_copy(scheduled)
+        self._periodic.start_if_due(step)
 
     def _warm_up(self) -> None:
         """Measure the state, and fault in the memory for its copies before it is needed."""
@@ -240,68 +214,9 @@ class Checkpointer:
             else:
                 self._snapshotter.measure()
 
-    def _should_write(self, scheduled: _ScheduledCheckpoint) -> bool:
-        state = self._driver.state
-        if scheduled.step >= state.total:
-            return False  # `save_final` saves this state.
-        # A replacement that replays the step may have the name of an owner, but has not entered
-        # that step's generation.
-        return self._worker in scheduled.owners and state.generation >= scheduled.after.generation
-
-    def _start_periodic_copy(self, scheduled: _ScheduledCheckpoint) -> None:
-        committed = scheduled.after
-        step = scheduled.step
-        checkpoint = checkpoint_id(self._driver.context.run, committed.generation, step)
-        holding_memory = [pending for pending in self._committer.unfinished if pending.shares]
-        self._committer.cancel_superseded(holding_memory)
-        cpu_start = time.thread_time()
-        try:
-            future = self._shares.copy(committed, scheduled.owners)
-        except StateError as error:
-            self._announce(
-                CheckpointFailed(
-                    checkpoint=checkpoint, reason=str(error), step=step, worker=self._worker
-                )
-            )
-            return
-        script = self._export_script()
-        scheduled.stall_seconds = time.thread_time() - cpu_start
-        # `wait` joins the copying thread, so it also waits for this callback.
-        future.add_done_callback(
-            lambda finished: self._write(finished, scheduled, checkpoint, script)
-        )
-
-    def _write(
-        self,
-        finished: Future[Snapshot],
-        scheduled: _ScheduledCheckpoint,
-        checkpoint: str,
-        script: bytes,
-    ) -> None:
-        """Start to write a copy while the step that verifies it is computed."""
-        if (error := finished.exception()) is not None:
-            self._announce(
-                CheckpointFailed(
-                    checkpoint=checkpoint,
-                    reason=str(error),
-                    step=scheduled.step,
-                    worker=self._worker,
-                )
-            )
-            return
-
-        snapshot = finished.result()
-        assignment = self._shares.assignment(scheduled.owners, snapshot.layout.total)
-        if self._worker in assignment.writers:
-            pending = self._shares.make_pending(
-                snapshot, scheduled.after, checkpoint, assignment, script
-            )
-            self._writes.start(pending, snapshot.digests)
-
     def add_stall(self, seconds: float) -> None:
         """Add CPU time of the training thread to the cost of the latest checkpoint."""
-        if self._latest_periodic is not None:
-            self._latest_periodic.stall_seconds += seconds
+        self._periodic.add_stall(seconds)
 
     # --------------------------------------------------------------- Snapshots and copies for peers
 
@@ -322,17 +237,17 @@ class Checkpointer:
 
     def guard_copies(self, step: int) -> None:
         """Prepare to detect changes to the state during its copies, or wait for them if needed."""
-        is_copying = self._is_copying(step)
+        is_copying = self._may_be_copying(step)
         if is_copying and self._verifier.must_block_script:
             self.wait()
         self._verifier.begin_step(is_copying=is_copying)
 
     def before_micro_batches(self, step: int) -> None:
         """Check whether the script has modified the state while it is being copied."""
-        if self._is_copying(step):
+        if self._may_be_copying(step):
             self._verifier.detect_changes(step)
 
-    def _is_copying(self, step: int) -> bool:
+    def _may_be_copying(self, step: int) -> bool:
         return self.checkpoint_step == step or self.memory.is_pending(step)
 
     def wait(self) -> None:
@@ -351,13 +266,7 @@ class Checkpointer:
             weights_digest = NO_DIGEST
             optimizer_digest = NO_DIGEST
 
-        if self._latest_periodic is not None:
-            self._writes.verify(
-                step,
-                (weights_digest, optimizer_digest),
-                stall_seconds=self._latest_periodic.stall_seconds,
-                evaluation=self._shares.evaluation_at(step),
-            )
+        self._periodic.verify(step, weights_digest, optimizer_digest)
         self.memory.seal_async(step, partial(self._verifier.check_memory_snapshot, weights_digest))
 
     def discard(self) -> None:
@@ -399,7 +308,7 @@ class Checkpointer:
         except StateError as error:
             return f"{self._worker}: {error}"
 
-    def check_saved_by_peers(self) -> str | None:
+    def unsaved_final_reason(self) -> str | None:
         """Return the result of `save_final` for a worker that leaves the writing to its peers."""
         self.wait()
         if self._unsaved_final_bytes() is None:
@@ -428,7 +337,7 @@ class Checkpointer:
         snapshot = self._shares.copy(last, writers).result()
         self.wait()
         agreed = self._driver.state.digests(step)
-        # `confirm` covers only periodic checkpoints and memory snapshots, not the final copy.
+        # No later step will confirm a pending memory snapshot. The final copy is checked below.
         self.confirm(step, *agreed)
         if problem := self._verifier.describe_mismatch(step, snapshot.digests, agreed):
             raise StateError(problem)

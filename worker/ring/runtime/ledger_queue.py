@@ -83,7 +83,7 @@ class LedgerQueue:
         self._lock = threading.RLock()
 
     def add(self, record: QueuedCommit, *, publish: bool) -> None:
-        """Queue the record of a committed step.
+        """Queue the record of a committed step, with the current time and its measured duration.
 
         With `publish`, also publish the queue if a flush is due.
         """

@@ -165,7 +165,7 @@ class ReplicaManager:
         self._flat.restore_buffers()
         last = self._progress.final_step(self._driver.state)
         if last is None:
-            return self._checkpointer.check_saved_by_peers()
+            return self._checkpointer.unsaved_final_reason()
         return self._checkpointer.save_final(last)
 
     def close(self) -> None:

@@ -127,6 +127,8 @@ class LoaderIterator:
             persistent_workers=loader.persistent_workers,
         )
 
+        # Idle workers must start before the sampler opens. In a first epoch, `iter()` starts the
+        # workers instead, and the seed source is known only afterward.
         if not self._is_seeded_in_this_epoch:
             self._start_idle_workers(generator)
         self._sampler.open(
@@ -158,8 +160,8 @@ class LoaderIterator:
     def __next__(self) -> Any:
         """Return the next batch.
 
-        A batch that raises is not counted. That is safe, because the error ends the loop, and the
-        next epoch counts from zero again.
+        A batch that raises is not counted. The error ends the script's loop, so only
+        :meth:`finish_epoch` reads further batches before the next epoch counts from zero.
         """
         try:
             batch, worker, generators = next(self._batches)

@@ -20,11 +20,15 @@ class LoopStack:
 
     Attributes:
         loops: A live, read-only view of the open loops, outermost first.
+        has_raised: Whether a ``ScriptLoop`` has raised an exception since the latest iteration
+            started. The enclosing generators see only ``GeneratorExit``, and need this to
+            distinguish the error from ``break``.
     """
 
     def __init__(self) -> None:
         self._loops: list[OpenLoop] = []
         self.loops: Sequence[OpenLoop] = self._loops
+        self.has_raised = False
 
     @property
     def next_ordinal(self) -> int:

@@ -7,7 +7,7 @@ preceded it in the same iteration of the enclosing loop.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from contextlib import suppress
 from typing import Any
 
@@ -21,7 +21,7 @@ from reknit.worker.state.declared import framework_checks, random_state
 from reknit.worker.state.declared.items import Items
 from reknit.worker.state.options import Options
 
-from . import accelerate_loaders, skipping, workload, wrapped_loaders
+from . import accelerate_loaders, skipping, workload
 from .data_order import DataOrder
 from .frames import NOT_REDISTRIBUTABLE, Frame, Moment, OpenLoop
 from .iterable_saver import IterableSaver
@@ -32,22 +32,12 @@ from .order_context import OrderContext
 from .pipeline_state import Histories
 from .position_capture import PositionCapture
 from .position_transfer import PositionTransfer
-from .resizability import Resizable, is_stateful_stream
+from .resizability import Resizable
 from .resume import LoopResume
 from .saved_values import LoopValues
-from .skipped_steps import Iterations, SkippedSteps
+from .skipped_steps import SkippedSteps
 from .unfinished_streams import UnfinishedStreams
 from .wrapped_loaders import WrappedLoader
-
-# After this many consecutive steps, a loop is assumed to have no inner loops. It then stops
-# recording the RNG state in each iteration, to keep short steps fast.
-_STEPS_UNTIL_INNERMOST = 100
-
-_CONSECUTIVE_INNER_LOOPS = (
-    "an iteration contains several state.loop() calls; after a restart in a later one, the code "
-    "between them runs again with later weights, so if that code saves or evaluates the model, "
-    "make the enclosing loop a plain loop"
-)
 
 
 class Loops:
@@ -57,8 +47,8 @@ class Loops:
     outermost ``state.loop()`` or one call of a Trainer. Its ``Items`` are the objects that the
     script has declared in ``State``, such as the model and the optimizer.
 
-    A training lasts from :meth:`start_training` to :meth:`end_training`. Within it, :meth:`run`
-    drives each ``state.loop()`` call, and ``TrainerLoops`` makes the same calls for a framework::
+    A training lasts from :meth:`start_training` to :meth:`end_training`. Within it, ``ScriptLoop``
+    makes these calls for each ``state.loop()``, and ``TrainerLoops`` makes them for a framework::
 
         loop = enter(iterable)
         while advance(loop) is not END:
@@ -86,32 +76,30 @@ class Loops:
         self.coordinator = coordinator
         self._items = Items({})
         self._device: torch.device | None = None
-        self._stack = LoopStack()
-        # Whether a loop has raised an exception since the latest iteration started. The enclosing
-        # generators see only `GeneratorExit`, and need this to distinguish the error from `break`.
-        self._has_raised = False
+        self.stack = LoopStack()
         self._histories = Histories()
         self._unfinished_streams = UnfinishedStreams()
-        self._iterable_saver = IterableSaver(coordinator, self._stack.loops)
-        self._position_transfer = PositionTransfer(coordinator, self._stack.loops, self._warn)
+        self._iterable_saver = IterableSaver(coordinator, self.stack.loops)
+        self._position_transfer = PositionTransfer(coordinator, self.stack.loops, self._warn)
 
         coordinator.set_resize_window(self._position_transfer.resize_window)
         self._group = coordinator.group
-        # Detects non-finite values. When it replays a failed step, it needs each batch's indices.
+        # Detects non-finite values. Its `replay` repeats a failed step, and needs each batch's
+        # indices. That is unrelated to the `replay` argument of a loop.
         self._guard = coordinator.guard
         self._changes = ScriptChanges(self._group.rank, self._group.report, coordinator.note_change)
         self.skipped_steps = SkippedSteps(coordinator)
         self.starter = LoopStarter(
-            coordinator, self._stack, self._position_transfer, self._changes, self._warn
+            coordinator, self.stack, self._position_transfer, self._changes, self._warn
         )
         self._iterators = self.starter.iterators
         self._position = PositionCapture(
-            coordinator, self._stack, self._iterators, self._iterable_saver, self._changes
+            coordinator, self.stack, self._iterators, self._iterable_saver, self._changes
         )
 
     def is_looping_over(self, items: Items) -> bool:
         """Return whether a loop of the ``State`` with these items is running."""
-        return bool(self._stack.loops) and items is self._items
+        return bool(self.stack.loops) and items is self._items
 
     @property
     def is_skipped(self) -> bool:
@@ -123,7 +111,7 @@ class Loops:
 
         This is collective.
         """
-        if self._stack.loops:
+        if self.stack.loops:
             raise UsageError(
                 "a Trainer or the loop of another State cannot start inside a running "
                 "state.loop() or Trainer",
@@ -163,39 +151,6 @@ class Loops:
         self.starter.discard_resume()
         self.coordinator.end_training()
 
-    def run(
-        self, iterable: Iterable[Any], *, replay: bool = False, resizable: Resizable = False
-    ) -> Iterator[Any]:
-        """Iterate over ``iterable``, from the saved position if there is one."""
-        depth = len(self._stack.loops)
-        is_outermost = depth == 0
-        ordinal = self._stack.next_ordinal
-        if ordinal > 0:
-            self._group.report_once(_CONSECUTIVE_INNER_LOOPS)
-        if self.starter.skip_if_finished(depth, ordinal):
-            return
-
-        wrapped = wrapped_loaders.find(iterable)
-        loop = self.enter(iterable, wrapped, replay=replay, resizable=resizable)
-        try:
-            # `was_left` means that the script had left this loop by `break` before the restart.
-            if not self.is_skipped and not loop.frame.was_left:
-                yield from self._iterate(loop, depth)
-            if is_outermost:
-                # A loop that was left before the restart has run no iteration that could repeat.
-                self.save_end(loop, needs_last_iteration=not loop.frame.was_left)
-        except GeneratorExit:
-            # The script has left the loop early. After an error, its state is not copied, because
-            # that would wait for the prefetched batches of a loader that has failed or timed out.
-            if is_outermost and not self._has_raised:
-                self.hold_end(loop, on_all_ranks=False)
-            raise
-        except Exception:
-            self._has_raised = True
-            raise
-        finally:
-            self.leave(loop)
-
     def enter(
         self,
         iterable: Iterable[Any],
@@ -216,15 +171,15 @@ class Loops:
             replay: Whether a resume must load the consumed batches again.
             resizable: Whether the iterable may continue its epoch at another world size.
         """
-        depth = len(self._stack.loops)
+        depth = len(self.stack.loops)
         is_outermost = depth == 0
-        ordinal = self._stack.next_ordinal
+        ordinal = self.stack.next_ordinal
         # A resume restores the RNG states here, so the frame must record them afterwards.
         order = self._prepare_order(iterable, depth, ordinal)
         frame = self._create_frame(iterable, wrapped, ordinal)
         loop = OpenLoop(iterable, frame, order, replay=replay, resizable=resizable, wrapped=wrapped)
 
-        self._stack.push(loop)
+        self.stack.push(loop)
         try:
             if is_outermost:
                 self.coordinator.set_looping(looping=True)
@@ -280,26 +235,26 @@ class Loops:
             resumable: Whether the script can resume after this step. If not, a save is postponed.
         """
         self._changes.step_completed(self._items)
-        if not self.coordinator.has_workload and self._stack.loops:
-            positions = [(loop.iterable, loop.remaining) for loop in self._stack.loops]
+        if not self.coordinator.has_workload and self.stack.loops:
+            positions = [(loop.iterable, loop.remaining) for loop in self.stack.loops]
             self.coordinator.set_workload(workload.of_loops(positions, self._group.size))
 
-        if len(self._stack.loops) > 1:
-            earlier_epochs = self._stack.loops[-2].frame.started - 1
+        if len(self.stack.loops) > 1:
+            earlier_epochs = self.stack.loops[-2].frame.started - 1
         else:
             # Without an enclosing `state.loop()`, each epoch is a further outermost loop.
             earlier_epochs = self.coordinator.num_earlier_trainings
         self.coordinator.step_completed(
-            self._drain_and_capture,
+            self.drain_and_capture,
             irregular=irregular,
-            resumable=resumable and self._can_save(),
+            resumable=resumable and self.can_save(),
             is_later_epoch=earlier_epochs > 0,
         )
 
     def start_step(self) -> None:
         """Discard the weights' evaluation and notify the guard, before a body may change them.
 
-        :meth:`run` calls this in outer loops too, because only the body shows whether it is a step.
+        ``ScriptLoop`` also calls this in outer loops, because only the body shows what is a step.
 
         Raises:
             UsageError: If the training :attr:`is_skipped`.
@@ -326,164 +281,52 @@ class Loops:
                 iteration assigns. A restart then prefers the previous snapshot, to repeat it.
         """
         loop.frame.ended = True
-        self.coordinator.loop_ended(self._drain_and_capture, resumable=not needs_last_iteration)
+        self.coordinator.loop_ended(self.drain_and_capture, resumable=not needs_last_iteration)
 
     def hold_end(self, loop: OpenLoop, *, on_all_ranks: bool) -> None:
         """Copy the state with which the script leaves an outermost loop early, as by ``break``.
 
-        A generator cannot distinguish ``break`` from an exception on a single rank, so :meth:`run`
+        A generator cannot distinguish ``break`` from an exception on a single rank, so this method
         must not start a collective save. The copy is saved only if a further training starts.
         ``on_all_ranks`` states that all ranks are known to make this call.
         """
-        if not self.starter.is_resuming and loop in self._stack.loops:
-            self._stack.drop_abandoned(depth=0)
+        if not self.starter.is_resuming and loop in self.stack.loops:
+            self.stack.drop_abandoned(depth=0)
             loop.frame.ended = True
             loop.frame.was_left = True
             self.coordinator.hold_final_state(
-                lambda: self._drain_and_capture(collective=False), on_all_ranks=on_all_ranks
+                lambda: self.drain_and_capture(collective=False), on_all_ranks=on_all_ranks
             )
 
     def leave(self, loop: OpenLoop) -> None:
         """Close a loop and the loops inside it, unless an enclosing loop has already done so."""
-        if loop not in self._stack.loops:
+        if loop not in self.stack.loops:
             return
 
-        depth = self._stack.loops.index(loop)
+        depth = self.stack.loops.index(loop)
         is_outermost = depth == 0
         if not is_outermost:
             # If a device error is ending the loop, reading the device's RNG state raises that error
             # again.
             with suppress(torch.AcceleratorError):
-                self._stack.record_end(depth, self._capture_moment())
+                self.stack.record_end(depth, self._capture_moment())
                 loop.order.end(loop.frame.started, loop.total)
 
         self._unfinished_streams.loop_left(loop)
-        self._stack.pop(depth)
+        self.stack.pop(depth)
         if is_outermost:
             self.coordinator.set_looping(looping=False)
 
-    def _can_resume_before_first_item(self, loop: OpenLoop) -> bool:
-        # Until its first item, a stream's `state_dict()` may describe the end of the last epoch.
-        return not is_stateful_stream(loop.iterable) and self._stack.can_reenter_enclosing_loops()
-
-    def _can_save(self) -> bool:
-        if not self._stack.can_reenter_enclosing_loops():
+    def can_save(self) -> bool:
+        """Return whether the current position of the open loops can be saved."""
+        if not self.stack.can_reenter_enclosing_loops():
             return False
-        return self._iterable_saver.can_save(self._stack.loops[-1])
-
-    def _iterate(self, loop: OpenLoop, depth: int) -> Iterator[Any]:
-        """Yield the items, and report each iteration as a step unless it had an inner loop."""
-        iterations = self._record_loop_start(loop)
-        if not loop.frame.started:
-            self._coordinate_before_first_item(loop, has_run_steps=iterations["has_steps"])
-
-        # Earlier steps do not predict the duration of the first one, which may start the loader.
-        is_irregular = True
-        steps_in_a_row = 0
-        while True:
-            item = self.advance(loop, encloses_loops=steps_in_a_row < _STEPS_UNTIL_INNERMOST)
-            if item is END:
-                break
-
-            self.start_step()
-            self._has_raised = False
-            # A step in `--skip-steps` consumes its item and is counted, but its body does not run.
-            skips_step = False
-            if not self.starter.is_resuming:
-                skips_step = self.skipped_steps.try_skip(
-                    iterations, loop.iterable, loop.frame.started
-                )
-            if not skips_step:
-                yield item
-
-            self._check_still_open(loop)
-            self._stack.drop_abandoned(depth)
-            self.starter.check_resume_has_ended()
-
-            if loop.inner_loop_ends:
-                self._complete_outer_iteration(loop)
-                steps_in_a_row = 0
-            else:
-                self.skipped_steps.step_ends(iterations)
-                self._complete_step_iteration(
-                    loop, is_irregular=is_irregular, skips_step=skips_step
-                )
-                steps_in_a_row += 1
-            # The duration of a skipped step must not determine the next coordination point.
-            is_irregular = skips_step
-
-        self.starter.check_resume_has_ended()
-
-    def _check_still_open(self, loop: OpenLoop) -> None:
-        if loop not in self._stack.loops:
-            raise UsageError(
-                "two state.loop() iterators are interleaved, but they must be nested or "
-                "consecutive",
-                hint="wrap only one of them, or combine them in one dataset",
-            )
-
-    def _complete_outer_iteration(self, loop: OpenLoop) -> None:
-        """Let the ranks save after an iteration that had an inner loop, such as an epoch."""
-        resumable = not loop.is_last_iteration and self._stack.can_reenter_enclosing_loops()
-        self.coordinator.outer_iteration_completed(self._drain_and_capture, resumable=resumable)
-
-    def _record_loop_start(self, loop: OpenLoop) -> Iterations:
-        """Report a new loop to the batch watcher and to ``SkippedSteps``.
-
-        Returns:
-            What ``SkippedSteps`` knows about earlier iterations at this place in the script.
-        """
-        coordinator = self.coordinator
-        if not self.starter.is_resuming:
-            coordinator.batches.loop_starts(
-                coordinator.step, is_inside_epoch=loop.frame.is_inside_epoch
-            )
-        iterations = self.skipped_steps.enter_loop(
-            [outer.frame.ordinal for outer in self._stack.loops]
-        )
-
-        has_resumed_midway = bool(loop.frame.started)
-        if has_resumed_midway and iterations["has_steps"] and not iterations["has_inner_loop"]:
-            self.skipped_steps.warn_if_none_runs(loop.remaining)
-        return iterations
-
-    def _coordinate_before_first_item(self, loop: OpenLoop, *, has_run_steps: bool) -> None:
-        """Carry out a resize or a save that has waited for the next epoch. This is collective.
-
-        ``has_run_steps`` is whether this ``state.loop()`` call ran steps in an earlier epoch.
-        """
-        coordinator = self.coordinator
-        if not self.starter.is_resuming:
-            coordinator.offer_resize(self._drain_and_capture, resumable=self._can_save())
-        if has_run_steps:
-            # A save may have waited for an accumulation that ended with the previous epoch.
-            resumable = self._can_resume_before_first_item(loop)
-            coordinator.inner_loop_starts(self._drain_and_capture, resumable=resumable)
-
-    def _complete_step_iteration(
-        self, loop: OpenLoop, *, is_irregular: bool, skips_step: bool
-    ) -> None:
-        """Count an iteration that had no inner loop as a step."""
-        frame = loop.frame
-        samples = frame.samples_per_step if frame.is_redistributable else None
-        self.coordinator.batches.iteration_completed(
-            self.coordinator.step + 1,
-            samples,
-            is_last=loop.is_last_iteration,
-            is_skipped=skips_step,
-        )
-
-        # The code after a loop may use the variables of its last iteration, so one iteration must
-        # remain after a resume. A loop with a single iteration is exempt, because none of its
-        # steps could otherwise be saved.
-        is_last_to_run = loop.is_last_iteration or self.skipped_steps.covers_rest(loop.remaining)
-        resumable = not is_last_to_run or loop.total == 1
-        self.complete_step(irregular=is_irregular or skips_step, resumable=resumable)
+        return self._iterable_saver.can_save(self.stack.loops[-1])
 
     def _prepare_order(self, iterable: Any, depth: int, ordinal: int) -> DataOrder:
         """Bring the samplers of a new loop to the start of its epoch, and return their tracker."""
         context = OrderContext(self._items, self.coordinator, self._warn, self._histories)
-        enclosing_order = self._stack.loops[-1].order if depth > 0 else None
+        enclosing_order = self.stack.loops[-1].order if depth > 0 else None
         order = DataOrder(context, iterable, enclosing_order, ordinal)
         self.starter.prepare_order(order, depth)
         if self._guard.replay is not None:
@@ -507,7 +350,7 @@ class Loops:
         generators = msgspec.msgpack.encode(random_state.capture(self._device))
         return generators, self._items.small_values()
 
-    def _drain_and_capture(self, *, collective: bool = True) -> tuple[bytes, LoopValues]:
+    def drain_and_capture(self, *, collective: bool = True) -> tuple[bytes, LoopValues]:
         """Wait for idle loaders and return the position. By default, this is collective."""
         return self._position.drain_and_capture(
             self._items, self._device, self.skipped_steps, collective=collective

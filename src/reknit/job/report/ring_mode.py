@@ -62,7 +62,7 @@ def apply_event(timeline: Timeline, event: Event, status: Status, at: float) -> 
 
 
 def start_incident(timeline: Timeline, at: float, generation: int = _NO_RECOVERY) -> Timeline:
-    """Start an incident that lasts until the given generation, or a later one, commits a step.
+    """Start an incident from which the given generation, or a later one, can recover.
 
     The default generation is for the end of a run, which no ring of that run follows. The incident
     is unexplained until the caller amends its kind.
@@ -183,11 +183,11 @@ def _advance_recovery(
     event: StepsCommitted,
     committed_at: float,
     reached: int,
-    seconds: float | None,
+    step_seconds: float | None,
 ) -> Incident:
     """Update an incident with steps that were committed after it.
 
-    `reached` is the highest step count before this record, and `seconds` is the duration of a
+    `reached` is the highest step count before this record, and `step_seconds` is the duration of a
     normal step. The recovery ends when the job is back at `reached`. If the record extends beyond
     that, the duration of its new steps is subtracted from `committed_at`.
 
@@ -202,6 +202,6 @@ def _advance_recovery(
     if not incident.has_recovered and event.last + 1 >= reached:
         new_steps = event.last + 1 - max(reached, event.first)
         incident = dataclasses.replace(
-            incident, recovered_at=committed_at - new_steps * (seconds or 0.0)
+            incident, recovered_at=committed_at - new_steps * (step_seconds or 0.0)
         )
-    return dataclasses.replace(incident, step_seconds=incident.step_seconds or seconds)
+    return dataclasses.replace(incident, step_seconds=incident.step_seconds or step_seconds)

@@ -52,7 +52,7 @@ def test_invalid_arguments_are_rejected(arguments: dict) -> None:
 def test_importing_reknit_draws_no_random_number() -> None:
     code = (
         "import random, torch; before = random.getstate(); import "
-        "reknit.worker.state.loops.nested_loops;assert random.getstate() == before"
+        "reknit.worker.state.loops.script_loop;assert random.getstate() == before"
     )
     subprocess.run([sys.executable, "-c", code], check=True)
 

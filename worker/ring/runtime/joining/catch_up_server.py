@@ -72,9 +72,9 @@ _PREALLOCATE_INTERVAL = 0.02
 _MAX_STREAMS = 64
 """Further connections are closed, because each stream needs a thread."""
 _MAX_RESUME_RESULTS = 64
-"""The greatest number of earlier results to look for when a stream resumes.
+"""A client that has missed this many results cannot resume its stream.
 
-A worker normally keeps two.
+This only bounds the search. The effective limit is the number of stored results, normally two.
 """
 
 
@@ -157,7 +157,7 @@ class CatchUpServer:
     def interrupted_streams(self) -> int:
         """The total number of streams that ended prematurely, and whose clients may reconnect."""
         with self._driver.lock:
-            closing = [stream for stream in self._streams if stream.will_reconnect]
+            closing = [stream for stream in self._streams if stream.was_interrupted]
             return self._interrupted_count + len(closing)
 
     @property
@@ -186,7 +186,7 @@ class CatchUpServer:
 
     def _remove(self, stream: _Stream) -> None:
         with self._driver.lock:
-            if stream.will_reconnect:
+            if stream.was_interrupted:
                 self._interrupted_count += 1
             self._streams.remove(stream)
 
@@ -252,8 +252,8 @@ class _Stream:
         self._thread.start()
 
     @property
-    def will_reconnect(self) -> bool:
-        """Whether the stream ended prematurely, so that the joining worker will reconnect."""
+    def was_interrupted(self) -> bool:
+        """Whether the stream ended prematurely, so that the joining worker may reconnect."""
         return self._phase is _Phase.TERMINATED and not self._ended_cleanly
 
     def join(self) -> None:

@@ -1,0 +1,202 @@
+"""Runs a script's ``state.loop()`` call, and decides at which points the ranks may save.
+
+A point is *resumable* if a restarted script could continue from it. That always requires that the
+enclosing loops can be reentered. Each point has a further condition::
+
+    point                        purpose                  not resumable
+    before the first item        a deferred resize        unless `Loops.can_save`
+    before the first item        a postponed save         in a stream with `state_dict()`
+    after a step                 regular saves            after the last of several iterations,
+                                                          or unless `Loops.can_save`
+    after an outer iteration     `--keep-best`            after the last iteration
+
+A loop's *frame* is its saved position, and its *ordinal* is the number of loops that preceded it in
+the same iteration of the enclosing loop.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from typing import Any
+
+from reknit._utils.errors import UsageError
+
+from . import wrapped_loaders
+from .frames import OpenLoop
+from .iterators import END
+from .nested_loops import Loops
+from .resizability import Resizable, is_stateful_stream
+from .skipped_steps import Iterations
+
+# After this many consecutive steps, a loop is assumed to have no inner loops. It then stops
+# recording the RNG state in each iteration, to keep short steps fast. If an inner loop starts
+# nevertheless, saves are postponed until that iteration has ended.
+_STEPS_UNTIL_INNERMOST = 100
+
+_CONSECUTIVE_INNER_LOOPS = (
+    "an iteration contains several state.loop() calls; after a restart in a later one, the code "
+    "between them runs again with later weights, so if that code saves or evaluates the model, "
+    "make the enclosing loop a plain loop"
+)
+
+
+class ScriptLoop:
+    """Drives ``Loops`` for one ``state.loop()`` call, as ``TrainerLoops`` does for a Trainer."""
+
+    def __init__(self, loops: Loops) -> None:
+        self._loops = loops
+        self._stack = loops.stack
+        self._starter = loops.starter
+        self._coordinator = loops.coordinator
+
+    def run(
+        self, iterable: Iterable[Any], *, replay: bool = False, resizable: Resizable = False
+    ) -> Iterator[Any]:
+        """Iterate over ``iterable``, from the saved position if there is one."""
+        depth = len(self._stack.loops)
+        is_outermost = depth == 0
+        ordinal = self._stack.next_ordinal
+        if ordinal > 0:
+            self._coordinator.group.report_once(_CONSECUTIVE_INNER_LOOPS)
+        if self._starter.skip_if_finished(depth, ordinal):
+            return
+
+        wrapped = wrapped_loaders.find(iterable)
+        loop = self._loops.enter(iterable, wrapped, replay=replay, resizable=resizable)
+        try:
+            # `was_left` means that the script had left this loop by `break` before the restart.
+            if not self._loops.is_skipped and not loop.frame.was_left:
+                yield from self._iterate(loop, depth)
+            if is_outermost:
+                # A loop that was left before the restart has run no iteration that could repeat.
+                self._loops.save_end(loop, needs_last_iteration=not loop.frame.was_left)
+        except GeneratorExit:
+            # The script has left the loop early. After an error, its state is not copied, because
+            # that would wait for the prefetched batches of a loader that has failed or timed out.
+            if is_outermost and not self._stack.has_raised:
+                self._loops.hold_end(loop, on_all_ranks=False)
+            raise
+        except Exception:
+            self._stack.has_raised = True
+            raise
+        finally:
+            self._loops.leave(loop)
+
+    def _iterate(self, loop: OpenLoop, depth: int) -> Iterator[Any]:
+        """Yield the items, and report each iteration as a step unless it had an inner loop."""
+        iterations = self._record_loop_start(loop)
+        if not loop.frame.started:
+            self._coordinate_before_first_item(loop, has_run_steps=iterations["has_steps"])
+
+        # Earlier steps do not predict the duration of the first one, which may start the loader.
+        is_irregular = True
+        steps_in_a_row = 0
+        while True:
+            item = self._loops.advance(loop, encloses_loops=steps_in_a_row < _STEPS_UNTIL_INNERMOST)
+            if item is END:
+                break
+
+            self._loops.start_step()
+            self._stack.has_raised = False
+            # A step in `--skip-steps` consumes its item and is counted, but its body does not run.
+            skips_step = False
+            if not self._starter.is_resuming:
+                skips_step = self._loops.skipped_steps.try_skip(
+                    iterations, loop.iterable, loop.frame.started
+                )
+            if not skips_step:
+                yield item
+
+            self._check_still_open(loop)
+            self._stack.drop_abandoned(depth)
+            self._starter.check_resume_has_ended()
+
+            if loop.inner_loop_ends:
+                self._complete_outer_iteration(loop)
+                steps_in_a_row = 0
+            else:
+                self._loops.skipped_steps.step_ends(iterations)
+                self._complete_step_iteration(
+                    loop, is_irregular=is_irregular, skips_step=skips_step
+                )
+                steps_in_a_row += 1
+            # The duration of a skipped step must not determine the next coordination point.
+            is_irregular = skips_step
+
+        self._starter.check_resume_has_ended()
+
+    def _check_still_open(self, loop: OpenLoop) -> None:
+        if loop not in self._stack.loops:
+            raise UsageError(
+                "two state.loop() iterators are interleaved, but they must be nested or "
+                "consecutive",
+                hint="wrap only one of them, or combine them in one dataset",
+            )
+
+    def _complete_outer_iteration(self, loop: OpenLoop) -> None:
+        """Let the ranks save after an iteration that had an inner loop, such as an epoch."""
+        resumable = not loop.is_last_iteration and self._stack.can_reenter_enclosing_loops()
+        self._coordinator.outer_iteration_completed(
+            self._loops.drain_and_capture, resumable=resumable
+        )
+
+    def _record_loop_start(self, loop: OpenLoop) -> Iterations:
+        """Report a new loop to the batch watcher and to ``SkippedSteps``.
+
+        Returns:
+            What ``SkippedSteps`` knows about earlier iterations at this place in the script.
+        """
+        coordinator = self._coordinator
+        if not self._starter.is_resuming:
+            coordinator.batches.loop_starts(
+                coordinator.step, is_inside_epoch=loop.frame.is_inside_epoch
+            )
+        iterations = self._loops.skipped_steps.enter_loop(
+            [outer.frame.ordinal for outer in self._stack.loops]
+        )
+
+        has_resumed_midway = bool(loop.frame.started)
+        if has_resumed_midway and iterations["has_steps"] and not iterations["has_inner_loop"]:
+            self._loops.skipped_steps.warn_if_none_runs(loop.remaining)
+        return iterations
+
+    def _coordinate_before_first_item(self, loop: OpenLoop, *, has_run_steps: bool) -> None:
+        """Carry out a resize or a save that has waited for the next epoch. This is collective.
+
+        ``has_run_steps`` is whether this ``state.loop()`` call ran steps in an earlier epoch.
+        """
+        coordinator = self._coordinator
+        if not self._starter.is_resuming:
+            coordinator.offer_resize(
+                self._loops.drain_and_capture, resumable=self._loops.can_save()
+            )
+        if has_run_steps:
+            # A save may have waited for an accumulation that ended with the previous epoch.
+            resumable = self._can_resume_before_first_item(loop)
+            coordinator.inner_loop_starts(self._loops.drain_and_capture, resumable=resumable)
+
+    def _complete_step_iteration(
+        self, loop: OpenLoop, *, is_irregular: bool, skips_step: bool
+    ) -> None:
+        """Count an iteration that had no inner loop as a step."""
+        frame = loop.frame
+        samples = frame.samples_per_step if frame.is_redistributable else None
+        self._coordinator.batches.iteration_completed(
+            self._coordinator.step + 1,
+            samples,
+            is_last=loop.is_last_iteration,
+            is_skipped=skips_step,
+        )
+
+        # The code after a loop may use the variables of its last iteration, so one iteration must
+        # remain after a resume. A loop with a single iteration is exempt, because none of its
+        # steps could otherwise be saved.
+        is_last_to_run = loop.is_last_iteration or self._loops.skipped_steps.covers_rest(
+            loop.remaining
+        )
+        resumable = not is_last_to_run or loop.total == 1
+        self._loops.complete_step(irregular=is_irregular or skips_step, resumable=resumable)
+
+    def _can_resume_before_first_item(self, loop: OpenLoop) -> bool:
+        # Until its first item, a stream's `state_dict()` may describe the end of the last epoch.
+        return not is_stateful_stream(loop.iterable) and self._stack.can_reenter_enclosing_loops()
