@@ -23,7 +23,7 @@ from reknit.worker.ring.collective.step_agreement import Committed
 
 from .event_sink import EventSink
 
-# A flush is due after this many seconds or queued records. The queue itself is unbounded.
+# A flush is due after this many seconds or unpublished records. The queue itself is unbounded.
 _FLUSH_INTERVAL = 1.0
 _FLUSH_RECORDS = 500
 # Keeps an event far below the broker's message limit, which is 1 MiB by default. The broker would
@@ -95,7 +95,9 @@ class LedgerQueue:
             if coverage_fault(record.commit.owners, self._slots):
                 self._has_seen_invalid_record = True
 
-        is_due = now - self._last_flush >= _FLUSH_INTERVAL or len(self._records) >= _FLUSH_RECORDS
+        # Published records remain queued during a broker outage, and must not trigger a flush.
+        unsent = min(len(self._records), record.commit.step - self._last_sent_step)
+        is_due = now - self._last_flush >= _FLUSH_INTERVAL or unsent >= _FLUSH_RECORDS
         if publish and is_due:
             self.flush()
 

@@ -10,6 +10,7 @@ from reknit._utils import msgpack_codec
 from reknit.bus.envelope import encode_event
 from reknit.events import OrderDrawn, Range, StepsCommitted
 from reknit.worker.ring.collective.step_agreement import Committed, StepDecision
+from reknit.worker.ring.runtime import ledger_queue
 from reknit.worker.ring.runtime.ledger_queue import LedgerQueue, QueuedCommit
 from reknit.worker.ring.runtime.ring_thread import RingThread
 
@@ -149,3 +150,17 @@ def test_flush_before_exit_holds_the_driver_lock() -> None:
     RingThread.hand_over(thread, timeout=0.0)
 
     assert was_locked == [True]
+
+
+def test_records_are_batched_when_the_broker_acknowledges_nothing(monkeypatch) -> None:
+    monkeypatch.setattr(ledger_queue, "_FLUSH_INTERVAL", float("inf"))
+    monkeypatch.setattr(ledger_queue, "_FLUSH_RECORDS", 3)
+    events: list[StepsCommitted] = []
+    sink = SimpleNamespace(publish_record=lambda event, _stored: events.append(event))
+    queue = LedgerQueue("r", 1, sink)
+    owners = (Range(worker="a", first=0, end=1),)
+    for step in range(10, 17):
+        commit = Committed(step, 1, owners, StepDecision(owners=owners), 0, 0)
+        queue.add(QueuedCommit(commit, None), publish=True)
+
+    assert [(event.first, event.last) for event in events] == [(10, 12), (13, 15)]
