@@ -260,31 +260,32 @@ def _find_state_dict(
         UsageError: If the choice is ambiguous, if the state dict with the model's name does not
             match, or if the main model has no match.
     """
-    same_name = [
-        matches[saved_name] for saved_name in matches if saved_name.rpartition(".")[2] == name
-    ]
-    if same_name and not any(candidate.is_complete for candidate in same_name):
-        raise _mismatch_error(path, name, same_name)
+    same_name = {key: result for key, result in matches.items() if key.rpartition(".")[2] == name}
+    complete = [key for key, result in same_name.items() if result.is_complete]
+    if same_name and not complete:
+        raise _mismatch_error(path, name, same_name.values())
 
     try:
         saved_name = choose(matches, name, alone=is_main_model)
     except LookupError as error:
-        raise UsageError(
-            f"{path} contains several sets of weights that match {name}: "
-            f"{', '.join(map(str, error.args))}",
-            hint=(
-                f"store the intended state dict under the key {name!r}, or save it in a separate "
-                "file"
-            ),
-        ) from error
+        raise _ambiguity_error(path, name, error.args) from error
 
     if saved_name is not None:
         return saved_name
-    if same_name:
-        raise _mismatch_error(path, name, same_name)
+    if len(complete) > 1:  # `choose` reports an ambiguity only for the main model.
+        raise _ambiguity_error(path, name, complete)
     if is_main_model:
         raise _mismatch_error(path, name, matches.values())
     return None
+
+
+def _ambiguity_error(path: str, name: str, saved_names: Iterable[str]) -> UsageError:
+    return UsageError(
+        f"{path} contains several sets of weights that match {name}: {', '.join(saved_names)}",
+        hint=(
+            f"store the intended state dict under the key {name!r}, or save it in a separate file"
+        ),
+    )
 
 
 def _mismatch_error(path: str, name: str, candidates: Iterable[Match]) -> UsageError:

@@ -161,6 +161,14 @@ def test_two_trained_models_require_named_weights(tmp_path: Path) -> None:
     assert same(right, net(4))
 
 
+def test_ambiguous_weights_of_second_model_are_listed(tmp_path: Path) -> None:
+    path = tmp_path / "x.pt"
+    weights = net(1).state_dict()
+    torch.save({"model": weights, "best": {"critic": weights}, "last": {"critic": weights}}, path)
+    with pytest.raises(UsageError, match=r"several sets .* critic: best\.critic, last\.critic"):
+        initialize(path, model=net(2), critic=net(3))
+
+
 def test_tied_weights_must_be_equal_in_file(tmp_path: Path) -> None:
     model = nn.Sequential(nn.Linear(2, 2), nn.Linear(2, 2))
     model[1].weight = model[0].weight
