@@ -1,7 +1,7 @@
 """The part of `LogState` that describes a run in restart mode.
 
-A run is a sequence of attempts. `Attempt` describes one of them, and `Attempts` and `Growth` hold
-what outlives it. All records are immutable: the `restart` package replaces them as events arrive.
+A run is a sequence of attempts. `Attempt` describes one of them, and `Attempts` holds what outlives
+it. All records are immutable: the `restart` package replaces them as events arrive.
 """
 
 from __future__ import annotations
@@ -13,7 +13,6 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 from reknit.events import (
-    GrowthDeferred,
     Layout,
     Member,
     NodeReady,
@@ -112,49 +111,54 @@ class Attempt:
         WorkerFailed of rank 1    failure         ENDED
 
     The ended attempt remains `Attempts.latest` until the next attempt starts.
-
-    Attributes:
-        generation: The generation of the `WorldChanged` that started the ranks.
-        members: The processes, in rank order.
-        exits: The exits of the ranks by worker, in log order.
-        lost: The reason for the loss of each lost node. The exits of its ranks are not awaited.
-        planned_stop_reason: Why the ranks are stopped deliberately, for example for a resize.
-            Failures that follow such a stop do not count against the job.
-        stopping: Whether the request to stop the ranks has been published.
-        failure: The published root cause. Only a hang is published while ranks are running.
-        started_at: The start time on the broker's clock.
-        plan: The preparations for a resize, which take place while the attempt is active.
-        retry_pause: The seconds to wait between the failure and the next attempt.
-        retry_at: The end of `retry_pause` on the broker's clock, once it has been announced.
-        fault_report: The numerical fault that ends this attempt.
-        has_unhealthy_node: Whether one of the nodes has failed a health check since the start.
-        restored_step: The step at which `reknit.State` has started or resumed.
-        rejection: Why the ranks cannot run at this world size, if they have reported that.
-        has_failed_size: Whether `failure` counts against the world size instead of the job.
-        announced_limit: The latest published explanation of why the job keeps its size.
-        limit_announcements: The number of such explanations, which makes their message IDs unique.
-        index: A cache that is derived from `members`. Callers do not pass it.
     """
 
+    # --- The start ---
+    # The generation of the `WorldChanged` that started the ranks.
     generation: int
+    # The processes, in rank order.
     members: tuple[Member, ...]
-    exits: Mapping[str, WorkerExited] = dataclasses.field(default_factory=dict)
-    lost: Mapping[str, str] = dataclasses.field(default_factory=dict)
-    planned_stop_reason: str | None = None
-    stopping: bool = False
-    failure: WorkerFailed | None = None
+    # The start time on the broker's clock.
     started_at: float = 0.0
-    plan: ResizePlan = ResizePlan()
-    retry_pause: float = 0.0
-    retry_at: float | None = None
-    fault_report: NumericalFaultReported | None = None
-    has_unhealthy_node: bool = False
+    # The step at which `reknit.State` has started or resumed.
     restored_step: int | None = None
-    rejection: str | None = None
-    has_failed_size: bool = False
-    announced_limit: SizeLimited | None = None
-    limit_announcements: int = 0
+    # A cache that is derived from `members`. Callers do not pass it.
     index: MemberIndex = dataclasses.field(default=MemberIndex(), compare=False, repr=False)
+
+    # --- The end, from which `phase` is derived ---
+    # The exits of the ranks by worker, in log order.
+    exits: Mapping[str, WorkerExited] = dataclasses.field(default_factory=dict)
+    # The reason for the loss of each lost node. The exits of its ranks are not awaited.
+    lost: Mapping[str, str] = dataclasses.field(default_factory=dict)
+    # Why the ranks are stopped deliberately, for example for a resize. Failures that follow such a
+    # stop do not count against the job.
+    planned_stop_reason: str | None = None
+    # Whether the request to stop the ranks has been published.
+    stopping: bool = False
+    # The published root cause. Only a hang is published while ranks are running.
+    failure: WorkerFailed | None = None
+
+    # --- Faults and retries ---
+    # The numerical fault that ends this attempt.
+    fault_report: NumericalFaultReported | None = None
+    # Whether one of the nodes has failed a health check since the start.
+    has_unhealthy_node: bool = False
+    # The seconds to wait between the failure and the next attempt.
+    retry_pause: float = 0.0
+    # The end of `retry_pause` on the broker's clock, once it has been announced.
+    retry_at: float | None = None
+
+    # --- Resizing ---
+    # The preparations for a resize, which take place while the attempt is active.
+    plan: ResizePlan = ResizePlan()
+    # Why the ranks cannot run at this world size, if they have reported that.
+    rejection: str | None = None
+    # Whether `failure` counts against the world size instead of the job.
+    has_failed_size: bool = False
+    # The latest published explanation of why the job keeps its size.
+    announced_limit: SizeLimited | None = None
+    # The number of such explanations, which makes their message IDs unique.
+    limit_announcements: int = 0
 
     def __post_init__(self) -> None:
         # `dataclasses.replace` passes on the same `members` and `index` objects, so all copies of
@@ -175,7 +179,7 @@ class Attempt:
 
     @property
     def has_failed(self) -> bool:
-        """Whether a rank has failed or a node was lost."""
+        """Whether a rank has failed or a node was lost, even before `failure` is published."""
         if self.failure is not None or self.lost:
             return True
         return any(not exit_.expected for exit_ in self.exits.values())
@@ -186,7 +190,7 @@ class Attempt:
         return bool(self.planned_stop_reason) or self.has_failed
 
     @property
-    def is_intact(self) -> bool:
+    def keeps_all_ranks(self) -> bool:
         """Whether all ranks are running and no stop is published. A rank may still be hanging."""
         return not (self.stopping or self.exits or self.lost)
 
@@ -243,66 +247,6 @@ class Attempt:
         return dataclasses.replace(self, planned_stop_reason=reason)
 
 
-class Arrivals(NamedTuple):
-    """The first and the latest time at which a series of nodes has joined."""
-
-    first: float
-    latest: float
-
-
-@dataclasses.dataclass(frozen=True, slots=True)
-class Growth:
-    """What the resizes of a run have cost, from which `restart.growth` decides when it may grow.
-
-    Each resize adds to a backoff: the seconds for which the job must train before it restarts to
-    admit more nodes. Times are on the broker's clock.
-
-    Attributes:
-        setup_seconds: The latest measured time from the start of the ranks until they train.
-        backoff: The seconds of backoff that remained when the previous attempt ended. A negative
-            value is a credit: after 100 s of training against a backoff of 60 s, it is -40. The
-            initial credit is unlimited, so the first growth has no backoff.
-        rejections: The number of attempts that have rejected their size since the job last trained
-            with a new node.
-        new_nodes: The nodes that were admitted since the backoff last expired.
-        is_flapping: Whether one of `new_nodes` has left.
-        stable_spares: The nodes that have been waiting since before the backoff started.
-        requested: The nodes that were waiting at the latest request to scale, restart or drain.
-            They are admitted despite the backoff.
-        follows_resize: Whether the attempt's start was a resize. Other starts add no backoff.
-        downtime: The seconds without training before the attempt started.
-        cost_factor: The multiple of the cost of the attempt's start that counts toward the backoff.
-        has_stepped: Whether the attempt has reported its first step.
-        stopped_at: When the ended attempt stopped training, which precedes any hang or timeout.
-        has_waited: Whether the job has waited for missing nodes or for a retry after the attempt.
-        departed: The attempt's nodes that have left or were lost, even if they have returned.
-        arrivals: The latest series of joining nodes, which one restart should admit together.
-        announced: The latest published explanation of why growth is deferred.
-        announcements: The number of such explanations, which makes their message IDs unique.
-    """
-
-    # These fields carry over from one attempt to the next.
-    setup_seconds: float = 0.0
-    backoff: float = float("-inf")
-    rejections: int = 0
-    new_nodes: frozenset[str] = frozenset()
-    is_flapping: bool = False
-    stable_spares: frozenset[str] = frozenset()
-    requested: frozenset[str] = frozenset()
-
-    # These fields describe only the latest attempt, and each restart resets them.
-    follows_resize: bool = False
-    downtime: float = 0.0
-    cost_factor: int = 1
-    has_stepped: bool = False
-    stopped_at: float | None = None
-    has_waited: bool = False
-    departed: frozenset[str] = frozenset()
-    arrivals: Arrivals | None = None
-    announced: GrowthDeferred | None = None
-    announcements: int = 0
-
-
 @dataclasses.dataclass(frozen=True, slots=True)
 class Rollbacks:
     """What a run remembers of its numerical faults. See ``rollbacks.py``.
@@ -331,52 +275,57 @@ class Attempts:
 
     Once `join_timeout_reason` or `fatal_failure` is set, no further attempt starts, and the run
     fails after its ranks have exited.
-
-    Attributes:
-        ready: The nodes that have idle processes for a new attempt, in order of arrival.
-        ready_seqs: The stream sequence of each node's latest `node.ready`.
-        spare_announcements: The stream sequences of the `node.ready` events of the nodes that
-            remained spares when the latest attempt started. A replay that skips old events must
-            still read these events, or it would not know that the spares are ready.
-        latest: The running or last attempt; ``None`` before the first start.
-        last_signature: Signature of the latest failure, unless the job has made progress since.
-        last_steps: The steps reached at the latest failure for which they are known.
-        restarts_without_progress: The failures that have counted since the last progress.
-        series: The script's own failures since the last progress.
-        worked_seconds: The time for which the attempts that have ended were training.
-        dead_agents: The nodes whose agents have refused a connection.
-        join_timeout_reason: Why the run has stopped waiting for missing nodes.
-        fatal_failure: The failure that ends the run.
-        awaiting: What the run is waiting for, according to the latest membership change.
-        blamed: For each node that may have caused a failure, the generation of the latest such
-            attempt.
-        unhealthy: The nodes whose latest health check has failed.
-        rollbacks: The consequences of earlier numerical faults.
-        size_limits: The world sizes that the ranks have rejected or failed at, and the size to fall
-            back to.
-        fallback_nodes: The nodes that last ran at the size `size_limits.fallback`.
-        uses_state: Whether any attempt has reached a loop of `reknit.State`.
     """
 
-    ready: Mapping[str, NodeReady] = dataclasses.field(default_factory=dict)
-    ready_seqs: Mapping[str, int] = dataclasses.field(default_factory=dict)
-    spare_announcements: tuple[int, ...] = ()
+    # --- Progress ---
+    # The running or last attempt; ``None`` before the first start.
     latest: Attempt | None = None
-    last_signature: str | None = None
-    last_steps: StepRange | None = None
-    restarts_without_progress: int = 0
-    series: FailureSeries | None = None
+    # The time for which the attempts that have ended were training.
     worked_seconds: float = 0.0
-    dead_agents: frozenset[str] = frozenset()
-    join_timeout_reason: str | None = None
-    fatal_failure: FatalFailure | None = None
-    awaiting: str = ""
-    blamed: Mapping[str, int] = dataclasses.field(default_factory=dict)
-    unhealthy: frozenset[str] = frozenset()
-    rollbacks: Rollbacks = Rollbacks()
-    size_limits: SizeLimits = dataclasses.field(default_factory=SizeLimits)
-    fallback_nodes: tuple[str, ...] = ()
+    # Whether any attempt has reached a loop of `reknit.State`.
     uses_state: bool = False
+    # What the run is waiting for, according to the latest membership change.
+    awaiting: str = ""
+
+    # --- The nodes for the next attempt ---
+    # The nodes that have idle processes for a new attempt, in order of arrival.
+    ready: Mapping[str, NodeReady] = dataclasses.field(default_factory=dict)
+    # The stream sequence of each node's latest `node.ready`.
+    ready_seqs: Mapping[str, int] = dataclasses.field(default_factory=dict)
+    # The stream sequences of the `node.ready` events of the nodes that remained spares when the
+    # latest attempt started. A replay that skips old events must still read these events, or it
+    # would not know that the spares are ready.
+    spare_announcements: tuple[int, ...] = ()
+    # The nodes whose agents have refused a connection.
+    dead_agents: frozenset[str] = frozenset()
+    # For each node that may have caused a failure, the generation of the latest such attempt.
+    blamed: Mapping[str, int] = dataclasses.field(default_factory=dict)
+    # The nodes whose latest health check has failed.
+    unhealthy: frozenset[str] = frozenset()
+
+    # --- Failures ---
+    # Signature of the latest failure, unless the job has made progress since.
+    last_signature: str | None = None
+    # The steps reached at the latest failure for which they are known.
+    last_steps: StepRange | None = None
+    # The failures that have counted since the last progress.
+    restarts_without_progress: int = 0
+    # The script's own failures since the last progress.
+    series: FailureSeries | None = None
+    # The consequences of earlier numerical faults.
+    rollbacks: Rollbacks = Rollbacks()
+
+    # --- World sizes ---
+    # The world sizes that the ranks have rejected or failed at, and the size to fall back to.
+    size_limits: SizeLimits = dataclasses.field(default_factory=SizeLimits)
+    # The nodes that last ran at the size `size_limits.fallback`.
+    fallback_nodes: tuple[str, ...] = ()
+
+    # --- The end of the run ---
+    # Why the run has stopped waiting for missing nodes.
+    join_timeout_reason: str | None = None
+    # The failure that ends the run.
+    fatal_failure: FatalFailure | None = None
 
     @property
     def running_nodes(self) -> list[str]:

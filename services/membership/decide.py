@@ -77,7 +77,7 @@ def is_quiet(state: MembershipState) -> bool:
         return False
     if state.local.liveness.reachability_reports or state.local.liveness.disconnected:
         return False
-    return attempt.is_intact
+    return attempt.keeps_all_ranks
 
 
 def _on_heartbeat(

@@ -32,8 +32,9 @@ from reknit.events import (
 )
 from reknit.job.run import lifecycle
 
-from .attempts import Attempts, Growth
+from .attempts import Attempts
 from .failure_series import FailureSeries
+from .growth_state import Growth
 from .link_history import LinkHistory
 from .local_state import LocalObservations
 from .participants import (

@@ -153,7 +153,7 @@ class Forkserver:
         Args:
             spec: What the process runs.
             channel: In restart mode, the rank's end of its channel to the agent.
-            imports: The process's end of the channel for imports.
+            imports: The socket on which the process reports the script's imports to the agent.
             shared: The modules that the process inherits from a shared forkserver.
             no_python: In restart mode, whether the script is a program to execute directly.
 

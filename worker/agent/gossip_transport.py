@@ -1,6 +1,6 @@
 """Runs the gossip protocol on a UDP socket.
 
-Errors here never stop or block the agent, because gossip is only one of several inputs to failure
+Network errors never stop the agent, because gossip is only one of several inputs to failure
 detection.
 """
 

@@ -364,7 +364,7 @@ class Coordinator:
             self._steps.use_device(self._components.items.device())
         self._steps.advance()
         step = self.step
-        self.guard.step_completed(step)
+        self.guard.check_replayed_step(step)
         if irregular:
             self._steps.wait_for_device()
         return step

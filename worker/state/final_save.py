@@ -87,7 +87,7 @@ class FinalSave:
         # The nodes can have different deadlines, and the earliest one applies to all ranks.
         timeout = self._group.minimum(self._pending_timeout(measured))
         with self._counter.saving():
-            if math.isfinite(timeout) and not self._checkpoints.wait_until_written(timeout):
+            if math.isfinite(timeout) and not self._checkpoints.wait_for_writes(timeout):
                 self._checkpoints.cancel()
                 self._group.report(
                     f"cancelled the checkpoint of step {checkpoint_step} to save a later step"
@@ -122,7 +122,8 @@ class FinalSave:
         that no rank is killed before all ranks have finished.
 
         Args:
-            discard_suspect_steps: Discards their records, after the wait for the checkpoints.
+            discard_suspect_steps: Discards the records of the suspect steps. It is called after
+                the wait for the checkpoints.
         """
         self._memory.discard_digests()
         with self._counter.saving():

@@ -89,17 +89,17 @@ def initialize(
     models = {
         name: module for name, module in items.modules().items() if _trained_parameters(module)
     }
-    loaded, pairs = _match_models(models, tensors, source, path)
+    matched, pairs = _match_models(models, tensors, source, path)
 
     # Copies are recognized by their values, so they must be found before the models change.
-    copy_names, copy_pairs = _match_copies(tensors, loaded, pairs, is_true_on_all)
+    copy_names, copy_pairs = _match_copies(tensors, matched, pairs, is_true_on_all)
     pairs |= copy_pairs
     source.copy(pairs.values())
 
-    notes = [f"initialized {', '.join(loaded)} from {path}"]
+    notes = [f"initialized {', '.join(matched)} from {path}"]
     if copy_names:
         notes.append(f"also initialized the copies {', '.join(copy_names)}")
-    kept = [name for name in models if name not in loaded + copy_names]
+    kept = [name for name in models if name not in matched + copy_names]
     if kept:
         notes.append(f"did not change {', '.join(kept)}, for which the file has no weights")
     if source.checkpoint is not None:
@@ -188,7 +188,7 @@ def _match_models(
     models: Mapping[str, nn.Module], tensors: Mapping[str, Tensors], source: _Source, path: str
 ) -> tuple[list[str], _Pairs]:
     """Return the names of the models that the source has weights for, and their paired tensors."""
-    loaded: list[str] = []
+    matched: list[str] = []
     pairs: _Pairs = {}
     for name, model in models.items():
         _check_writable(name, model, tensors[name])
@@ -200,9 +200,9 @@ def _match_models(
         saved = source.state_dicts[saved_name]
         values = {key: saved[saved_key] for key, saved_key in matches[saved_name].taken.items()}
         pairs |= _pair(name, tensors[name], values, source)
-        loaded.append(name)
-    if loaded:
-        return loaded, pairs
+        matched.append(name)
+    if matched:
+        return matched, pairs
 
     hint = (
         "save the weights in one file under the names in the State: "
@@ -331,16 +331,16 @@ def _pair(name: str, tensors: Tensors, values: Tensors, source: _Source) -> _Pai
 
 def _match_copies(
     tensors: Mapping[str, Tensors],
-    loaded: list[str],
+    matched: list[str],
     model_pairs: _Pairs,
     is_true_on_all: Callable[[bool], bool],
 ) -> tuple[list[str], _Pairs]:
-    """Return the names of the ``loaded`` models' copies, and their paired tensors."""
-    originals = [tensors[name] for name in loaded]
+    """Return the names of the ``matched`` models' copies, and their paired tensors."""
+    originals = [tensors[name] for name in matched]
     names = []
     pairs: _Pairs = {}
     for name, candidate in tensors.items():
-        if name in loaded:
+        if name in matched:
             continue
         copied = _match_copy(candidate, originals, is_true_on_all)
         if copied:

@@ -50,7 +50,8 @@ class LiveState:
 
     Attributes:
         items: The items of the current training.
-        is_accumulating: Whether any rank had unapplied gradients at the latest coordination point.
+        is_accumulating: Whether any rank had unapplied gradients at the latest coordination point,
+            which is a step boundary at which the ranks decide whether to save or stop.
     """
 
     def __init__(
@@ -93,7 +94,7 @@ class LiveState:
         return RankState(dataclasses.replace(captured, checksums=computed), position)
 
     def copy(self, locate: Locate, *, on_all_ranks: bool) -> RankState:
-        """Return a copy of the state in host memory.
+        """Scan the state for faults, and return a copy in host memory unless this rolls back.
 
         The copy is not validated across ranks, because it can fail on one rank alone. Before it is
         saved, all ranks must call ``NumericalGuard.roll_back_if_faulty``.

@@ -170,7 +170,7 @@ def _write_files(
     if header.evaluation is not None:
         evaluation = {metric_of(context.keep_best): header.evaluation}
     checkpoints.start(parts, saver=saver_id, after_failure=after_failure, evaluation=evaluation)
-    if not checkpoints.wait_until_written(seconds=None):
+    if not checkpoints.wait_for_writes(seconds=None):
         raise CheckpointError(f"{context.checkpoint_dir} is unresponsive")
 
 

@@ -40,7 +40,8 @@ from reknit.events import (
     MilestoneReached,
     WorldChanged,
 )
-from reknit.services.membership.attempts import Arrivals, Attempt, Growth
+from reknit.services.membership.attempts import Attempt
+from reknit.services.membership.growth_state import Arrivals, Growth
 from reknit.services.membership.state import LogState
 
 # The highest cost in seconds that counts. It exceeds the default timeouts of torch's collectives.

@@ -30,7 +30,7 @@ def _is_stable(log_state: LogState, attempt: Attempt) -> bool:
     """Return whether a planned restart would lose no step, and no other change is in progress."""
     if log_state.stop_request is not None:
         return False
-    if not attempt.is_intact or attempt.has_reason_to_stop:
+    if not attempt.keeps_all_ranks or attempt.has_reason_to_stop:
         return False
     if attempt.plan.is_active or any(map(log_state.is_leaving, attempt.members)):
         return False

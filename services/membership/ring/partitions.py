@@ -22,11 +22,11 @@ from reknit.services.membership.participants import Worker
 from .order import both_directions, exploratory_order, order_without
 
 # Numbers of consecutive failed attempts to connect. `surviving_partition` lists the rules.
-TRIES_IF_EVICTED_BEFORE = 1
+TRIES_IF_EVICTED_BEFORE = 1  # The lowest threshold, for a worker that is already suspect.
 TRIES_IF_SYMMETRIC = 1  # Failures in both directions indicate a partition, and not packet loss.
-TRIES_IF_NO_ORDER = 2
+TRIES_IF_NO_ORDER = 2  # A failure in only one direction may be transient, so it gets one retry.
 TRIES_BEFORE_EVICTION = 4  # About 10 s.
-MAX_TRIES = 8
+MAX_TRIES = 8  # Ends the search for a ring order, unless working links connect all members.
 # The maximum number of failed links that are reported for an evicted worker.
 _MAX_EVIDENCE = 4
 
@@ -42,7 +42,7 @@ def surviving_partition(
 
     The first rule that applies decides:
 
-    1. Without a failed link and a failed attempt, all members continue.
+    1. Without a failed link, or before `TRIES_IF_EVICTED_BEFORE` attempts, all members continue.
     2. Before `_min_tries` attempts, only previously evicted workers can be evicted.
     3. If some ring order avoids all failed links, all members continue. From `MAX_TRIES` attempts
        on, this also requires that working links connect all of them.

@@ -110,8 +110,8 @@ class StreamVerifier:
         self._outdated_stream: str | None = None
         # Until the first success, an error may mean that the broker is unsupported.
         self._has_opened = False
-        # Serializes `_open`, so that a delayed reply cannot restore an earlier incarnation's name.
-        self._open_lock = asyncio.Lock()
+        # Serializes `_check`, so that a delayed reply cannot restore an earlier incarnation's name.
+        self._check_lock = asyncio.Lock()
         self._started = time.monotonic()
         connection.on_lost.append(self.mark_for_check)
 
@@ -131,17 +131,17 @@ class StreamVerifier:
 
     async def verify(self) -> StreamState:
         """Check the stream, which may create or replace it, and return its metadata."""
-        async with self._open_lock:
-            return await self._open()
+        async with self._check_lock:
+            return await self._check()
 
     async def verify_if_needed(self) -> None:
         """Wait for any check in progress, and check the stream unless it is verified."""
-        async with self._open_lock:
+        async with self._check_lock:
             if self._status is not _Status.VERIFIED:
-                await self._open()
+                await self._check()
 
-    async def _open(self) -> StreamState:
-        """Find or create the stream, verify it and adopt it. The caller holds `_open_lock`."""
+    async def _check(self) -> StreamState:
+        """Find or create the stream, verify it and adopt it. The caller holds `_check_lock`."""
         # Set the status and read the position before the request, during which the connection may
         # break again and more events may arrive.
         self._status = _Status.VERIFYING
@@ -215,7 +215,8 @@ class StreamVerifier:
         if is_restricted(self._connection) or self._connection.clustered:
             problem = f"the stream {self.name} lacks acknowledged events"
             advice = "if this persists, delete the stream to start a new event log"
-            if self._outdated_stream != self.name:
+            is_new_finding = self._outdated_stream != self.name
+            if is_new_finding:
                 _log.warning(f"{problem}; {advice}")
             self._outdated_stream = self.name
             raise StreamUnavailable(f"{problem}; {advice}")

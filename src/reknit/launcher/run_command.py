@@ -93,6 +93,7 @@ def _identify_job(
 
     In a rendezvous, only the host reserves a name. The other nodes receive that name.
     """
+    # `rendezvous.locate` calls `reserve_as_host` only on the host, so this stays None elsewhere.
     reserved: ReservedName | None = None
 
     def reserve() -> ReservedName:
@@ -124,8 +125,8 @@ def _with_resume_behavior(
     launch: LaunchSpec, settings: Settings, reserved: ReservedName, *, host_resumes: bool
 ) -> LaunchSpec:
     """Return `launch` with the resume behavior of the job's name and of the rendezvous host."""
-    # A Slurm claim is a file that already assigns this invocation to a job, so only `--run-id`
-    # applies. With Slurm's ID, the command would be skipped if an identical command has completed.
+    # `launch.identity` defaults to Slurm's ID, which would skip this command if an identical one
+    # has completed. A Slurm claim (a file) already identifies the job, so only `--run-id` applies.
     identity = settings.job.run_id if reserved.slurm_claim else launch.identity
     return dataclasses.replace(
         launch, auto_resume=reserved.resumes or host_resumes, identity=identity

@@ -17,9 +17,8 @@ from reknit.checkpoint.latest import (
     run_of_listed,
 )
 from reknit.checkpoint.lineage import Lineage, group_lineages, select_lineage
-from reknit.checkpoint.listing import Listed
+from reknit.checkpoint.listing import Listed, readable_manifests
 from reknit.checkpoint.local_cache import list_checkpoints
-from reknit.checkpoint.manifest import Manifest
 from reknit.events import JobSubmitted
 from reknit.job.run import resume
 from reknit.job.run.resume import RunRecord
@@ -66,25 +65,22 @@ def choose_starting_point(
 
     # These are not abandoned, but may be damaged, which a resume must report.
     eligible = [checkpoint for checkpoint in all_checkpoints if not checkpoint.is_excluded]
-    runs_to_read = _runs_to_read(spec, last, automatic=automatic)
-    check_formats(
-        item for item in eligible if runs_to_read is None or run_of_listed(item) in runs_to_read
-    )
-    unfinished_run = None
-    if automatic and not spec.resume:
-        unfinished_run = _run_after_rollback(
-            all_checkpoints, resume.run_to_resume(job, spec, last, runs_with_checkpoints)
-        )
+    # Check the formats first, so that an unsupported format is not mistaken for damage.
+    check_formats(_possible_sources(eligible, spec, last, automatic=automatic))
+
+    def find_unfinished_run() -> str:
+        previous = resume.run_to_resume(job, spec, last, runs_with_checkpoints)
+        return _run_after_rollback(all_checkpoints, previous)
 
     if spec.resume:
         run = _run_after_rollback(all_checkpoints, spec.resume_run)
         spec, notice = _resume_on_request(spec, job, run, eligible, last)
-    elif unfinished_run:
-        spec, notice = _resume_unfinished(spec, job, unfinished_run, eligible, last)
+    elif automatic and (run := find_unfinished_run()):
+        spec, notice = _resume_unfinished(spec, job, run, eligible, last)
     elif spec.fresh:
         notice = ""
     else:
-        notice = _unused_checkpoints_message(group_lineages(_manifests(eligible)))
+        notice = _unused_checkpoints_message(group_lineages(readable_manifests(eligible)))
     return history_options.with_history(spec, job, all_checkpoints, notice)
 
 
@@ -105,11 +101,7 @@ def _run_after_rollback(all_checkpoints: Sequence[Listed], run: str) -> str:
     return run_of_listed(usable[0]) if usable else run
 
 
-def _manifests(eligible: Sequence[Listed]) -> list[Manifest]:
-    return [checkpoint.manifest for checkpoint in eligible if checkpoint.manifest is not None]
-
-
-def _problems(eligible: Sequence[Listed]) -> list[str]:
+def _manifest_errors(eligible: Sequence[Listed]) -> list[str]:
     return [checkpoint.problem for checkpoint in eligible if checkpoint.manifest is None]
 
 
@@ -117,10 +109,10 @@ def _resume_unfinished(
     spec: JobSubmitted, job: str, run: str, eligible: Sequence[Listed], last: RunRecord | None
 ) -> tuple[JobSubmitted, str]:
     """Resume the unfinished run of a named job."""
-    manifests = _manifests(eligible)
+    manifests = readable_manifests(eligible)
     if not any(manifest.run == run for manifest in manifests):
         raise CheckpointError(
-            f"failed to resume run {run}: {'; '.join(_problems(eligible))}",
+            f"failed to resume run {run}: {'; '.join(_manifest_errors(eligible))}",
             hint=f"repair or remove the damaged checkpoints, or {FRESH_START_HINT}",
         )
 
@@ -137,8 +129,8 @@ def _resume_on_request(
     spec: JobSubmitted, job: str, run: str, eligible: Sequence[Listed], last: RunRecord | None
 ) -> tuple[JobSubmitted, str]:
     """Resume the run that `--resume` or `--rollback-to` has selected."""
-    lineage = select_lineage(job, _manifests(eligible), run)
-    problems = _problems(eligible)
+    lineage = select_lineage(job, readable_manifests(eligible), run)
+    problems = _manifest_errors(eligible)
     if lineage is None:
         if problems:
             # Only unreadable checkpoints exist. The workers will fail and report the cause.
@@ -173,21 +165,20 @@ def _resume_on_request(
     return _with_lineage(spec, lineage, last), message
 
 
-def _runs_to_read(
-    spec: JobSubmitted, last: RunRecord | None, *, automatic: bool
-) -> tuple[str, ...] | None:
-    """Return the runs whose checkpoint formats must be supported, or None for all runs.
-
-    The formats are checked before a run is chosen, so that an unsupported format is not mistaken
-    for damage. A command that cannot resume reads no checkpoint, so its result is an empty tuple.
-    """
+def _possible_sources(
+    eligible: Sequence[Listed], spec: JobSubmitted, last: RunRecord | None, *, automatic: bool
+) -> Sequence[Listed]:
+    """Return the checkpoints of the runs that the command is expected to resume, if any."""
     if spec.resume_run:
-        return (spec.resume_run,)
+        return [item for item in eligible if run_of_listed(item) == spec.resume_run]
     has_completed = last is not None and last.completed
     resumes_automatically = automatic and not has_completed
     if not spec.resume and not resumes_automatically:
-        return ()
-    return None if last is None else last.runs
+        return []
+    if last is None:  # Without a record, any run may be the latest.
+        return eligible
+    # `last.runs` holds the previous run, and the run that it had resumed.
+    return [item for item in eligible if run_of_listed(item) in last.runs]
 
 
 def with_weights(spec: JobSubmitted) -> JobSubmitted:

@@ -150,7 +150,7 @@ class Worker:
                 case op.RewindLedger():
                     self.last_commit = None
                 case op.Commit(result):
-                    in_ring = not self.state.joining.catching_up
+                    in_ring = not self.state.catch_up.is_active
                     self.last_commit = (
                         (result.commit.step, self.state.membership.incarnation, self.links)
                         if in_ring
@@ -395,7 +395,7 @@ class Worker:
             if (copy := request.copy) is not None:
                 yield (
                     lambda step=copy.step: (
-                        not self.state.joining.catching_up or self.state.log.step >= step
+                        not self.state.catch_up.is_active or self.state.log.step >= step
                     )
                 )
                 self.send(ev.StateReceived(copy))
@@ -589,7 +589,7 @@ class Cluster:
             ready = self._admits_early or (
                 state.joining.has_confirmed_state and not state.joining.awaits_weights
             )
-            if ready and state.joining.catching_up and not self[name].outcome:
+            if ready and state.catch_up.is_active and not self[name].outcome:
                 yield lambda name=name: self._admit(name, members)
 
     def _admit(self, name: str, members: list[Member]) -> None:

@@ -227,7 +227,7 @@ def _remove_worker(state: AgentState, record: WorkerRecord, now: float) -> Agent
 def _select_for_removal(
     current: list[WorkerRecord], number: int, spares: int
 ) -> list[WorkerRecord]:
-    """Choose the workers to remove in a scale-down.
+    """Choose `number` workers to remove from a job that should keep `spares` spare workers.
 
     The order of removal is: joining workers, surplus spare workers, active workers, and the
     remaining spare workers.
@@ -280,6 +280,7 @@ def advance_replacements(state: AgentState, now: float) -> AgentDecision:
             )
             decision = decision.with_record(replace(record, successor=None)).then(message)
             if successor is not None:
+                # The node no longer needs the successor, so its failure must not count.
                 decision = decision.with_record(replace(successor, wanted=False, result=None))
             continue
 
@@ -300,7 +301,7 @@ def advance_replacements(state: AgentState, now: float) -> AgentDecision:
 def on_quarantined(
     state: AgentState, event: NodeQuarantined, broker_clock_offset: float, now: float
 ) -> AgentDecision:
-    """Start no workers while this node is quarantined for repeated failures.
+    """Record a quarantine for repeated failures, which blocks new workers while the ring trains.
 
     `broker_clock_offset` is the broker's clock minus the agent's monotonic clock, in seconds. A
     quarantine for an unstable connection (cause `flapping`) is ignored, because the node's workers

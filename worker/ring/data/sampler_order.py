@@ -111,11 +111,12 @@ class _Sampling:
         second = _sample_keys(by_rank[1])
         last = _sample_keys(by_rank[-1])
         if first == second == last:
-            return len(first) > 1
+            return len(first) > 1  # Padding can give every rank the same single sample.
 
         # Detect a sampler that has a fixed shard, and uses the rank only to shuffle it.
         shard = set(first)
         has_duplicates = len(shard) < len(first)
+        # Equal sets prove nothing for sampling with replacement, a tiny shard or the whole dataset.
         if has_duplicates or not _SMALL_SHARD < len(shard) < self.dataset_size:
             return False
         return shard == set(second) == set(last)
@@ -157,7 +158,7 @@ class _FiniteEpochs:
     def _draw_all_ranks(self, sampler: DistributedSampler[Any]) -> list[Batch]:
         """Draw the samples of all ranks in one pass.
 
-        Each rank's samples are a strided slice of the result.
+        This modifies `sampler` to yield the whole epoch, of which each rank has a strided slice.
         """
         batch_size = self._sampling.batch_size
         assert batch_size is not None
@@ -291,7 +292,7 @@ class SamplerOrder:
         """Return the sample order of an epoch, running the sampler if necessary.
 
         Raises:
-            UsageError: If the epoch has fewer samples than the first epoch has micro-batches.
+            UnsupportedInRingMode: If the epoch has fewer than `count` samples.
         """
         if epoch in self._order_by_epoch:
             return self._order_by_epoch[epoch]

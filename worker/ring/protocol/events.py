@@ -183,8 +183,8 @@ class SlotsComputed(ProtocolEvent, frozen=True):
 
     step: int
     sum: SlotSum
-    notes: tuple[SlotNote, ...] = ()
-    # If False, the ring thread may sleep until the digest of the weights is ready too.
+    notes: tuple[SlotNote, ...] = ()  # The other outputs of the micro-batches, such as metrics.
+    # Whether to wake the ring thread now, instead of when the digest of the weights is ready too.
     urgent: bool = True
 
 
@@ -341,7 +341,7 @@ class AllReduceFinished(ProtocolEvent, frozen=True):
 
     The protocol takes ownership of the buffer only if the step commits.
 
-    See `Result` for `link` and `ticket`.
+    The outgoing `link` may still read the buffer until `link.done >= ticket`.
     """
 
     decision: StepDecision
@@ -350,7 +350,7 @@ class AllReduceFinished(ProtocolEvent, frozen=True):
     shape: Shape
     link: SendProgress | None = None
     ticket: int = 0
-    on_device: torch.Tensor | None = None  # See `Result`.
+    on_device: torch.Tensor | None = None  # The gradients, if they have remained on the device.
 
 
 class LedgerWaitEnded(ProtocolEvent, frozen=True):

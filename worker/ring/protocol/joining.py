@@ -1,4 +1,4 @@
-"""How a worker obtains the training state: by a restore, a copy from a peer, or catching up.
+"""How a worker obtains the training state: by a restore, or as a copy from a peer.
 
 A step's *result* contains its reduced gradients, which the training thread applies to the weights.
 In the *handshake*, the members of a new ring compare their progress to find the outdated workers.
@@ -10,7 +10,7 @@ from __future__ import annotations
 import enum
 from typing import NamedTuple
 
-from reknit.events import Range, WorldChanged
+from reknit.events import Range
 
 from . import events as ev
 from . import instructions as op
@@ -83,15 +83,12 @@ class Joining:
     - The ring ends during a restore (`cancel_restore`), and the next handshake starts a sync. The
       sync takes precedence, so `accept_restored` rejects the state that arrives late.
 
-    A sync can also run during a catch-up. Each streamed result then confirms or doubts the state
-    again; see `on_catch_up_result`.
+    `provide_state` and `CatchUpProgress` change the validity only through the methods in the table.
     """
 
     def __init__(
         self, output: ProtocolOutput, log: StepLog, weights: WeightsCheck, audit: AuditState
     ) -> None:
-        # This worker follows the run from outside the ring.
-        self.catching_up = False
         # The digest of the untrained state. It is None before the script has built that state, and
         # after a peer's copy has arrived.
         self.initial_digest: int | None = None
@@ -123,12 +120,12 @@ class Joining:
 
     @property
     def has_state(self) -> bool:
-        """Whether applying the queued results gives weights for the step in progress."""
+        """Whether the current weights or a received copy can reach the step in progress."""
         return self._validity is not _Validity.MISSING
 
     @property
     def has_confirmed_state(self) -> bool:
-        """Whether those weights are known to be the weights of the run."""
+        """Whether this worker `has_state`, and that state is known to be the state of the run."""
         return self._validity is _Validity.UP_TO_DATE
 
     @property
@@ -143,7 +140,7 @@ class Joining:
 
     @property
     def can_vote(self) -> bool:
-        """Whether the training thread has or will reach the weights of the step in progress."""
+        """Whether this worker can contribute a digest to this step's comparison of weights."""
         # A peer that is earlier in the ring may have provided a state that already contains the
         # step in progress.
         is_ahead = not self.awaits_weights and self._log.applied_steps > self._log.step
@@ -284,38 +281,3 @@ class Joining:
             self._log.release_slots()
             self._log.clear_assignment()
             self._log.move_to(received.step, received.chain)
-
-    # ---------------------------------------------------------------------------------- Catching up
-
-    def start_catching_up(self, world: WorldChanged) -> op.StartCatchUp:
-        """Follow the members of a generation that does not include this worker."""
-        self.catching_up = True
-        last_step = self.last_step if self.has_state else None
-        return op.StartCatchUp(world.members, world.generation, last_step)
-
-    def on_catch_up_restarted(self, event: ev.CatchUpRestarted) -> None:
-        """Wait for a new copy of the state."""
-        self.start_syncing(event.step, (), event.chain)
-
-    def on_catch_up_result(self) -> None:
-        """Update the validity after a streamed result has continued the rolling hash.
-
-        A matching hash shows that the run has continued from this worker's history, which confirms
-        a loaded state, for example after an eviction.
-        """
-        if self.has_state and not self.awaits_weights:
-            self.confirm_state()
-        else:
-            # This also withdraws the confirmation of a copy that awaits its load. That is safe: a
-            # result after the load, or the end of the stream, confirms the copy again. Without
-            # either, the handshake makes this worker repeat the sync.
-            self.doubt_state()
-
-    def finish_catching_up(self, *, complete: bool) -> None:
-        """Stop following the run.
-
-        `complete` means that all results of the earlier generations have arrived.
-        """
-        self.catching_up = False
-        if complete and self.has_state:
-            self.confirm_state()

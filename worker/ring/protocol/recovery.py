@@ -7,6 +7,7 @@ from reknit.events import WorldChanged
 from . import events as ev
 from . import instructions as op
 from .audit_state import AuditState
+from .catch_up_progress import CatchUpProgress
 from .divergence import DivergenceHandler
 from .joining import Joining
 from .membership import Membership
@@ -41,6 +42,7 @@ class Recovery:
         log: Holds this worker's step, slots and all-reduce results.
         stages: Holds the current stage.
         joining: Tracks whether this worker has the run's state.
+        catch_up: Tracks whether this worker follows the run from outside the ring.
         divergence: Reports mismatches, and discards a corrupted state.
         stepping: Commits results, and takes over after the recovery.
         weights: Holds the digest of this worker's weights, on which the handshake may vote.
@@ -56,6 +58,7 @@ class Recovery:
         log: StepLog,
         stages: Stages,
         joining: Joining,
+        catch_up: CatchUpProgress,
         divergence: DivergenceHandler,
         stepping: Stepping,
         weights: WeightsCheck,
@@ -70,6 +73,7 @@ class Recovery:
         self._log = log
         self._stages = stages
         self._joining = joining
+        self._catch_up = catch_up
         self._divergence = divergence
         self._stepping = stepping
         self._weights = weights
@@ -87,7 +91,7 @@ class Recovery:
         self._membership.enter_ring(world)
         self._cold_start = False
         self._reporter.on_entered_ring()
-        if self._joining.catching_up:
+        if self._catch_up.is_active:
             self._stages.enter(RingStage.JOINING)
         else:
             self._output.report_phase("recover")
@@ -105,7 +109,7 @@ class Recovery:
 
     def on_catch_up_finished(self, event: ev.CatchUpFinished) -> None:
         """Continue like the other members."""
-        self._joining.finish_catching_up(complete=event.complete)
+        self._catch_up.finish(complete=event.complete)
         self._output.report_phase("recover")
         self._stages.enter(RingStage.CONNECTING)
 

@@ -27,6 +27,7 @@ from . import tasks
 from .audit_handler import AuditHandler
 from .audit_selection import DataQueries
 from .audit_state import AuditState
+from .catch_up_progress import CatchUpProgress
 from .checkpoint_requests import CheckpointRequests
 from .config import Config
 from .contribution import Contribution
@@ -91,6 +92,7 @@ class RingProtocol:
         self.audit = AuditState(self.log, data, enabled=config.verify_weights and not config.alone)
         self.stages = Stages(self.output, self.membership, self.log, self.weights, self.reporter)
         self.joining = Joining(self.output, self.log, self.weights, self.audit)
+        self.catch_up = CatchUpProgress(self.joining)
         self.source = StateSource()
         self.checkpoints = CheckpointRequests(config.checkpoints, config.grace, now)
         self.leaving = Leaving(
@@ -160,6 +162,7 @@ class RingProtocol:
             log=self.log,
             stages=self.stages,
             joining=self.joining,
+            catch_up=self.catch_up,
             divergence=self.divergence,
             stepping=self.stepping,
             weights=self.weights,
@@ -303,7 +306,7 @@ class RingProtocol:
             ev.StateRestored: self._on_state_restored,
             ev.StateReceived: self.joining.on_state_received,
             ev.StateLoaded: self.joining.on_state_loaded,
-            ev.CatchUpRestarted: self.joining.on_catch_up_restarted,
+            ev.CatchUpRestarted: self.catch_up.on_restarted,
             ev.CatchUpResultReceived: self._on_catch_up_result_received,
             ev.CopyRequested: self.source.on_copy_requested,
             ev.CopyRequestWithdrawn: self.source.on_copy_request_withdrawn,
@@ -382,7 +385,7 @@ class RingProtocol:
         is_member = self.membership.member_of(world) is not None
         if is_member or self.membership.evicted or not world.members:
             return None
-        return self.joining.start_catching_up(world)
+        return self.catch_up.start(world)
 
     # ---------------------------------------------------------------- Events for more than one part
 
@@ -417,7 +420,7 @@ class RingProtocol:
             self.output.fail(error)
             return
         self.stepping.commit(event.result, publish=False)
-        self.joining.on_catch_up_result()
+        self.catch_up.on_result()
 
     def _on_loop_left(self, _: ev.LoopLeft) -> None:
         self.leaving.leave_loop()

@@ -246,7 +246,7 @@ class ProtocolStatus:
         other forever.
         """
         joining = self._protocol.joining
-        if joining.awaits_weights or joining.catching_up:
+        if joining.awaits_weights or self._protocol.catch_up.is_active:
             return False
         return joining.has_state and not self.closed
 

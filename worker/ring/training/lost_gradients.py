@@ -106,9 +106,9 @@ class LostGradientCheck(StepHook):
                 optimizer.register_step_pre_hook(partial(self._before_optimizer_step, name)),
             ]
         # The latest step whose gradient was written to `.grad`.
-        self._applied_step: int | None = None
+        self._gradient_step: int | None = None
         # The latest step that was inspected. A script can iterate over a step again.
-        self._entered_step: int | None = None
+        self._inspected_step: int | None = None
 
     def close(self) -> None:
         """Remove the hooks from the optimizers."""
@@ -117,15 +117,15 @@ class LostGradientCheck(StepHook):
 
     def after_micro_batches(self, step: Step, _summary: StepSummary) -> None:
         """Record that a new gradient is in place."""
-        self._applied_step = step.index
+        self._gradient_step = step.index
         for history in self._histories.values():
             history.has_stepped = False
 
     def before_micro_batches(self, step: int) -> None:
         """Inspect the gradients that this step will overwrite, which may reject the script."""
-        if step == self._entered_step or self._applied_step is None:
+        if step == self._inspected_step or self._gradient_step is None:
             return
-        self._entered_step = step
+        self._inspected_step = step
 
         stepped = [name for name, history in self._histories.items() if history.has_stepped]
         if not stepped:
@@ -137,7 +137,7 @@ class LostGradientCheck(StepHook):
             if name not in stepped:
                 unused = (p for p in parameters_of(optimizer) if id(p) not in used)
                 gradient = first_nonzero_gradient(unused)
-                self._histories[name].record_idle(self._applied_step, gradient)
+                self._histories[name].record_idle(self._gradient_step, gradient)
 
         for name in stepped:
             self._check_cleared_gradients(name, step)
@@ -156,8 +156,8 @@ class LostGradientCheck(StepHook):
 
     def _before_optimizer_step(self, name: str, *_: object) -> None:
         """Detect a step that lacks an earlier, unused gradient, which may reject the script."""
-        if self._applied_step is not None:
-            self._histories[name].record_update(self._applied_step)
+        if self._gradient_step is not None:
+            self._histories[name].record_update(self._gradient_step)
             self._check_lost_gradients(name)
 
     def _check_lost_gradients(self, name: str) -> None:

@@ -25,11 +25,11 @@ from reknit.worker.state.snapshots.contents import WrittenPart
 from reknit.worker.state.snapshots.parts import Part, SnapshotId
 from reknit.worker.state.verification.checkpoint_record import CheckpointRecord
 
-from . import part_files
+from . import conclusion, part_files
 from .committer import Committer
 from .finder import CheckpointFinder
 from .job_result import ResultOutcome, ResultTracker
-from .pending import CheckpointSpec, PendingCheckpoint, SaveOutcome, Stage
+from .pending import CheckpointSpec, PendingCheckpoint, Stage
 from .rank_queue import RankQueue
 from .stall_watch import StallWatch, WriteStatus
 from .writer import MAX_THREADS
@@ -58,9 +58,13 @@ class Checkpoints:
     from cancellation. Until :meth:`continue_training`, that checkpoint is also the job's *result*,
     without which the job cannot complete.
 
-    :meth:`wait_until_written` waits only for the files. :meth:`wait` also concludes the checkpoints
-    and waits for the commits, as do its callers :meth:`commit_and_wait` and :meth:`finish_result`.
-    Only :meth:`wait_before_exit` waits for retries.
+    Each way to wait serves one situation::
+
+        wait_for_writes    Before a commit or a cancellation. It waits only for the files.
+        wait               During training. It also concludes, and waits for the commits.
+        commit_and_wait    Before a stop. It calls `wait`, and tolerates a longer outage.
+        finish_result      At the end of a training. It calls `wait`, and tracks the result.
+        wait_before_exit   After the script. Only this method waits for retries.
 
     Only the training thread changes the queue. The committer's threads call :meth:`_announce`.
 
@@ -220,29 +224,30 @@ class Checkpoints:
         """
         self._queue.cancel_unless_final()
 
-    def wait_until_written(self, seconds: float | None) -> bool:
-        """Wait for the pending files, and return whether all ranks have written them in time.
+    def wait_for_writes(self, seconds: float | None) -> bool:
+        """Return whether the pending writes of all ranks succeed or fail within ``seconds``.
 
         This is collective. With ``None``, the wait lasts until the storage has made no progress
-        for a long time. A write that has failed also counts as finished.
+        for a long time.
         """
 
-        def is_written() -> bool:
+        def have_writes_ended() -> bool:
             for pending in self._queue.queued:
+                # A saver withholds its report until `commit_and_wait`.
                 last_stage = Stage.STORED if pending.awaits_verification else Stage.REPORTED
                 if pending.is_working_toward(last_stage):
                     return False
             return True
 
         if seconds is not None:
-            self._committer.wait_for(is_written, seconds)
+            self._committer.wait_for(have_writes_ended, seconds)
         else:
-            while not is_written():
+            while not have_writes_ended():
                 remaining = self._committer.outage.seconds_until_outage()
                 if remaining <= 0:
                     break
-                self._committer.wait_for(is_written, remaining)
-        return self._group.is_true_on_all(is_written())
+                self._committer.wait_for(have_writes_ended, remaining)
+        return self._group.is_true_on_all(have_writes_ended())
 
     def is_writing(self) -> bool:
         """Return whether this rank writes the oldest pending checkpoint or commits an older one.
@@ -278,41 +283,7 @@ class Checkpoints:
         This is collective. A commit does not wait for this call, but rank 0 learns from it that a
         missing report will never arrive.
         """
-        previous = self._queue.last_concluded
-        pending = self._queue.conclude_oldest()
-        self._stalls.checkpoint_concluded()
-
-        # One all-reduce carries the outcomes of both checkpoints.
-        has_write_failed, has_previous_commit_failed = self._group.maximum(
-            [pending.last_error is not None, self._has_commit_failed(previous)]
-        )
-        if previous is not None and has_previous_commit_failed:
-            # The checkpoint service would remove its files only after a later commit.
-            self._committer.discard(previous)
-        if has_write_failed:
-            self._conclude_failed(pending)
-        else:
-            self._conclude_written(pending)
-
-    def _has_commit_failed(self, concluded: PendingCheckpoint | None) -> bool:
-        """Return whether this rank knows of a failed commit, which only rank 0 can."""
-        if concluded is None or self._group.rank != 0:
-            return False
-        return concluded.outcome is SaveOutcome.NO_KNOWN_COMMIT
-
-    def _conclude_written(self, pending: PendingCheckpoint) -> None:
-        """Let the commit proceed with the existing reports. Only a final one may be retried."""
-        if not self._queue.is_final(pending):
-            self._committer.stop_retrying(pending)
-        self._committer.expect_no_more_reports(pending)
-
-    def _conclude_failed(self, pending: PendingCheckpoint) -> None:
-        """Share a rank's error in a collective, and cancel the checkpoint unless it is final."""
-        error = self._group.first(pending.last_error, str)
-        if not pending.is_committed:  # A retry may have succeeded.
-            self._committer.fail(pending, error)
-        if not self._queue.is_final(pending):
-            self._committer.cancel(pending)
+        conclusion.conclude_oldest(self._group, self._queue, self._committer, self._stalls)
 
     def wait(self, policy: Wait) -> bool:
         """Wait until each checkpoint has ended or failed. Return False if ``policy`` times out.
@@ -338,9 +309,9 @@ class Checkpoints:
         return True
 
     def commit_and_wait(self) -> bool:
-        """Authorize the commit of the latest checkpoint, and wait for all checkpoints.
+        """Mark the latest checkpoint as verified, and wait for all checkpoints.
 
-        This is collective. Only the checkpoint of a saver needs that authorization.
+        This is collective. Only a saver's checkpoint awaits verification before its commit.
 
         Returns:
             Whether the latest checkpoint was committed.
@@ -386,6 +357,7 @@ class Checkpoints:
         This is collective, and may wait for the storage.
         """
         spans_nodes = self._group.size > int(os.environ["LOCAL_WORLD_SIZE"])
+        # An earlier commit indicates a shared directory, so a retry may still succeed.
         has_saved_before = (
             self._committer.lineage.parent is not None or self._announced_position is not None
         )

@@ -19,7 +19,7 @@ from .items import Items, accessors
 from .tensor_reader import (
     RestoreSource,
     TensorReader,
-    kept_indices,
+    extra_state_indices,
     shard_identity,
     tensor_indices,
 )
@@ -128,7 +128,7 @@ class LiveTensors:
         # The caller repairs each target that a load hook changes, so omit the tensors that the
         # reader does not fill: extra state gets separate memory, because the module may keep it,
         # and a tensor that is also in a declared container is read into the container's tensor.
-        kept_by_module = kept_indices(encoded)
+        kept_by_module = extra_state_indices(encoded)
         targets = {}
         for index, tensor in self._reader.match(encoded, candidates).items():
             destination = self._reader.container_tensors.get(index, tensor)

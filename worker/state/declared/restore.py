@@ -24,12 +24,13 @@ from reknit.worker.state.tensors.load_history import LoadHistory
 from . import optimizers
 from .encoded_item import EncodedItem, ItemKind
 from .held_modules import HeldModules
+from .in_place import update_in_place
 from .items import Items, accessors, is_data_source
 from .live_tensors import LiveTensors, is_transient
 from .module_restorer import ModuleRestorer, has_standard_load
 from .optional_wrapper import with_saved_names
 from .restore_memory import RestoreMemory
-from .tensor_reader import RestoreSource, TensorReader, tensor_indices, update_in_place
+from .tensor_reader import RestoreSource, TensorReader, tensor_indices
 
 _LOAD_ERRORS = (ValueError, RuntimeError, LookupError, TypeError, AssertionError)
 """The exceptions with which ``load_state_dict()`` rejects a mismatched state."""

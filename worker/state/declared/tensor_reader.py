@@ -12,7 +12,6 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any, Protocol
 
-import numpy as np
 import torch
 
 from reknit.checkpoint.description import Description, StoredTensor
@@ -23,10 +22,11 @@ from reknit.checkpoint.formats.non_tensor_codec import (
     tensor_index,
 )
 from reknit.worker.process.accelerator import HOST
-from reknit.worker.state.tensors import devices, dtensors, tensor_bytes
+from reknit.worker.state.tensors import devices, dtensors
 from reknit.worker.state.tensors.load_history import LoadHistory
 
 from .capture import identity
+from .in_place import update_in_place
 from .items import Items
 from .offer_pool import OfferPool
 
@@ -47,18 +47,14 @@ class TensorReader:
     :meth:`read` is the general entry point, and :meth:`weight_reader` adapts it to modules. A
     caller that chooses the memory itself uses :meth:`allocate` and :meth:`fill`.
 
-    A resume can restore an item more than once. The caller can then *offer* the tensors of the
-    earlier restore in :attr:`offers`. Reading an index consumes its offer, which replaces the read
-    if it is *intact*, that is, still has its checksum. For example, in a second restore::
+    A resume restores an item more than once if the script has nested loops. A tensor of the earlier
+    restore is *intact* if it still has its checksum, and then saves a read from the source:
 
-        with reader.restoring(is_final=True):
-            reader.offers.offer_released({0: momentum})
-            reader.offers.allow_reuse({0})
-            reader.read(0)  # Returns `momentum` itself if it is intact.
-            with reader.offers.item_scope():
-                reader.offers.offer_current({1: average})
-                reader.read(1)  # Returns a copy of `average` if it is intact.
-            reader.read(2)  # Reads from the saved state.
+    * An intact destination, such as a parameter, is left unchanged.
+    * For a new destination, the caller can *offer* the earlier tensor in :attr:`offers`. An intact
+      offer is copied by :meth:`fill`, or returned itself by :meth:`take_reusable`.
+
+    Offers only save time and memory. The restored values are the same without them.
 
     Args:
         items: The items of the ``State``, which determine the devices and the sharding.
@@ -69,8 +65,7 @@ class TensorReader:
         container_tensors: The tensors that the script has passed to ``State`` inside containers, as
             in ``State(stats=[mean, std])``, by saved index. They are always restored in place,
             because the script may still refer to them.
-        offers: The caller adds offers, and the reads consume them. A *released* offer has no owner,
-            and can be returned itself. A *current* offer belongs to an item, and is only copied.
+        offers: The caller adds offers as ``OfferPool`` describes, and the reads consume them.
     """
 
     def __init__(self, items: Items, saved: RestoreSource, history: LoadHistory) -> None:
@@ -138,11 +133,11 @@ class TensorReader:
         The reader returns the same tensor for a repeated index, so that tied weights remain tied.
         It keeps all of its results allocated until the caller drops it.
         """
-        kept = kept_indices(encoded)
+        extra_state = extra_state_indices(encoded)
 
         @functools.cache
         def read(index: int) -> torch.Tensor:
-            if index in kept:
+            if index in extra_state:
                 return self.read(index)
             return self.read(index, on_device=False, target=targets.get(index))
 
@@ -181,7 +176,7 @@ class TensorReader:
         """
         tensor = self.offers.reusable(index)
         if tensor is None or not self.can_hold(tensor, index):
-            return None
+            return None  # Any offer remains, because `fill` can still copy from it.
         self.offers.take_released(index)
         return tensor if self._history.intact({self._stored_tensors[index]: tensor}) else None
 
@@ -292,7 +287,7 @@ def tensor_indices(encoded: Any) -> dict[str, int]:
     return indices
 
 
-def kept_indices(encoded: Any) -> set[int]:
+def extra_state_indices(encoded: Any) -> set[int]:
     """Return the indices of the tensors that a module or an engine may keep instead of copying.
 
     torch saves ``get_extra_state()`` under the key ``_extra_state``, and an engine's state has the
@@ -310,40 +305,3 @@ def shard_identity(tensor: torch.Tensor) -> tuple[Any, ...] | None:
     """Return the ``identity`` of this rank's shard, or ``None`` if it has no plain data."""
     shard = dtensors.local(tensor)
     return identity(shard) if has_plain_data(shard) else None
-
-
-def update_in_place(declared: Any, saved: Any) -> Any:
-    """Copy a saved value into the declared object, to which the script may hold a reference.
-
-    A container receives the saved elements themselves, so ``saved`` must be a different container.
-
-    Returns:
-        ``declared``, or ``saved`` if the type cannot be updated in place, as for a number.
-
-    Raises:
-        ValueError: If ``declared`` is a read-only array that differs from ``saved``.
-    """
-    if isinstance(declared, torch.Tensor):
-        with torch.no_grad():
-            if declared.shape != saved.shape:
-                declared.resize_(saved.shape)
-            if dtensors.is_dtensor(declared):
-                declared.copy_(saved)
-            else:
-                tensor_bytes.upload(declared, saved)
-    elif isinstance(declared, np.ndarray):
-        if declared.flags.writeable:
-            declared[...] = saved
-        elif declared.shape != saved.shape or declared.tobytes() != saved.tobytes():
-            raise ValueError(
-                "a read-only array differs from its saved values; pass a writable array to State"
-            )
-    elif isinstance(declared, dict | set):
-        declared.clear()
-        declared.update(saved)
-    elif isinstance(declared, list | collections.deque | bytearray):
-        declared.clear()
-        declared.extend(saved)
-    else:
-        return saved
-    return declared

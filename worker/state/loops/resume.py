@@ -133,7 +133,8 @@ class LoopResume:
             names -= set(self.values.get("iterable_names", ()))
         # The script may still add objects or parameter groups before it reaches the inner loop.
         self._restorer().restore(names, ignore_errors=True, is_final=False)
-        self._return_to(self.values["iterations"][depth])
+        iteration_start = self.values["iterations"][depth]
+        self._return_to(iteration_start)
 
     def skip_finished_loop(self, depth: int, ordinal: int) -> Moment | None:
         """Restore and return the moment at which an earlier inner loop had ended.
@@ -141,7 +142,8 @@ class LoopResume:
         ``ordinal`` is that loop's index among the loops of the enclosing iteration. If no moment
         was recorded for it, this restores nothing and returns ``None``.
         """
-        moment: Moment | None = self.values["siblings"][depth][ordinal]
+        finished_loop_ends = self.values["siblings"][depth]
+        moment = finished_loop_ends[ordinal]
         self._return_to(moment)
         return moment
 
@@ -156,16 +158,11 @@ class LoopResume:
         """
         coordinator = self._coordinator
         group = coordinator.group
-        names = self._item_names()
-        not_iterated = set(names)
+        innermost = loops[-1]
+        names = self._names_to_restore(innermost)
+        not_iterated = self._item_names()
         for loop in loops:
             not_iterated -= self._names_of(loop.iterable)
-
-        innermost = loops[-1]
-        if skipping.saves_position(innermost.iterable):
-            # Its iterator already continues at the saved position. A loader applies a loaded state
-            # in its next `iter()`, so a second load would start the next epoch there too.
-            names -= self._names_of(innermost.iterable)
 
         self._restore_ddp_buckets(early=False)
         restorer = self._restorer()
@@ -209,6 +206,15 @@ class LoopResume:
 
     def _item_names(self) -> set[str]:
         return self.saved.description.items.keys() - {LOOP_STATE_KEY}
+
+    def _names_to_restore(self, innermost: OpenLoop) -> set[str]:
+        """Return all items except an iterable that the innermost loop has already restored."""
+        names = self._item_names()
+        if skipping.saves_position(innermost.iterable):
+            # Its iterator already continues at the saved position. A loader applies a loaded state
+            # in its next `iter()`, so a second load would start the next epoch there too.
+            names -= self._names_of(innermost.iterable)
+        return names
 
     def _names_of(self, iterable: object) -> set[str]:
         return {name for name, item in self.items.values.items() if item is iterable}

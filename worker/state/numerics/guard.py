@@ -16,9 +16,8 @@ from reknit.worker.process.metrics import recorder
 from reknit.worker.state.declared.items import Items
 from reknit.worker.state.group import Group
 
-from . import rules
 from .fault_reporter import FaultReporter
-from .origin import OriginTracer, has_non_finite_gradients
+from .origin import has_non_finite_gradients
 from .replay import FaultReplay
 from .training_checks import TrainingChecks
 
@@ -29,6 +28,8 @@ class NumericalGuard:
     By default, a fault causes a rollback. With ``--on-numerical-fault alert``, the ``roll_back_*``
     methods only report the fault and return, so that the faulty state is saved.
 
+    A *training* is an outermost ``state.loop()`` or one call of a Trainer.
+
     An *attempt* lasts from one start of the ranks to the next restart. To roll back, a rank reports
     the fault and blocks until its agent kills it. The training thread calls the methods in this
     order. Those with a star are collective, and do not return if a fault ends the attempt::
@@ -37,7 +38,7 @@ class NumericalGuard:
         on_snapshot() with the initial step, and resume() if a state was restored
         for each step:
             record_batch(), step_starts()
-            step_completed() *
+            check_replayed_step() *
             if needs_early_check() on any rank: roll_back_if_non_finite() *
             before saving accumulated gradients: has_finite_gradients() *
             for a snapshot: scan_tensors(), roll_back_if_faulty() *, annotate(), on_snapshot()
@@ -50,7 +51,7 @@ class NumericalGuard:
     until the next training starts. :meth:`roll_back_if_locally_faulty` covers that interval.
 
     A fault normally ends the attempt. The next attempt is a *replay*: it resumes from the latest
-    good state, and :meth:`step_completed` checks every step. Either the fault recurs, or
+    good state, and :meth:`check_replayed_step` checks every step. Either the fault recurs, or
     :meth:`end_replay` reports that it was transient.
 
     For example, a fault that was found after step 50 may stem from the code between steps 50 and
@@ -95,7 +96,7 @@ class NumericalGuard:
         self._has_checked_since_snapshot = False
         # The first tensor of this rank that was unexpectedly non-finite in the latest
         # `scan_tensors`.
-        self._suspect_tensor: str | None = None
+        self._scanned_suspect: str | None = None
         # The result of the latest `roll_back_if_faulty` on all ranks, which `annotate` saves. Only
         # a job that alerts instead of rolling back continues with the value False.
         self._is_finite = True
@@ -127,7 +128,7 @@ class NumericalGuard:
         self._training.finite.resume(saved)
 
     def annotate(self, description: Description) -> Description:
-        """Add the result of the latest check to the description of a snapshot."""
+        """Add the result of the latest :meth:`roll_back_if_faulty` to a snapshot's description."""
         return msgspec.structs.replace(
             description, tolerated=self._training.finite.tolerated, is_finite=self._is_finite
         )
@@ -135,19 +136,19 @@ class NumericalGuard:
     def step_starts(self) -> None:
         """Prepare the checks of a step, after any saved state has been restored."""
         self._training.ensure_baseline()
-        if self.replay is not None and self.replay.tracer is not None:
-            self.replay.tracer.watch()
+        if self.replay is not None:
+            self.replay.step_starts()
 
     def record_batch(self, batch: object, samples: Sequence[int]) -> None:
         """During a replay, examine a batch before the script can modify it."""
-        if self._tracer is not None:
-            self._tracer.record_batch(batch, samples)
+        if self.replay is not None:
+            self.replay.record_batch(batch, samples)
 
     def is_replaying(self, step: int) -> bool:
         """Return whether a replay has further steps to repeat after ``step``."""
         return self.replay is not None and self.replay.has_steps_after(step)
 
-    def step_completed(self, step: int) -> None:
+    def check_replayed_step(self, step: int) -> None:
         """In a replay, check a step for the replayed kind of fault. Otherwise, do nothing."""
         # The code that followed the previous step has now been repeated too.
         self.end_replay_if_passed(step - 1)
@@ -195,13 +196,13 @@ class NumericalGuard:
         Args:
             cached_checksums: Any current checksums that the caller has, by ``capture.identity``.
         """
-        self._suspect_tensor = self._training.find_suspect()
+        self._scanned_suspect = self._training.find_suspect()
         if self._training.compares_replicas:
             self._training.read_replicas(cached_checksums)
 
     def roll_back_if_faulty(self, step: int) -> None:
         """End the attempt if the latest :meth:`scan_tensors` has found a fault on any rank."""
-        suspect = self._handle_suspects(step, self._suspect_tensor)
+        suspect = self._handle_suspects(step, self._scanned_suspect)
         self._is_finite = suspect is None
         if self._training.compares_replicas:
             self._compare_replicas(step)
@@ -213,23 +214,15 @@ class NumericalGuard:
         """
         self._confirm_reads()
         self.end_replay_if_passed(step - 1)
-        if self._suspect_tensor is None:
+        if self._scanned_suspect is None:
             return
-        skip_steps = self._steps_to_skip(step)
+        skip_steps = None
+        if self.replay is not None:
+            skip_steps = self.replay.steps_to_skip(step, can_skip=self._training.can_skip_steps)
         fault = NumericalFault(
-            "non-finite", step, self.good_step, self._suspect_tensor, skip_steps=skip_steps
+            "non-finite", step, self.good_step, self._scanned_suspect, skip_steps=skip_steps
         )
         self._handle_fault(fault, on_all_ranks=False)
-
-    @property
-    def _tracer(self) -> OriginTracer | None:
-        return None if self.replay is None else self.replay.tracer
-
-    def _steps_to_skip(self, step: int) -> tuple[int, int] | None:
-        """Return the range to suggest for ``--skip-steps``, if a replay has found the step."""
-        if self._tracer is None or not self._training.can_skip_steps:
-            return None
-        return step, step
 
     def _handle_suspects(self, step: int, local_suspect: str | None) -> str | None:
         """End the attempt if any rank has a suspect tensor. This is collective.
@@ -241,24 +234,17 @@ class NumericalGuard:
         self._confirm_reads()
         tensor = self._group.first(local_suspect, str)
         is_finite = tensor is None
-        if self._tracer is not None:
-            # This updates the evidence that `_with_origin` gathers.
-            self._tracer.step_completed(step, is_state_good=is_finite)
+        if self.replay is not None:
+            # This updates the evidence that `with_origin` gathers.
+            self.replay.step_completed(step, is_state_good=is_finite)
         if not is_finite:
             fault = NumericalFault("non-finite", step, self.good_step, tensor)
-            self._handle_fault(self._with_origin(fault))
+            if self.replay is not None:
+                fault = self.replay.with_origin(
+                    fault, self._group, can_skip=self._training.can_skip_steps
+                )
+            self._handle_fault(fault)
         return tensor
-
-    def _with_origin(self, fault: NumericalFault) -> NumericalFault:
-        """In a replay, add the step, rank and samples that caused a fault. This is collective."""
-        if self._tracer is None:
-            return fault
-        evidence = self._group.all_gather(self._tracer.evidence, rules.OriginEvidence | None)
-        step, rank = rules.find_origin(evidence, fault.step)
-        samples = () if rank is None else evidence[rank].samples
-        return msgspec.structs.replace(
-            fault, step=step, rank=rank, samples=samples, skip_steps=self._steps_to_skip(step)
-        )
 
     def _compare_replicas(self, step: int) -> None:
         """Handle any difference in the DDP parameters that were last read. This is collective."""

@@ -130,7 +130,7 @@ def choose(matches: Mapping[str, Match], name: str, *, alone: bool) -> str | Non
         matches: Maps the path of each state dict in the file (such as `model` or `ema`) to its
             match result.
         name: The name under which the script tracks the model.
-        alone: Whether this is the only model, in which case the state dict may have any name.
+        alone: Whether this is the main or only model, whose state dict may have any name.
 
     Raises:
         LookupError: If the choice is ambiguous. The exception's arguments are the matching paths.

@@ -126,8 +126,8 @@ def _check_target(spec: JobSubmitted, job: str, step: int) -> None:
     with contextlib.suppress(StoreUnreachable, OSError):
         listed = list_within(spec.checkpoint_dir, job)
         usable = candidates(listed, RunSelection.of(spec))
-        # The run's mark distinguishes its empty directory from one that is not mounted on this
-        # machine.
+        # Each run creates a marker file, which distinguishes a directory without checkpoints from
+        # a directory that is not mounted on this machine.
         if usable or RunRecords.of(spec, job).is_marked(spec.run):
             rollback_target(usable, step)
 

@@ -149,7 +149,7 @@ def test_evicted_worker_leaves_immediately_while_catching_up(rings):
     wait_until(lambda: a.driver.state.step > 2 and b.driver.state.step > 2)
     rings.world(["a"])
     wait_until(
-        lambda: b.registered and b.driver._protocol.joining.catching_up, what="b is catching up"
+        lambda: b.registered and b.driver._protocol.catch_up.is_active, what="b is catching up"
     )
     b.driver.handle_event(ev.LeaveRequested("drain"))
     wait_until(lambda: b.outcome.startswith("left"), what="b has left")

@@ -137,7 +137,7 @@ def test_long_step_does_not_use_up_the_time_for_the_commit(
 ) -> None:
     clock.commits_resume_at = math.inf
     start(checkpoints, 1)
-    assert checkpoints.wait_until_written(None)
+    assert checkpoints.wait_for_writes(None)
     clock.advance(10 * STALL_TIMEOUT)
     clock.commits_resume_at = clock.monotonic() + STALL_TIMEOUT / 2
     assert checkpoints.wait(Wait.BRIEFLY)
@@ -148,7 +148,7 @@ def test_stall_that_has_ended_does_not_shorten_the_final_save(
 ) -> None:
     clock.commits_resume_at = math.inf
     start(checkpoints, 1)
-    assert checkpoints.wait_until_written(None)
+    assert checkpoints.wait_for_writes(None)
     clock.commits_resume_at = clock.monotonic() + 3 * STALL_TIMEOUT
     assert not checkpoints.wait(Wait.UNTIL_STALLED)
     clock.advance(3 * STALL_TIMEOUT)
@@ -186,7 +186,7 @@ def test_upload_limit_extends_the_wait(
     monkeypatch.setattr(rank_checkpoints, "_POLL_INTERVAL", 0.001)
     clock.commits_resume_at = math.inf
     start(checkpoints, 1)
-    assert checkpoints.wait_until_written(None)
+    assert checkpoints.wait_for_writes(None)
     clock.commits_resume_at = clock.monotonic() + 1.2 * OUTAGE_TIMEOUT
     assert checkpoints.commit_and_wait() == is_saved
     clock.advance(OUTAGE_TIMEOUT)

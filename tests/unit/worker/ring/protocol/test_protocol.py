@@ -407,7 +407,7 @@ SCENARIOS = {
     "graceful leave": Scenario([(committed("b", 1), DRAIN, "b")], "acd", set(), resent=False),
     "join": Scenario([(committed("a", 1), JOIN, "e")], "abcde", set(), transfers="e"),
     "failure of a joining worker": Scenario(
-        [(committed("a", 1), JOIN, "e"), (lambda c: c["e"].state.joining.catching_up, KILL, "e")],
+        [(committed("a", 1), JOIN, "e"), (lambda c: c["e"].state.catch_up.is_active, KILL, "e")],
         "abcd",
         recomputed=set(),
         breaks=False,
