@@ -78,7 +78,7 @@ def for_submission() -> list[str]:
 def for_ring_worker() -> list[str]:
     """Return the events that a worker needs in ring mode."""
     areas = ("world", "shards", "checkpoint", "job", "node", "worker")
-    unhandled = {
+    unhandled: set[type[Event]] = {
         WorkerStarted,
         WorkerRegistered,
         WorkerCaughtUp,

@@ -232,7 +232,7 @@ class NumericalGuard:
         """
         # A failed collective leaves arbitrary values, which must not be reported as a fault.
         self._confirm_reads()
-        tensor = self._group.first(local_suspect, str)
+        tensor: str | None = self._group.first(local_suspect, str)
         is_finite = tensor is None
         if self.replay is not None:
             # This updates the evidence that `with_origin` gathers.
