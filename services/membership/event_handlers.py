@@ -170,9 +170,10 @@ def _on_submitted(log_state: LogState, event: JobSubmitted) -> LogState:
     # The exception is a run that continues after the broker has lost its event log. Its last
     # membership, such as generation 3, is published again in the new log. If another run had
     # reached generation 5 there, that membership would be ignored as stale, so the counter is
-    # reset. Later generations start above `generation_base`, so no number is reused for them.
+    # reset. New generations start above `continuation.generation_base`, which exceeds all
+    # generations of the lost log.
     generation = log_state.generation if event.continuation is None else 0
-    content = compatibility.dataset_fingerprint(log_state) if event.resume else DatasetFingerprint()
+    dataset = compatibility.dataset_fingerprint(log_state) if event.resume else DatasetFingerprint()
     return LogState(
         spec=event,
         mode=event.mode,
@@ -182,7 +183,7 @@ def _on_submitted(log_state: LogState, event: JobSubmitted) -> LogState:
         drain_seq=log_state.drain_seq,
         scale_seq=log_state.scale_seq,
         clock=log_state.clock,
-        compatibility=Compatibility(resumed_fingerprint=content),
+        compatibility=Compatibility(resumed_fingerprint=dataset),
     )
 
 
@@ -344,7 +345,7 @@ def _on_world_changed(log_state: LogState, event: WorldChanged, seq: int) -> Log
     if event.run != log_state.run:
         return log_state
 
-    if log_state.is_inherited(event):
+    if log_state.is_inherited(event):  # It was republished from a lost event log.
         log_state = frozen.replace(log_state, restarts=max(log_state.restarts, event.restarts))
     if event.mode == "restart":
         return remediation.drop_replacement_proposals(log_state)

@@ -438,7 +438,8 @@ def attach(channel: socket.socket, step_counter: int) -> Attached:
     send(channel, Attach(), [step_counter])
     while True:
         reply, _ = receive(channel)
-        # If the agent is stopping this rank, `Terminating` may precede the reply.
+        # If the agent is stopping this rank, `Terminating` may precede the reply. `SignalSent`
+        # cannot, because the agent sends it only after `ReadyToStop`.
         if not isinstance(reply, Terminating):
             assert isinstance(reply, Attached)
             return reply

@@ -58,7 +58,7 @@ from reknit.events.subjects import (
 )
 
 from .backlog import Backlog
-from .connection import Connection, RequestError, Subscriber
+from .connection import Connection, RequestError
 from .envelope import Received, decode_event, encode_event
 from .event_log import EventLog
 from .follow import LogSubscription, subjects
@@ -71,6 +71,7 @@ from .replay import PendingReads, is_restricted
 from .request_reply import RequestServer, request, request_once
 from .server_advisories import ServerAdvisories
 from .streams import LEDGER, LOG_NAME, LOG_SEQUENCE
+from .subscriber import Subscriber
 
 __all__ = ["Bus", "FollowFrom", "Received"]
 

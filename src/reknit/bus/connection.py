@@ -32,28 +32,24 @@ from nats.aio.msg import Msg
 from nats.aio.subscription import Subscription
 
 from reknit._utils import log
-from reknit._utils.background_tasks import Tasks
 from reknit._utils.errors import ControlPlaneUnreachable, ReknitError, Unauthorized
 
 from ._compat import server_info
 from .inbox import Inbox
 from .key_login import KeyLogin, Refusal, refusal
+from .reconnect_supervisor import ReconnectSupervisor
+from .subscriber import Subscriber
 
-# Approximate seconds between two connection attempts.
+# Seconds between the first connection attempts, before random jitter is applied.
 RECONNECT_WAIT = 0.1
 # The wait grows by `RECONNECT_WAIT` over this many failed attempts, up to `_MAX_WAIT_FACTOR` times.
 _ATTEMPTS_PER_WAIT_STEP = 20
 _MAX_WAIT_FACTOR = 5.0
-# A bounded subscription drops messages beyond these two limits.
-PENDING_MESSAGES = 64 * 1024
-PENDING_BYTES = 64 * 1024 * 1024
 # Seconds for one connection attempt.
 CONNECT_TIMEOUT = 2
 # Seconds between pings, and the number of unanswered pings that the client tolerates.
 PING_INTERVAL = 2
 PINGS_OUTSTANDING = 2
-# Seconds without a reconnect attempt after which nats-py's reconnect task is presumed dead.
-_RECONNECT_STALL_TIMEOUT = 15.0
 _PERMISSION_VIOLATION = re.compile(r'permissions violation for (publish|subscription) to "([^"]+)"')
 
 # Seconds between two checks of the connection's state in `wait_connected`.
@@ -66,6 +62,11 @@ _NEW_CLIENT_TIMEOUT = 30.0
 _MAX_NEW_CLIENT_PAUSE = 5.0
 # Seconds for the broker to accept or deny a subscription.
 _SUBSCRIBE_TIMEOUT = 2.0
+# Seconds for nats-py to abandon a connection attempt, and to close a client.
+_CANCEL_TIMEOUT = 1.0
+_CLOSE_TIMEOUT = 2.0
+# Seconds for confirming a connection, even if its deadline has passed.
+_MIN_CONFIRM_TIMEOUT = 0.1
 
 _log = log.get("bus")
 
@@ -93,9 +94,10 @@ class Connection:
     Use it only on the event loop that opened it.
 
     `_usable` is set while the connection is usable. After a disconnect, nats-py normally reconnects
-    by itself. If it closes its client or stops trying, `_recreate_client` takes over. Both paths
-    end by setting `_usable` and calling `on_reconnect`. If the broker rejects the credentials,
-    `_login_refusal` holds the reason for `wait_connected` to raise. `close` is final.
+    by itself. If it closes its client or stops trying, `ReconnectSupervisor` runs
+    `_recreate_client`. Both paths end by setting `_usable` and calling `on_reconnect`. If the
+    broker rejects the credentials, `_login_refusal` holds the reason for `wait_connected` to raise.
+    `close` is final.
     """
 
     def __init__(
@@ -123,12 +125,8 @@ class Connection:
         self._usable = asyncio.Event()
         self._closing = False
         self._last_error = ""
-        # Monotonic time of the latest sign that nats-py is still trying to reconnect.
-        self._last_attempt_at = 0.0
         self._login_refusal: asyncio.Future[Refusal] = asyncio.get_running_loop().create_future()
-        self._tasks = Tasks()
-        self._reconnect_watchdog: asyncio.Task[None] | None = None
-        self._recreation: asyncio.Task[None] | None = None
+        self._supervisor = ReconnectSupervisor(self._usable, self._recreate_client)
 
     # Connecting and closing
 
@@ -148,18 +146,19 @@ class Connection:
         Rejected credentials raise `Unauthorized` immediately.
         """
         connection = cls(url, user, password, name, login)
-        inbox = connection._inbox
-        connection._subscribers.add(
-            Subscriber(
-                inbox.subject, inbox.on_reply, connection._subscribers.discard, bounded=False
-            )
-        )
+        connection._add_inbox_subscriber()
         try:
             await connection._connect(timeout)
         except BaseException:
             await connection.close()
             raise
         return connection
+
+    def _add_inbox_subscriber(self) -> None:
+        inbox = self._inbox
+        self._subscribers.add(
+            Subscriber(inbox.subject, inbox.on_reply, self._subscribers.discard, bounded=False)
+        )
 
     async def _connect(self, timeout: float) -> None:
         """Connect the current client, activate all subscriptions on it, and set `_usable`."""
@@ -182,7 +181,7 @@ class Connection:
             raise self._unreachable(str(error)) from error
         finally:
             connecting.cancel()
-            await asyncio.wait({connecting}, timeout=1.0)
+            await asyncio.wait({connecting}, timeout=_CANCEL_TIMEOUT)
 
         # `_on_reconnected` may set `_usable` during the confirmation. That is safe, because nats-py
         # has then restored these subscriptions and completed a round trip.
@@ -198,7 +197,7 @@ class Connection:
         """Wait for a round trip, because nats-py reports an interrupted handshake as a success."""
         while True:
             try:
-                await self.round_trip(max(deadline - time.monotonic(), 0.1))
+                await self.round_trip(max(deadline - time.monotonic(), _MIN_CONFIRM_TIMEOUT))
                 return
             except RequestError as error:
                 if error.cause != "disconnected" or time.monotonic() + RECONNECT_WAIT > deadline:
@@ -238,7 +237,7 @@ class Connection:
         """Close the connection and fail all pending requests."""
         self._closing = True
         self._usable.clear()
-        self._tasks.cancel()
+        self._supervisor.close()
         self._fail_requests("the connection was closed")
         await _close_client(self._client)
 
@@ -413,7 +412,7 @@ class Connection:
 
     async def _on_error(self, error: Exception) -> None:
         """Route an error that nats-py reports asynchronously to the operation that it concerns."""
-        self._last_attempt_at = time.monotonic()
+        self._supervisor.record_attempt()
         text = str(error)
         denied = _PERMISSION_VIOLATION.search(text.lower())
         if isinstance(error, nats.errors.SlowConsumerError):
@@ -449,13 +448,12 @@ class Connection:
                     subscriber.on_drop()
 
     async def _on_disconnected(self) -> None:
-        self._last_attempt_at = time.monotonic()
+        self._supervisor.record_attempt()
         was_up = self._usable.is_set()
         self._usable.clear()
         self._fail_requests("the connection was lost")
         if was_up and not self._closing:
-            if self._reconnect_watchdog is None or self._reconnect_watchdog.done():
-                self._reconnect_watchdog = self._tasks.start(self._watch_reconnect())
+            self._supervisor.watch()
             for call in self.on_lost:
                 call()
 
@@ -469,23 +467,7 @@ class Connection:
 
     async def _on_closed(self) -> None:
         if not self._closing:
-            self._start_recreation("the client library closed the connection")
-
-    async def _watch_reconnect(self) -> None:
-        """Replace the nats-py client if it stops trying to restore a broken connection."""
-        while not self._usable.is_set() and not self._closing:
-            await asyncio.sleep(1.0)
-            if self._usable.is_set():
-                return
-            if time.monotonic() - self._last_attempt_at > _RECONNECT_STALL_TIMEOUT:
-                self._start_recreation("the client library stopped reconnecting")
-                return
-
-    def _start_recreation(self, reason: str) -> None:
-        # Two tasks would keep closing each other's client.
-        if self._recreation is not None:
-            self._recreation.cancel()
-        self._recreation = self._tasks.start(self._recreate_client(reason))
+            self._supervisor.start_recreation("the client library closed the connection")
 
     async def _recreate_client(self, reason: str) -> None:
         """Try new nats-py clients with backoff, until one connects or `close` is called."""
@@ -495,7 +477,7 @@ class Connection:
             reason=reason,
             error=self._last_error,
         )
-        self._last_attempt_at = time.monotonic()
+        self._supervisor.record_attempt()
         await self._replace_client()
 
         pause = RECONNECT_WAIT
@@ -503,8 +485,8 @@ class Connection:
             try:
                 await self._connect(_NEW_CLIENT_TIMEOUT)
             except ControlPlaneUnreachable as error:
-                # `Unauthorized` is also retried, because the broker may accept the credentials
-                # again. `wait_connected` reports each rejection to its callers.
+                # This includes the subclass `Unauthorized`, because the broker may accept the
+                # credentials later. `wait_connected` reports each rejection to its callers.
                 self._usable.clear()
                 self._last_error = str(error)
                 await self._replace_client()
@@ -531,90 +513,9 @@ class Connection:
 
 async def _close_client(client: Client) -> None:
     try:
-        await asyncio.wait_for(client.close(), 2.0)
+        await asyncio.wait_for(client.close(), _CLOSE_TIMEOUT)
     except Exception as error:  # noqa: BLE001 - nats-py fails an assertion if the client never connected
         _log.debug("failed to close the NATS client", exc_info=error)
-
-
-class Subscriber:
-    """A subscription that survives reconnects, created by `Connection.subscribe`.
-
-    The callback runs for each message in order, and its exceptions are logged. Subscriptions with
-    the same `queue` form a queue group, in which only one of them receives each message. A
-    `bounded` subscription drops messages when too many are pending.
-    """
-
-    def __init__(
-        self,
-        subject: str,
-        callback: Callable[[Msg], None],
-        on_stop: Callable[[Subscriber], None],
-        *,
-        queue: str = "",
-        bounded: bool = True,
-    ) -> None:
-        self.subject = subject
-        self.on_drop: Callable[[], None] | None = None
-        self._callback = callback
-        self._on_stop = on_stop
-        self._queue = queue
-        self._bounded = bounded
-        self._subscription: Subscription | None = None
-        self._client: Client | None = None
-        self._stopped = False
-
-    async def activate(self, client: Client) -> None:
-        """Activate this subscription on a nats-py client.
-
-        This is repeated whenever the client is replaced. A subscriber that is created while a new
-        client connects is activated on it twice, and the second subscription replaces the first.
-        """
-        # The first one cannot be kept, because nats-py discards it if a handshake fails.
-        if client is self._client and self._subscription is not None:
-            with contextlib.suppress(nats.errors.Error):
-                await self._subscription.unsubscribe()
-        # nats-py treats 0 as no limit.
-        max_messages = PENDING_MESSAGES if self._bounded else 0
-        max_bytes = PENDING_BYTES if self._bounded else 0
-        self._subscription = await client.subscribe(
-            self.subject,
-            queue=self._queue,
-            cb=self._on_message,
-            pending_msgs_limit=max_messages,
-            pending_bytes_limit=max_bytes,
-        )
-        self._client = client
-        if self._stopped:  # The owner can call `stop` while a new client connects.
-            await self.stop()
-
-    def is_served_by(self, subscription: Subscription) -> bool:
-        """Return whether the given nats-py subscription delivers this object's messages."""
-        return self._subscription is subscription
-
-    @property
-    def pending(self) -> int:
-        """Number of received messages that have not been passed to the callback yet."""
-        return self._subscription.pending_msgs if self._subscription is not None else 0
-
-    async def stop(self) -> None:
-        """Cancel the NATS subscription. Its callback receives no further messages."""
-        self._stopped = True
-        self._on_stop(self)
-        subscription = self._subscription
-        self._subscription = None
-        if subscription is not None:
-            with contextlib.suppress(nats.errors.Error):  # The connection is already closed.
-                await subscription.unsubscribe()
-
-    async def _on_message(self, message: Msg) -> None:
-        if self._subscription is None:
-            return
-        try:
-            self._callback(message)
-        except (Exception, asyncio.CancelledError) as error:  # noqa: BLE001 - must not end the subscription
-            # A synchronous callback cannot be cancelled, so a CancelledError here was raised by the
-            # callback itself.
-            _log.error("subscription callback failed", subject=message.subject, exc_info=error)
 
 
 def redact_url(url: str) -> str:

@@ -32,9 +32,10 @@ from reknit._utils import log
 from reknit._utils.errors import ReknitError, Unauthorized
 from reknit.events.subjects import LIVE, ROOT, root_of
 
-from .connection import Connection, RequestError, Subscriber
+from .connection import Connection, RequestError
 from .event_log import EventLog
 from .jetstream import StoredMessage, live
+from .subscriber import Subscriber
 
 # Maximum number of live messages to buffer during a replay. On overflow, they are read from the
 # event log instead.
@@ -50,7 +51,10 @@ _log = log.get("follow")
 
 
 def subjects(job: str, areas: Sequence[str] | None) -> list[str]:
-    """Return the subject filters for a job and event categories. See `Bus.follow`."""
+    """Return the subject filters for a job and event categories. See `Bus.follow`.
+
+    An item of `areas` is a category, such as `job`, or one kind of event, such as `job.finished`.
+    """
     if areas is None:
         return [f"{ROOT}.{job}.>"]
 
@@ -159,6 +163,31 @@ class _ForeignMessages:
                 subject=subject,
                 so_far=self._count,
             )
+
+
+class _ReplayRetries:
+    """The backoff and the error messages of consecutive failed replays."""
+
+    def __init__(self) -> None:
+        self._pause = _MIN_RETRY_PAUSE
+        self._last_error: str | None = None
+
+    def log_error(self, error: Exception) -> None:
+        """Log why a replay has failed, without repeating a warning about a known error."""
+        if isinstance(error, RequestError):
+            _log.debug("failed to read the event log; retrying", reason=str(error))
+        elif not isinstance(error, ReknitError):
+            _log.error("unexpected error while reading the event log; retrying", exc_info=error)
+        elif self._last_error != str(error):
+            self._last_error = str(error)
+            if isinstance(error, Unauthorized):
+                _log.error("lost permission to read the event log", reason=self._last_error)
+            else:
+                _log.warning("failed to read the event log; retrying", reason=self._last_error)
+
+    async def back_off(self) -> None:
+        await asyncio.sleep(random.uniform(0.5, 1.5) * self._pause)
+        self._pause = min(2 * self._pause, _MAX_RETRY_PAUSE)
 
 
 class LogSubscription:
@@ -273,6 +302,7 @@ class LogSubscription:
         if stored is None:
             self._foreign_messages.report(message.subject)
         elif stored.headers.get("Nats-Stream", self._event_log.name) != self._event_log.name:
+            # A different stream has stored the message, so the event log may have been replaced.
             self._event_log.mark_for_check()
             self.request_replay()
         elif not self._stopped:
@@ -280,12 +310,15 @@ class LogSubscription:
             # number. The real log would then appear to have lost events, and would be deleted.
             if self._connection.login is None:
                 self._event_log.record_seen(stored.seq, stored.time)
-            if len(self._live_buffer) >= _MAX_BUFFERED_MESSAGES:
-                self._live_buffer.clear()
-                self.request_replay()
-                return
-            self._live_buffer.add(stored)
-            self._schedule_drain()
+            self._buffer_or_replay(stored)
+
+    def _buffer_or_replay(self, stored: StoredMessage) -> None:
+        if len(self._live_buffer) >= _MAX_BUFFERED_MESSAGES:
+            self._live_buffer.clear()
+            self.request_replay()
+            return
+        self._live_buffer.add(stored)
+        self._schedule_drain()
 
     def _schedule_drain(self) -> None:
         # nats-py has a separate queue for each filter. It delivers all messages of one packet
@@ -338,38 +371,25 @@ class LogSubscription:
 
         Only an authorization error in the first replay is fatal, and `start` raises it.
         """
-        pause = _MIN_RETRY_PAUSE
-        last_error: str | None = None
+        retries = _ReplayRetries()
         while True:
             await self._wait_for_replay()
             try:
                 await self._connection.wait_connected(float("inf"))
                 await self._catch_up()
                 if not self._replay_requested.is_set():
-                    pause = _MIN_RETRY_PAUSE
-                    last_error = None
+                    retries = _ReplayRetries()
                     continue
                 # A live message has revealed an event that the replay did not return.
                 _log.debug("the replay was incomplete; retrying", last=self.last)
-            except Unauthorized as error:
-                if not self._first_replay.done():
+            except Exception as error:  # noqa: BLE001 - the subscription must survive any error
+                if isinstance(error, Unauthorized) and not self._first_replay.done():
                     self._first_replay.set_exception(error)
                     return
-                if last_error != str(error):
-                    last_error = str(error)
-                    _log.error("lost permission to read the event log", reason=last_error)
-            except RequestError as error:
-                _log.debug("failed to read the event log; retrying", reason=str(error))
-            except ReknitError as error:
-                if last_error != str(error):
-                    last_error = str(error)
-                    _log.warning("failed to read the event log; retrying", reason=last_error)
-            except Exception as error:  # noqa: BLE001 - the subscription must survive any error
-                _log.error("unexpected error while reading the event log; retrying", exc_info=error)
+                retries.log_error(error)
 
             self.request_replay()
-            await asyncio.sleep(random.uniform(0.5, 1.5) * pause)
-            pause = min(2 * pause, _MAX_RETRY_PAUSE)
+            await retries.back_off()
 
     async def _wait_for_replay(self) -> None:
         while not self._replay_requested.is_set():

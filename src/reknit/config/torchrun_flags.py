@@ -7,8 +7,9 @@ The first rule that applies determines torchrun's address:
 3. The static backend uses `--master-addr` and `--master-port`, if the command has one of them or
    `--node-rank`, or if it requires several nodes and has no `--job`.
 
-A job that allows several nodes starts its broker at that address, unless `--nats` names a broker. A
-static job with one node has no rendezvous, and uses an explicit port for rank 0's store instead.
+A job that allows several nodes starts its broker at that address, unless `--nats` names a broker or
+the port is 0. A static job with one node has no rendezvous, and uses an explicit port for rank 0's
+store instead.
 
 See docs/reference/torchrun-flags.md.
 """
@@ -37,6 +38,7 @@ from reknit.events.job import JOIN_TIMEOUT
 from reknit.events.subjects import MAX_NAME
 
 _DEFAULT_PORT = 29400
+_DEFAULT_RDZV_ID = "none"  # As in torchrun.
 _NO_NODE_RANK = -1
 _ALL_RANKS = -1
 # An IPv6 address needs brackets unless a port follows it.
@@ -148,24 +150,14 @@ def interpret(settings: Settings, *, unique_id: str) -> TorchrunConfig:
     if not settings.given("last_call"):
         last_call = conf.get("last_call_timeout", last_call)
 
-    explicit_rank = flags.node_rank if _is_static(flags) else _NO_NODE_RANK
-    # Only an explicit rank selects the host. The default rank would make every node the host.
-    is_host = conf.get("is_host") if explicit_rank == _NO_NODE_RANK else explicit_rank == 0
+    is_host = _is_host(flags, configured=conf.get("is_host"))
     rendezvous = _rendezvous(settings, is_host=is_host, timeout=join_timeout or math.inf)
-    node_rank = explicit_rank
-    if rendezvous is not None and _is_static(flags):
-        node_rank = max(explicit_rank, 0)  # torchrun's default rank is 0.
-
-    job = settings.job.job
-    run_id = unique_id if _generates_id(settings) else "none"
-    if flags.rdzv_id and not flags.standalone:
-        run_id = flags.rdzv_id
-        job = job or name_from(flags.rdzv_id)
+    job, run_id = _job_and_run_id(settings, unique_id)
 
     ranks = RankOptions(
         run_id=run_id,
         role=flags.role,
-        node_rank=node_rank,
+        node_rank=_node_rank(flags, rendezvous),
         master_port=_master_port(settings),
         no_python=no_python,
         virtual_local_rank=flags.virtual_local_rank,
@@ -188,6 +180,31 @@ def interpret(settings: Settings, *, unique_id: str) -> TorchrunConfig:
         join_timeout=join_timeout,
         notes=_notes(settings, unknown_keys),
     )
+
+
+def _is_host(flags: TorchrunSettings, *, configured: bool | None) -> bool | None:
+    """Return `Rendezvous.is_host`. `configured` is the value from ``--rdzv-conf``."""
+    # Only an explicit rank selects the host. The default rank would make every node the host.
+    if _is_static(flags) and flags.node_rank != _NO_NODE_RANK:
+        return flags.node_rank == 0
+    return configured
+
+
+def _node_rank(flags: TorchrunSettings, rendezvous: Rendezvous | None) -> int:
+    if not _is_static(flags):
+        return _NO_NODE_RANK
+    if rendezvous is None:
+        return flags.node_rank
+    return max(flags.node_rank, 0)  # torchrun's default rank is 0.
+
+
+def _job_and_run_id(settings: Settings, unique_id: str) -> tuple[str, str]:
+    flags = settings.torchrun
+    if flags.rdzv_id and not flags.standalone:
+        job = settings.job.job or name_from(flags.rdzv_id)
+        return job, flags.rdzv_id
+    run_id = unique_id if _generates_id(settings) else _DEFAULT_RDZV_ID
+    return settings.job.job, run_id
 
 
 def _is_static(flags: TorchrunSettings) -> bool:
@@ -272,7 +289,10 @@ def _parse_conf(text: str) -> tuple[dict[str, Any], list[str]]:
 
 
 def _parse_streams(text: str) -> dict[int, int]:
-    """Parse ``--redirects`` or ``--tee``, such as ``3`` or ``0:1,1:3``, into masks by rank."""
+    """Parse ``--redirects`` or ``--tee``, such as ``3`` or ``0:1,1:3``, into masks by rank.
+
+    The mask is 1 for stdout, 2 for stderr, and 3 for both.
+    """
     masks = {}
     for item in text.split(","):
         prefix, _, mask = item.rpartition(":")
@@ -291,13 +311,17 @@ def _parse_filters(text: str) -> tuple[str, ...]:
 
 
 def _parse_signals(text: str) -> tuple[int, ...]:
+    """Return the signals of ``--signals-to-handle``. SIGTERM and SIGINT are always included."""
     names = [*split_list(text), "SIGTERM", "SIGINT"]
     numbers = [int(signal.Signals[name]) for name in names]
     return tuple(dict.fromkeys(numbers))
 
 
 def _notes(settings: Settings, unknown_conf_keys: list[str]) -> tuple[str, ...]:
-    """Return a message for each flag that was given and has no effect."""
+    """Return a message for each flag that was given and has no effect.
+
+    The branches must follow the precedence of `_address` and `_rendezvous`.
+    """
     flags = settings.torchrun
     reasons = dict(_NO_EFFECT)
     master = ("master_addr", "master_port")

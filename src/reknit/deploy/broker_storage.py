@@ -104,7 +104,7 @@ class BrokerStorage:
     """The directory in which nats-server works, and the lasting copy of its event log in `store`.
 
     Call `open` before nats-server starts, `maintain` periodically while it runs, and `close` after
-    it has exited. The sequence can be repeated.
+    it has exited. Each restart of the server calls `open` again, with or without `close`.
 
     If TMPDIR is a separate file system with enough space, the server works there, and a background
     thread copies new events back to `store`. A pointer file in `store` names the working directory,
@@ -152,7 +152,7 @@ class BrokerStorage:
             self._pointer_file.unlink(missing_ok=True)
             path = self._create_working_directory()
         if path is None:
-            return
+            return  # The server works in the store.
 
         self._working = _WorkingDirectory(path, self._store, has_pointer=has_pointer)
         with contextlib.suppress(OSError):  # The next copy tries again, and reports the error.

@@ -1,7 +1,7 @@
 """Starts, finds and supervises the NATS broker and the services.
 
-The process that starts a broker also runs the four services: one launcher of the job in an embedded
-control plane, or `reknit up`. Every other launcher only connects. If no launcher runs the broker,
+The process that starts a broker also runs the four services. That process is either `reknit up` or
+one of the job's launchers, and all other launchers only connect. If no launcher runs the broker,
 each launcher also reports the services that do not respond.
 """
 
@@ -229,9 +229,8 @@ class ControlPlane:
             return
         # The thread allows a timeout, because a hung state directory would block the stop forever.
         try:
-            BackgroundWriter("broker-stop").call(lambda: hosted.stop(self._notify)).result(
-                _STOP_TIMEOUT
-            )
+            stopped = BackgroundWriter("broker-stop").call(lambda: hosted.stop(self._notify))
+            stopped.result(_STOP_TIMEOUT)
         except TimeoutError:
             self._notify(
                 f"failed to stop the broker: the state directory {self._home} is not responding",

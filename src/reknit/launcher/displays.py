@@ -8,7 +8,7 @@ from collections.abc import Callable
 
 from reknit._utils.output import Color, Screen
 from reknit.bus.bus import Bus
-from reknit.bus.connection import Subscriber
+from reknit.bus.subscriber import Subscriber
 from reknit.deploy.control_plane import ControlPlane
 from reknit.events import (
     AnyHeartbeat,

@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from reknit._utils.errors import ControlPlaneUnreachable, Unauthorized
-from reknit.bus import connection as connection_module
+from reknit.bus import subscriber as subscriber_module
 from reknit.bus.bus import Bus
 from reknit.bus.connection import Connection, Forbidden, RequestError, redact_url
 from reknit.config.child_process_env import Endpoint
@@ -210,7 +210,7 @@ async def test_closed_nats_client_is_replaced_and_resubscribes(broker: Broker) -
 async def test_nats_client_is_replaced_when_reconnect_stalls(
     broker: Broker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(connection_module, "_RECONNECT_STALL_TIMEOUT", 0.5)
+    monkeypatch.setattr("reknit.bus.reconnect_supervisor._RECONNECT_STALL_TIMEOUT", 0.5)
     async with joined(broker.endpoint) as bus:
         library = bus._connection._client
         broker.kill()
@@ -243,7 +243,7 @@ async def test_interrupted_handshake_is_not_treated_as_connected(broker: Broker)
 async def test_slow_consumer_drops_are_counted_and_reported(
     broker: Broker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(connection_module, "PENDING_MESSAGES", 5)
+    monkeypatch.setattr(subscriber_module, "PENDING_MESSAGES", 5)
     async with opened(broker.endpoint) as connection:
         drops: list[int] = []
         received: list[bytes] = []

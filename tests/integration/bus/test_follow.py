@@ -18,8 +18,8 @@ import pytest
 from nats.aio.msg import Msg
 
 from reknit._utils import msgpack_codec
-from reknit.bus import connection as connection_module
 from reknit.bus import follow as follow_module
+from reknit.bus import subscriber as subscriber_module
 from reknit.bus.bus import Bus, FollowFrom, Received
 from reknit.bus.connection import choose_server
 from reknit.config.child_process_env import Endpoint
@@ -173,7 +173,7 @@ async def test_events_are_read_from_event_log_after_buffer_overflow(
     endpoint: Endpoint, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """This includes the last event, whose loss no later message would reveal."""
-    monkeypatch.setattr(connection_module, "PENDING_MESSAGES", 3)
+    monkeypatch.setattr(subscriber_module, "PENDING_MESSAGES", 3)
     monkeypatch.setattr(follow_module, "_MAX_BUFFERED_MESSAGES", 5)
     async with joined(endpoint) as bus, joined(endpoint) as other:
         received: list[Received] = []

@@ -13,10 +13,11 @@ import pytest
 from nats.aio.msg import Msg
 
 from reknit.bus import follow as follow_module
-from reknit.bus.connection import Connection, RequestError, Subscriber
+from reknit.bus.connection import Connection, RequestError
 from reknit.bus.event_log import EventLog
 from reknit.bus.follow import LogSubscription
 from reknit.bus.jetstream import StoredMessage
+from reknit.bus.subscriber import Subscriber
 from support.buses import until
 
 

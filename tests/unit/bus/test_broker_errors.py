@@ -65,9 +65,9 @@ async def test_failure_to_resubscribe_is_retryable() -> None:
 
 async def test_only_one_task_replaces_the_client() -> None:
     connection: Any = Connection("nats://unused", "", "", "test")
-    connection._recreate_client = AsyncMock()
+    connection._supervisor._recreate_client = AsyncMock()
     await connection._on_closed()
-    first = connection._recreation
+    first = connection._supervisor._recreation
     await connection._on_closed()
-    await asyncio.wait({first, connection._recreation})
-    assert connection._recreate_client.await_count == 1
+    await asyncio.wait({first, connection._supervisor._recreation})
+    assert connection._supervisor._recreate_client.await_count == 1

@@ -8,27 +8,28 @@ the effects of those hooks.
 from __future__ import annotations
 
 import enum
-import math
 import signal
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any
 
-from reknit._utils.errors import StateError, UsageError
+from reknit._utils.errors import UsageError
 from reknit.worker.state.api import TrainerHandle
 from reknit.worker.state.declared.held_modules import HeldModules
 from reknit.worker.state.loops import skipping
 from reknit.worker.state.loops.trainer_loops import TrainerLoops
 
-from . import _compat, batches
+from . import _compat
 from .checkpoint_argument import CheckpointArgument
 from .checkpoint_files import CheckpointFiles
 from .cli_config import allow_existing_config_file
 from .csv_logs import CsvLogs
 from .interception import InterceptedLoader, intercepting
 from .metrics import MetricReporter
-from .resizing import BatchSettings, samples_per_batch
-from .resume import FitResume, placeholder_iterator, prefetched_sampler
+from .position_tracker import PositionTracker
+from .resizing import BatchSettings
+from .resume import FitResume, placeholder_iterator
+from .step_reporter import StepReporter
 from .trainer_state import FitPosition, TrainerState
 from .wrapping import wrapped
 
@@ -116,19 +117,13 @@ class Fit:
         self._logs = CsvLogs(trainer, lambda: self._phase is _Phase.RESUMING)
         # Predicts the phase `RESUMING` for the wrappers that run before `_loops` exists.
         self._has_saved_state = False
-        # The sampler's epoch when the loader was opened. See `prefetched_sampler`.
-        self._sampler_epoch: int | None = None
+        self._steps = StepReporter(trainer)
+        self._tracker = PositionTracker(trainer, self._warn)
         self._checkpoint_argument = CheckpointArgument(trainer, self._files)
         self._state = TrainerState(trainer, self._files, self._logs, self._position, self._warn)
         self._metrics = MetricReporter(trainer)
         self._stack = ExitStack()
         self._phase = _Phase.SETTING_UP
-        self._optimizers: list[Any] = []
-        # Lightning's data fetcher, or `None` before the first epoch.
-        self._fetcher: Any = None
-        self._samples_per_batch = 0
-        # A step is counted only when the next one starts, so one is uncounted once this is True.
-        self._has_run_batch = False
 
     @contextmanager
     def installed(self) -> Iterator[None]:
@@ -161,16 +156,6 @@ class Fit:
             if self._phase is not _Phase.SETTING_UP:
                 # Lightning skips its loop if the limits leave nothing to train.
                 self._loops.stop_early()
-
-    @property
-    def _has_started_batches(self) -> bool:
-        """Whether this ``fit`` has reached the batches of any epoch."""
-        return self._fetcher is not None
-
-    @property
-    def _is_in_epochs(self) -> bool:
-        """Whether a state that is saved now must resume in the middle of an epoch."""
-        return self._has_started_batches and self._phase is not _Phase.ENDED
 
     def _start_loops_once(self) -> None:
         """Search for a saved state, and enter the phase ``RESUMING`` if there is one.
@@ -229,11 +214,7 @@ class Fit:
         """Declare the model and the optimizers, once the strategy has created them."""
         self._check_settings()
         original(trainer)
-        self._optimizers = list(trainer.optimizers)
-        optimizers = {}
-        for index, optimizer in enumerate(self._optimizers):
-            name = f"optimizer_{index}" if index else "optimizer"
-            optimizers[name] = optimizer
+        optimizers = self._steps.record_optimizers()
         self._handle.declare(model=trainer.strategy.model, **optimizers)
 
         self._start_loops_once()
@@ -323,7 +304,7 @@ class Fit:
         else:
             loops.end_epoch()
             loops.start_epoch()
-        if self._phase is _Phase.RESUMING:
+        if self._phase is _Phase.RESUMING:  # This phase lasts until `_start_batches`.
             self._resume.restore_objects()
         original()
 
@@ -339,11 +320,11 @@ class Fit:
 
         # Lightning keeps the iterator of `_setup_data` only for the first epoch of this `fit`, and
         # only if that is epoch 0 or continues from `ckpt_path`.
-        is_first_epoch = self._fetcher is None
+        is_first_epoch = not self._tracker.has_started_batches
         reuses_iterator = is_first_epoch and (
             self._trainer.current_epoch == 0 or self._trainer.ckpt_path is not None
         )
-        self._fetcher = fetcher
+        self._tracker.record_fetcher(fetcher)
         [loader] = _compat.training_loaders(self._trainer)
         with intercepting(self._trainer, loader, self._open_loader):
             original(fetcher)
@@ -357,49 +338,12 @@ class Fit:
 
     def _run_batch(self, original: Callable[[Any], None], fetcher: Any) -> None:
         """Count the previous step, whose validation and saves are now complete, and run a batch."""
-        trainer = self._trainer
         self._metrics.report_new()
         self._settings.check_accumulation()
         self._settings.schedule_validation()
 
-        started = _compat.started_batches(trainer)
-        starts_step = started % trainer.accumulate_grad_batches == 0
-        if starts_step and self._has_run_batch:
-            self._reject_replaced_optimizers()
-            # The end of an epoch, with its hooks and validation, makes a step unusually long.
-            has_ended_epoch = started == 0
-            self._loops.step_completed(
-                irregular=has_ended_epoch, remaining_steps=self._remaining_steps(started)
-            )
-
-        self._has_run_batch = True
-        self._loops.start_step()
+        self._steps.start_batch(self._loops)
         original(fetcher)
-
-    def _reject_replaced_optimizers(self) -> None:
-        if self._trainer.optimizers != self._optimizers:
-            raise UsageError(
-                "reknit.lightning.attach does not support replacing the optimizers during training",
-                hint=(
-                    "create all optimizers in configure_optimizers, or call fit once for each stage"
-                ),
-            )
-
-    def _remaining_steps(self, started_batches: int) -> int | None:
-        """Return the number of steps until ``max_steps`` or ``max_epochs``, if it is known."""
-        trainer = self._trainer
-        limits = []
-        if trainer.max_steps >= 0:
-            limits.append(int(trainer.max_steps - trainer.global_step))
-
-        limits_epochs = trainer.max_epochs is not None and trainer.max_epochs >= 0
-        if limits_epochs and isinstance(trainer.num_training_batches, int):
-            epochs = trainer.max_epochs - trainer.current_epoch
-            accumulation = trainer.accumulate_grad_batches
-            # Lightning also steps on the incomplete accumulation at the end of each epoch.
-            steps_per_epoch = math.ceil(trainer.num_training_batches / accumulation)
-            limits.append(int(epochs * steps_per_epoch - started_batches // accumulation))
-        return min(limits, default=None)
 
     def _end_training(self, original: Callable[[], None]) -> None:
         """Count the last step and write the final checkpoint, before ``on_train_end`` runs."""
@@ -410,7 +354,7 @@ class Fit:
             )
         self._phase = _Phase.ENDED
         self._metrics.report_new()
-        self._loops.finish(has_uncounted_step=self._has_run_batch)
+        self._steps.finish(self._loops)
         original()
 
     def _open_loader(self, loader: Any) -> Iterator[Any]:
@@ -431,33 +375,15 @@ class Fit:
         return self._open_batches(loader)
 
     def _open_batches(self, loader: Any) -> Iterator[Any]:
-        self._samples_per_batch = samples_per_batch(self._trainer, loader)
-        sampler = prefetched_sampler(loader)
-        self._sampler_epoch = None if sampler is None else sampler.epoch
+        self._tracker.record_loader(loader)
         return self._loops.open_batches(
             loader, replay=self._replay, fetches_ahead=skipping.length(loader) is None
         )
 
     def _position(self) -> FitPosition:
-        prefetched = _compat.prefetched_batches(self._fetcher) if self._is_in_epochs else None
-        return {
-            "has_ended": not self._is_in_epochs,
-            "sampler_epoch": self._sampler_epoch,
-            "initial_path": self._checkpoint_argument.initial_path,
-            "prefetched_batches": [self._pack_batch(batch) for batch in prefetched or ()],
-            "samples_per_batch": self._samples_per_batch,
-            "accumulation": self._trainer.accumulate_grad_batches,
-            "has_validated": _compat.has_validated(self._trainer),
-        }
-
-    def _pack_batch(self, batch: Any) -> tuple[Any, ...]:
-        packed = batches.pack(batch)
-        try:
-            batches.check_classes(packed)
-        except StateError as error:
-            # An error here would end a job that may never have to resume.
-            self._warn(f"{error}; {error.hint}")
-        return packed
+        return self._tracker.position(
+            self._checkpoint_argument.initial_path, has_ended=self._phase is _Phase.ENDED
+        )
 
     def _warn(self, reason: str) -> None:
         self._loops.warn(reason)

@@ -7,7 +7,8 @@ not computed slot 0. One of the `buffer_strategies` then combines the values of 
 
 A buffer's *form* is its dtype and shape, and the *layout* lists the reduced buffers with their
 forms. A *transient* (non-persistent) buffer that the forward pass creates, or whose form it
-changes, is a cache and is ignored from then on. A persistent buffer must keep its shape.
+changes, is a cache and is ignored from then on. A persistent buffer must keep its shape, unless it
+was empty.
 """
 
 from __future__ import annotations
@@ -73,7 +74,10 @@ class BufferEntry:
         return tensor is not None and (tensor.dtype, tensor.shape) == self.form
 
     def restore(self) -> None:
-        """Reset this module buffer to the value that it had at the start of the step."""
+        """Reset this module buffer to the value that it had at the start of the step.
+
+        A transient buffer with a new form is left unchanged, because it is about to become a cache.
+        """
         current = self.current
         previous = self.committed
         if current is not None and previous is not None and _has_same_form(current, previous):
@@ -135,6 +139,9 @@ class ModuleBuffers:
     A step starts with :meth:`commit`. Each slot starts with :meth:`restore`, and ends with
     :meth:`download`, :meth:`write` and :meth:`write_merged`. After the all-reduce, :meth:`apply`
     commits the combined values.
+
+    If a slot leaves the layout :attr:`outdated`, call ``rebuild("after_slot")`` before
+    :meth:`download`. Only transient buffers can then differ from the layout.
     """
 
     def __init__(self, tracked: Tracked, slots: int) -> None:
@@ -335,8 +342,8 @@ class ModuleBuffers:
     ) -> None:
         """Set the module buffers to their combined values after the all-reduce, and commit them.
 
-        A buffer whose form has changed in any slot is added to ``Tracked.caches``, and the layout
-        is rebuilt without it.
+        A transient buffer whose form has changed in any slot is added to ``Tracked.caches``, and
+        the layout is rebuilt without it.
 
         Args:
             views: For each module buffer, its slices of the all-reduce result, in pageable memory.

@@ -127,7 +127,7 @@ class SlotSums:
         layout = self._flat.gradient_layout
         sums = self._sums
         slots = range(slot, slot + 1)
-        # A recovery can add earlier slots.
+        # The slot is usually the last one, but a recovery can add earlier slots.
         insertion = bisect.bisect(sums, slot, key=lambda item: item.slots.start)
         may_merge = into is None  # Otherwise the all-reduce may already be reading the buffer.
         if may_merge and self._continues_previous(insertion, slots, blocks):

@@ -84,6 +84,7 @@ class SlotRunner:
         # The next calls read the slot's gradients, so they precede `sums.add`, which consumes them.
         self.audit.on_computed(index, slot, recorder)
         note = self.notes.create(index, slot, recorder)
+        # `overlap` assumes that the loss has the weight of a full micro-batch.
         needs_scaling = recorder.scale != self.batches.schedule.micro_batch
         # `copied` identifies the gradients that the backward pass has already written to `buffer`.
         buffer, copied = self.overlap.end(scaled=needs_scaling)
@@ -143,6 +144,7 @@ class SlotRunner:
     def _yield_with_overlap(self, index: int, slot: int, batch: Any) -> Generator[Any]:
         """Yield a micro-batch, whose backward pass may overlap with the all-reduce."""
         self.layout.follow(index)
+        # A free slot is one that this worker has yet to start in this step.
         is_last = self.overlap.enabled and not self.driver.has_free_slot()
         if is_last:  # The all-reduce may start during this slot, and needs the earlier sums first.
             self.submit_sums()

@@ -129,7 +129,10 @@ class Histories:
         self._unclaimed.extend(saved)
 
     def match_unclaimed(self, pipeline: Pipeline) -> list[tuple[VariableReading, SavedVariable]]:
-        """Return the result of :meth:`match` for the unclaimed variables."""
+        """Return the result of :meth:`match` for the unclaimed variables.
+
+        A starting loop must call this before :meth:`claim`, which removes its matches.
+        """
         return self.match(pipeline, self._unclaimed)
 
     def claim(self, readings: Iterable[VariableReading]) -> None:

@@ -115,7 +115,9 @@ class OriginTracer:
             self.evidence = self._examine(
                 step, is_state_good=is_state_good, has_bad_accumulation=has_bad_accumulation
             )
-        if is_state_good and not has_bad_accumulation and not self._items.has_unreduced_gradients():
+        looks_finite = is_state_good and not has_bad_accumulation
+        # Unreduced gradients may hold a bad value that a later step applies.
+        if looks_finite and not self._items.has_unreduced_gradients():
             self.evidence = None
         self._observed = _StepObservations()
 

@@ -125,7 +125,10 @@ def find_holders(
 
 
 def check_terms(
-    buckets: Sequence[Bucket], assumed: Mapping[int, Holders], sample: Mapping[int, int], rank: int
+    buckets: Sequence[Bucket],
+    assumed: Mapping[int, Holders],
+    reference: Mapping[int, int],
+    rank: int,
 ) -> list[int]:
     """Return a rank's input to the XOR all-reduce that checks the assumed holders.
 
@@ -142,7 +145,7 @@ def check_terms(
     Args:
         buckets: The rank's buckets.
         assumed: Their assumed holders, by bucket ID.
-        sample: The assumed segment of each bucket key on one rank, which the ranks take turns to
+        reference: The assumed segment of each bucket key on one rank, which the ranks take turns to
             broadcast. The cancellation above detects only that holders have diverged. The same
             key in a different segment reveals that two sets of holders can be merged.
         rank: The calling rank.
@@ -150,8 +153,8 @@ def check_terms(
     terms = [0] * _CHECKS
     for bucket in buckets:
         holders = assumed[bucket.id]
-        sampled_segment = sample.get(bucket.key, holders.segment)
-        if sampled_segment == holders.segment:
+        reference_segment = reference.get(bucket.key, holders.segment)
+        if reference_segment == holders.segment:
             term = _digest(bucket.key, holders.segment, rank)
             term ^= _digest(bucket.key, holders.segment, holders.next_rank)
         else:

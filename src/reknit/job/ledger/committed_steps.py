@@ -35,12 +35,12 @@ def end_after_restores(record: StepsCommitted, restores: Iterable[LedgerRollback
 
 @dataclasses.dataclass(slots=True)
 class LedgerCounts:
-    """The statistics of a run. `report.Proof` describes the fields of the same names."""
+    """The statistics of a run."""
 
-    rollbacks: int = 0
-    lost_steps: int = 0
-    computed_again: int = 0
-    compared: int = 0
+    rollbacks: int = 0  # Restores after the run had committed steps.
+    lost_steps: int = 0  # Recorded steps that rollbacks have discarded.
+    computed_again: int = 0  # Micro-batches that were recomputed because their worker failed.
+    compared: int = 0  # Micro-batches that two workers computed with equal results.
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -198,8 +198,8 @@ class StepHistory:
         For example, 100 steps of 32 samples become a single span of 50 steps of 64 samples. That
         span claims all of those samples, so each old step must have been recorded or verified.
         """
-        first_recorded = max(earlier.script_loaded_steps, earlier.verified_steps)
-        if not self.steps.covers(first_recorded, original_step):
+        first_needing_record = max(earlier.script_loaded_steps, earlier.verified_steps)
+        if not self.steps.covers(first_needing_record, original_step):
             self.steps.discard_spans()  # Steps with gaps cannot be renumbered.
         elif earlier.script_loaded_steps:
             # The loaded state may end within a new step, so treat all inherited steps as loaded.

@@ -1,13 +1,12 @@
 """The lifecycle of a run, derived from the event log. All functions are pure.
 
-Losing nodes does not end a run. A run ends when its last step is committed, when it fails, or when
-a user stops it. Until then, the same command resumes it from its latest checkpoint. A new node thus
-needs only the event log to decide whether to start a run, join one, or exit because the run has
-ended, which `join_policy` does. See docs/design/runs.md.
+A run ends when its last step is committed, when it fails, or when a user stops it. If all nodes
+leave before that, the run is *interrupted*. In ring mode, the same command then continues the run
+under the same ID. In the other modes, a new run replaces it, and the module `resume` selects the
+checkpoint from which that run starts.
 
-Only ring mode continues an interrupted run under the same ID. In the other modes, a new run
-replaces a run that all launchers have left. The module `resume` decides from which checkpoints a
-new run starts.
+`join_policy` decides from this state whether a new node starts a run, joins one, or exits because
+the run has ended. See docs/design/runs.md.
 """
 
 from __future__ import annotations
@@ -101,10 +100,12 @@ def is_stale_leave(
             except that of the agent's subreaper, which kills all processes of the node.
     """
     if not event.is_third_party_report:
+        # An agent's own report applies unless a later agent is known to have joined.
         names_agent = event.own_join_seq > 0
         return names_agent and join_seq is not None and event.own_join_seq < join_seq
     if has_live_process and not event.is_from_subreaper:
         return True
+    # A third party's report applies only to the exact agent that it has observed.
     return join_seq is not None and event.lost_join_seq != join_seq
 
 
@@ -174,7 +175,7 @@ class RunState:
 
 
 def apply_event(run_state: RunState, event: Event, seq: int) -> RunState:
-    """Return the run's state after one event. Events of other runs have no effect."""
+    """Return the state of the job's latest run after one event."""
     match event:
         case JobSubmitted():
             if is_run_start(event, run_state.run, over=run_state.end is not None):
@@ -238,9 +239,9 @@ def scheduler_run_id(given: str, env: Mapping[str, str], *, at_terminal: bool) -
     """Return the scheduler-assigned ID of this process's run; empty if there is none.
 
     `given` is the value of `--run-id` or REKNIT_RUN_ID, through which a Kubernetes Job passes its
-    UID. A requeued Slurm job keeps its ID and counts its steps from 0 again, so a completed step is
-    not repeated. Each task of a Slurm array has its own ID. A command that is typed at a terminal
-    always means a new run, so only `given` applies there.
+    UID. In Slurm, each `srun` (a job step) and each array task has its own ID. A requeued job gets
+    the same IDs again, so an `srun` that has completed does not train again. A command that is
+    typed at a terminal always means a new run, so only `given` applies there.
     """
     if given or at_terminal:
         return given

@@ -20,7 +20,7 @@ import reknit.lightning
 from reknit._utils.errors import StateError, UsageError
 from reknit.worker.integrations.lightning import _compat, api, batches
 from reknit.worker.integrations.lightning.checkpoint_files import CheckpointFiles
-from reknit.worker.integrations.lightning.fit import Fit
+from reknit.worker.integrations.lightning.step_reporter import StepReporter
 from reknit.worker.state.loops.pipeline import Pipeline
 
 pytestmark = pytest.mark.slow  # Importing Lightning takes several seconds.
@@ -211,5 +211,5 @@ def test_remaining_steps_include_incomplete_accumulations() -> None:
         num_training_batches=5,
         accumulate_grad_batches=4,
     )
-    fit: Any = SimpleNamespace(_trainer=trainer)
-    assert [Fit._remaining_steps(fit, started) for started in (0, 4)] == [20, 19]
+    reporter = StepReporter(trainer)
+    assert [reporter._remaining_steps(started) for started in (0, 4)] == [20, 19]

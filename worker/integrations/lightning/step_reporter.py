@@ -1,0 +1,75 @@
+"""Derives the optimizer steps of a ``fit`` from its batches."""
+
+from __future__ import annotations
+
+import math
+from typing import Any
+
+from reknit._utils.errors import UsageError
+from reknit.worker.state.loops.trainer_loops import TrainerLoops
+
+from . import _compat
+
+
+class StepReporter:
+    """Reports each step to ``State`` once the step's validation and saves are complete."""
+
+    def __init__(self, trainer: Any) -> None:
+        self._trainer = trainer
+        self._optimizers: list[Any] = []
+        # A step is counted only when the next one starts, so one is uncounted once this is True.
+        self._has_run_batch = False
+
+    def record_optimizers(self) -> dict[str, Any]:
+        """Remember the optimizers that all steps must use, and return them by item name."""
+        self._optimizers = list(self._trainer.optimizers)
+        optimizers = {}
+        for index, optimizer in enumerate(self._optimizers):
+            name = f"optimizer_{index}" if index else "optimizer"
+            optimizers[name] = optimizer
+        return optimizers
+
+    def start_batch(self, loops: TrainerLoops) -> None:
+        """Count the previous step if this batch starts a new one. That may take a snapshot."""
+        trainer = self._trainer
+        started = _compat.started_batches(trainer)
+        starts_step = started % trainer.accumulate_grad_batches == 0
+        if starts_step and self._has_run_batch:
+            self._reject_replaced_optimizers()
+            # The end of an epoch, with its hooks and validation, makes a step unusually long.
+            has_ended_epoch = started == 0
+            loops.step_completed(
+                irregular=has_ended_epoch, remaining_steps=self._remaining_steps(started)
+            )
+
+        self._has_run_batch = True
+        loops.start_step()
+
+    def finish(self, loops: TrainerLoops) -> None:
+        """Count the last step, and write the final checkpoint."""
+        loops.finish(has_uncounted_step=self._has_run_batch)
+
+    def _reject_replaced_optimizers(self) -> None:
+        if self._trainer.optimizers != self._optimizers:
+            raise UsageError(
+                "reknit.lightning.attach does not support replacing the optimizers during training",
+                hint=(
+                    "create all optimizers in configure_optimizers, or call fit once for each stage"
+                ),
+            )
+
+    def _remaining_steps(self, started_batches: int) -> int | None:
+        """Return the number of steps until ``max_steps`` or ``max_epochs``, if it is known."""
+        trainer = self._trainer
+        limits = []
+        if trainer.max_steps >= 0:
+            limits.append(int(trainer.max_steps - trainer.global_step))
+
+        limits_epochs = trainer.max_epochs is not None and trainer.max_epochs >= 0
+        if limits_epochs and isinstance(trainer.num_training_batches, int):
+            epochs = trainer.max_epochs - trainer.current_epoch
+            accumulation = trainer.accumulate_grad_batches
+            # Lightning also steps on the incomplete accumulation at the end of each epoch.
+            steps_per_epoch = math.ceil(trainer.num_training_batches / accumulation)
+            limits.append(int(epochs * steps_per_epoch - started_batches // accumulation))
+        return min(limits, default=None)
