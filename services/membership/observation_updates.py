@@ -1,6 +1,6 @@
 """Applies heartbeats, events and disconnect notifications to `LocalObservations`.
 
-All functions are pure. `observations` interprets the result.
+The public functions are pure. `observations` interprets the result.
 """
 
 from __future__ import annotations
@@ -192,14 +192,20 @@ def note_event(
     The event must already have been applied to `log_state`, which shows whether it was accepted.
     """
     match event:
-        case WorldChanged():
-            local = _new_world(log_state, local, event, now)
+        case WorldChanged(mode="restart"):
+            # Restart mode monitors agents, whose timers outlast a membership change. A stale event
+            # is harmless, because `world_at` only delays the announcement of missing nodes.
+            local = frozen.replace(tracing.reset(local, event), world_at=now)
+        case WorldChanged() if log_state.world is event:  # Otherwise, the event was stale.
+            local = _monitor_new_ring(log_state, local, event, now)
         case RingBroken() if event in log_state.breaks:
             if local.ring.breaks_since is None:
                 local = frozen.replace(local, ring=frozen.replace(local.ring, breaks_since=now))
+            # Further reports must not postpone the probe that the first one has scheduled.
             if ("ring", event.peer) not in local.liveness.failure_reported_at:
                 local = _note_report(local, "ring", event.peer, now)
         case ProcessStateChanged():
+            # This records only the time. `Worker.frozen_state` shows whether it is still stuck.
             local = _note_report(local, "frozen", event.worker, now)
         case WorkerUnreachable():
             local = _note_report(local, "unreachable", event.worker, now)
@@ -227,15 +233,10 @@ def _start_monitoring(local: LocalObservations, key: str, now: float) -> LocalOb
     return with_liveness(local, heartbeat_windows=windows)
 
 
-def _new_world(
+def _monitor_new_ring(
     log_state: LogState, local: LocalObservations, event: WorldChanged, now: float
 ) -> LocalObservations:
     """Reset the timers after a membership change, and monitor a ring's current workers."""
-    if event.mode == "restart":
-        return frozen.replace(tracing.reset(local, event), world_at=now)
-    if log_state.world is not event:
-        return local  # `apply_event` has ignored the event, because it is stale.
-
     windows = dict(local.liveness.heartbeat_windows)
     for member in event.members:
         heartbeat = local.liveness.heartbeats.get(member.worker)
@@ -271,7 +272,8 @@ def record_disconnect(
 ) -> tuple[LocalObservations, tuple[WorkerIncarnation, ...]]:
     """Record a client's disconnect, and return the new observations and the workers to probe.
 
-    A connection is matched by its registered client ID or, after a reconnect, by its name.
+    A connection is matched by its registered client ID or, after a reconnect, by its name. The
+    disconnect of an agent makes its live workers suspect, and is ignored if it has none.
     """
 
     def is_client(expected_name: str, registered_id: int) -> bool:

@@ -43,7 +43,7 @@ class StepTimeModel:
     ) -> StepTimeModel:
         """Return the step time model updated with the timings in worker heartbeats.
 
-        Call this only if no worker has joined or left recently.
+        Call this only if no worker has joined or left recently. `now` is a monotonic time.
         """
         active = [
             heartbeat
@@ -152,9 +152,9 @@ class ScalingState:
                     return dataclasses.replace(self, wanted=event.workers)
                 return dataclasses.replace(self, wanted=0, manually_scaled_at=at)
             case MilestoneReached(run=after.run, milestone="first_step"):
-                return dataclasses.replace(
-                    self, throughput=Throughput(self.throughput.by_size, event)
-                )
+                # A new attempt keeps the measurements, but not the previous attempt's progress.
+                throughput = Throughput(by_size=self.throughput.by_size, first_step=event)
+                return dataclasses.replace(self, throughput=throughput)
             case NodesRequested():
                 return dataclasses.replace(
                     self, request=event, requested_at=at, request_seq=max(seq, self.request_seq)

@@ -6,10 +6,15 @@ sums. The workers all-gather one `WorkerOffer` each, and then plan in three stag
 1. `candidates` selects the servers whose bandwidth the workers measure.
 2. `choose` divides the chunks in proportion to that bandwidth, so servers with 3 GB/s and 1 GB/s
    get 75% and 25%. It selects no server unless that is predicted to speed up the all-reduce.
+   With `--reduction servers`, `choose_all` omits that prediction.
 3. `assign` maps each chunk to a server, and `roles` determines which workers upload and download.
 
 All functions are pure, so all workers derive the same plan from the same offers. A *slot* is the
-index of a micro-batch in a step, and a *term* is the summed gradient of consecutive slots.
+index of a micro-batch in a step.
+
+For bitwise identical results, slots are added in a *canonical order*: first within fixed *blocks*,
+and then across them. With blocks of 2 slots, the sum is `(g0 + g1) + (g2 + g3)`. A *term* is a
+subexpression of that sum, such as `g2 + g3`, but not `g1 + g2`. See `block_sum`.
 """
 
 from __future__ import annotations
@@ -40,7 +45,7 @@ _MIN_CHUNK = 64 << 10
 _MAX_CHUNK = 256 << 10
 # The longest time for which a chunk should occupy the link of the fastest server.
 _CHUNK_SECONDS = 0.002
-# A slow link carries few chunks per second, so small ones cost little CPU time there.
+# Replaces `_MIN_CHUNK` on a slow link, whose few chunks per second cost little CPU time.
 _MIN_SLOW_CHUNK = 16 << 10
 # One chunk is uploaded while the sum of the previous one returns.
 _MIN_WINDOW = 2
@@ -108,7 +113,7 @@ class ReductionWorkload:
     """The properties of an all-reduce that determine how long it takes."""
 
     gradient_bytes: int
-    block_size: int
+    block_size: int  # Slots per block.
     # The workers are connected in a ring, so those on one node can pass on terms and sums.
     in_ring: bool
 
@@ -153,7 +158,7 @@ class Candidates:
 
 
 def roles(offers: Sequence[WorkerOffer], blocks: Blocks, *, in_ring: bool) -> list[TransferRole]:
-    """Return the role of each worker.
+    """Return the role of each worker, given the offers in the order of their adjacent slot ranges.
 
     Consecutive workers on one node combine their slots into as few terms as the canonical order
     allows. Each term is uploaded by the owner of its last slot. The first of these workers

@@ -155,7 +155,7 @@ class DeferredSigterm:
 
 
 class _WorkerInit:
-    """A ``worker_init_fn`` that replaces torch's SIGTERM handler, and calls the original one."""
+    """Replaces torch's SIGTERM handler in a worker, and calls the script's ``worker_init_fn``."""
 
     def __init__(self, original: Callable[[int], None] | None, deferring: ctypes.c_bool) -> None:
         self._original = original

@@ -150,7 +150,11 @@ class Readers:
     accumulation: AccumulationReader
 
     def read(self, measured: Measurements, now: float, *, accumulating: bool) -> Measurements:
-        """Add the fields of all subjects."""
+        """Add the fields of all subjects.
+
+        First call ``requests.exchange_messages``. ``accumulating`` is true if gradients are
+        unreduced, and is otherwise the result of ``accumulation.observe_optimizers``.
+        """
         measured = self.requests.read(measured, now)
         measured = self.saves.read(measured, now)
         measured = self.checks.read(measured)

@@ -40,7 +40,10 @@ _MAX_NAMES = 8
 
 
 def delays_final_save(log_state: LogState, local: LocalObservations, now: float) -> bool:
-    """Return whether a failing run waits for unresponsive nodes that hold part of its snapshot."""
+    """Return whether a failing run waits for unresponsive nodes that hold part of its snapshot.
+
+    No restart follows, so this wait ends after ``unresponsive_timeout``, not ``join_timeout``.
+    """
     if local.missing_since is None:
         return False
     if now - local.missing_since >= log_state.settings.unresponsive_timeout:
@@ -123,24 +126,33 @@ def evidence_of_losses(
 ) -> list[Evidence]:
     """Return the evidence against each node with running ranks that the job no longer awaits."""
     if is_cut_off(local, now):
-        return []
+        return []  # This service receives no heartbeats at all, so the fault is probably local.
     if not attempt.stopping and is_waiting(log_state, local, now):
         # The job could not restart without the unresponsive nodes, so let the ranks keep running.
         return []
 
-    running = attempt.running_nodes
-    timeout = log_state.settings.unresponsive_timeout
-    # In a planned stop, the ranks may still be saving, and the loss of a node would interrupt them.
-    has_responsive_node = any(not node_is_gone(local, node, now) for node in running)
-    may_be_saving = bool(attempt.planned_stop_reason) and has_responsive_node
-    if attempt.stopping and not may_be_saving:
-        # The ranks stop anyway, so a false suspicion costs no additional restart.
-        timeout = min(timeout, SUSPECT_AFTER)
+    timeout = _heartbeat_timeout(log_state, local, attempt, now)
     return [
         make_evidence("heartbeat", node, "membership", f"no heartbeat for at least {timeout:g} s")
-        for node in running
+        for node in attempt.running_nodes
         if _has_missed_timeout(local, node, now, timeout)
     ]
+
+
+def _heartbeat_timeout(
+    log_state: LogState, local: LocalObservations, attempt: Attempt, now: float
+) -> float:
+    """Return the seconds without a heartbeat after which a node with running ranks is lost."""
+    full_timeout = log_state.settings.unresponsive_timeout
+    if not attempt.stopping:
+        return full_timeout  # A false suspicion would cause a restart.
+
+    has_responsive_node = any(not node_is_gone(local, node, now) for node in attempt.running_nodes)
+    if attempt.planned_stop_reason and has_responsive_node:
+        return full_timeout  # The ranks may be saving, and a lost node would interrupt them.
+
+    # The ranks stop anyway, so a false suspicion costs no additional restart.
+    return min(full_timeout, SUSPECT_AFTER)
 
 
 def _has_missed_timeout(local: LocalObservations, node: str, now: float, timeout: float) -> bool:

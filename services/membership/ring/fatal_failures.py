@@ -2,13 +2,17 @@
 
 The first of these rules that applies ends the run:
 
-1. The script raises before the first step is committed.
-2. A `UsageError` has occurred, and no worker is left.
+1. Before the first step is committed, the script raises, or exits with an error before registering.
+2. The latest failure is a `UsageError`, and no worker is left.
 3. A worker keeps failing in the same way before the first step.
-4. The same step keeps failing.
-5. A worker's weights keep diverging.
+4. The script keeps failing in one step within `REPEAT_WINDOW`, and the retry period has expired.
+5. A worker's weights keep diverging within `DIVERGENCE_WINDOW`.
 6. The restart limit is exceeded.
-7. All agents have given up.
+7. No worker is alive, and all agents have given up.
+
+Rules 1 to 5 ignore failures in work items of `reknit.lease`. Rules 3 to 5 need more than
+`MAX_RETRIES` failures, including the latest one. `Failure.step` is the step in which a worker
+failed, whereas the windows use `Failure.committed`, the progress of the whole run at that time.
 
 The root cause is the first of the related failures in the event log, skipping secondary errors such
 as lost connections.
@@ -75,7 +79,7 @@ def find_fatal_failures(log_state: LogState, alive: Collection[Member]) -> Fatal
 
 
 def _recurring_failure(log_state: LogState) -> FatalFailures | None:
-    """Fail the run if a restart would only repeat a failure."""
+    """Apply rules 1 to 5, which detect that a restart would only repeat a failure."""
     # The shards service handles the failures in work items of `reknit.lease`.
     failures = [failure for failure in log_state.failures if not failure.leased]
     if not failures:
@@ -113,7 +117,7 @@ def _is_startup_error(failure: Failure) -> bool:
 
 
 def _usage_error(log_state: LogState, failures: Sequence[Failure]) -> FatalFailures | None:
-    """Fail the run if a `UsageError` occurred and no worker is left.
+    """Fail the run if the latest failure is a `UsageError` and no worker is left.
 
     While other workers are still running, the error could be specific to one machine.
     """

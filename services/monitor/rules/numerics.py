@@ -215,8 +215,8 @@ def _non_finite_logged_loss(view: View) -> Iterable[Finding]:
         return
     is_rolling_back = any(report.ends_attempt for report in status.numerical_faults.latest.values())
     current_step = status.reported.step or 0
-    is_undone = loss.step is not None and loss.step > current_step
-    if not is_rolling_back and not is_undone:
+    was_restored_to_earlier_step = loss.step is not None and loss.step > current_step
+    if not is_rolling_back and not was_restored_to_earlier_step:
         # `loss.step` counts the steps that were complete when the script logged the loss.
         where = "" if loss.step is None else f" in step {loss.step + 1}"
         reason = f"the script has logged a loss of {loss.value}{where}"

@@ -1,7 +1,7 @@
 """Private APIs of torch that reknit uses. Importing this module does not import torch.
 
 ``torch_features.py`` probes them in the installed version, and lists which feature needs each of
-them.
+them. A function that indexes ``sys.modules`` requires that its caller has imported torch.
 """
 
 # ruff: noqa: SLF001
@@ -560,9 +560,9 @@ def numa_query(mode: str, gpu: int) -> functools.partial[set[int]]:
 
 def batch_send_recv(
     backend: Any,
-    out: Sequence[torch.Tensor],
+    to_send: Sequence[torch.Tensor],
     destination: int,
-    into: Sequence[torch.Tensor],
+    to_receive: Sequence[torch.Tensor],
     source: int,
 ) -> Callable[[], None]:
     """Start sends and receives, and return a function that makes the stream wait for them.
@@ -571,9 +571,9 @@ def batch_send_recv(
     registered as a group.
     """
     backend._start_coalescing()
-    for tensor in out:
+    for tensor in to_send:
         backend.send([tensor], destination, 0)
-    for tensor in into:
+    for tensor in to_receive:
         backend.recv([tensor], source, 0)
     # With TORCH_NCCL_BLOCKING_WAIT, `Work.wait` would also block the host.
     wait: Callable[[], None] = backend._end_coalescing().block_current_stream

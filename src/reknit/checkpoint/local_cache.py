@@ -241,7 +241,9 @@ def prune_cache(job_directory: Path, keep: int) -> None:
             seen_by_run[run] += 1
             if position < keep:
                 continue
-            is_superseded = seen_by_run[run] > keep and path != furthest.get(run)
+            is_recent_in_run = seen_by_run[run] <= keep
+            is_furthest = path == furthest.get(run)
+            is_superseded = not (is_recent_in_run or is_furthest)
             if is_superseded or not (path / NOT_UPLOADED).exists():
                 # Delete the manifest first, so that a partially deleted copy is never loaded.
                 (path / MANIFEST).unlink(missing_ok=True)

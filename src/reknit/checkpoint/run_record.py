@@ -106,7 +106,7 @@ class RunRecords:
         return set(among) - missing
 
     def latest_of(self, spec: JobSubmitted) -> RunRecord | None:
-        """Return a run's latest record, unless it precedes the term in `spec`."""
+        """Return the latest record of `spec.run` in `spec.term` or a later term, if any."""
         if spec.term is None:
             return None
         for term in reversed(self._claimed_terms()):

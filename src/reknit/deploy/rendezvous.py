@@ -44,7 +44,7 @@ from .local_addresses import external_address, is_local, is_loopback, node_name,
 
 _RETRY_INTERVAL = 0.2
 _GREETING_TIMEOUT = 3.0
-_LOCAL_TIMEOUT = 30.0  # Seconds for another launcher on this host to start the broker.
+_LOCAL_TIMEOUT = 30.0  # Seconds for another launcher on this machine to start the broker.
 # Limits the host's part of a node name, to which a tag and a worker number are appended.
 _MAX_HOST_NAME_LENGTH = 44
 
@@ -60,14 +60,14 @@ class RendezvousRole:
 
     Attributes:
         rendezvous: The address at which the nodes meet.
-        job: The name of the job, which the host has chosen.
+        job: The name of the job, which the hosting node has chosen.
         secret: The shared secret from which the broker's passwords are derived.
         may_host: Whether this node starts the broker, unless another local launcher has done so.
         address: The address at which other nodes reach this node.
         node: The default name of this node.
         job_id: The value of `--job` or `--rdzv-id`, or an empty string.
-        resumes: Whether the job resumes its unfinished run. Every node needs the host's choice,
-            because any node may be the first to request the run.
+        resumes: Whether the job resumes its unfinished run. Every node needs the hosting node's
+            choice, because any node may be the first to request the run.
     """
 
     rendezvous: Rendezvous
@@ -223,7 +223,7 @@ async def connect(role: RendezvousRole, plane: ControlPlane, source: str) -> Bus
 
 
 async def _start_broker(role: RendezvousRole, plane: ControlPlane, address: BrokerAddress) -> None:
-    """Start the job's broker, or wait until another launcher on this host has started it."""
+    """Start the job's broker, or wait until another launcher on this machine has started it."""
     rendezvous = role.rendezvous
     deadline = time.monotonic() + _LOCAL_TIMEOUT
     try:

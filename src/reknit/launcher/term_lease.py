@@ -100,12 +100,12 @@ async def wait_for_next_term(
         if verdict == "free":
             return int(latest) + 1
         if verdict == "refuse":
-            assert watch.alive is not None
+            assert watch.renewed_lease is not None
             if is_independent:
                 return None
             raise UsageError(
-                f"job {launch.job!r} is already running on {watch.alive.node}, with checkpoints in "
-                f"{spec.checkpoint_dir}",
+                f"job {launch.job!r} is already running on {watch.renewed_lease.node}, with "
+                f"checkpoints in {spec.checkpoint_dir}",
                 hint="choose another name with --job, or stop that run first",
             )
 

@@ -40,8 +40,8 @@ class RunExit:
     * The script leaves before its first step, or leaves early without a launcher:
       `flush_and_leave`.
 
-    ``driver.state`` records why a run ends early. Several causes can hold, and the first one in
-    this list determines what the script observes:
+    ``driver.state`` records after how many steps a run ends (``total``), and why. Several causes
+    can hold, and the first one in this list determines what the script observes:
 
     1. ``stopping``: The whole run was asked to stop. The script is interrupted, as by Ctrl-C.
     2. ``ended_by`` names the workers that ran ``break``, or ``data_exhausted`` is set. The loop
@@ -91,9 +91,12 @@ class RunExit:
         self.flush_and_leave()
 
     def finish_with_peers(self) -> Left | Interrupted:
-        """Finish a run that the peers ended before this step, and return the exception to raise."""
+        """Finish a run that the peers ended before this step, and return the exception to raise.
+
+        Like `finish`, this may raise ``SystemExit``.
+        """
         workers = self._driver.state.ended_by
-        total = self._driver.state.total
+        completed_steps = self._driver.state.total
         self.finish()  # A stop request may still arrive during this save.
         if self._driver.state.stopping:
             return Interrupted("the run was stopped")
@@ -104,8 +107,8 @@ class RunExit:
         else:  # For example, this worker was evicted, and has then loaded the final state.
             detail = "before this worker completed its current step"
         reason = (
-            f"the run ended after step {total - 1}, {detail}. This worker exits without running "
-            "the code after the loop"
+            f"the run ended after step {completed_steps - 1}, {detail}. This worker exits "
+            "without running the code after the loop"
         )
         print_notice(reason)
         return Left(reason)

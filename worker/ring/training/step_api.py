@@ -242,9 +242,9 @@ class Step:
         """Exclude the current micro-batch from the step's mean gradient and mean loss.
 
         Any gradients and losses of the micro-batch are discarded. Its metrics and its changes to
-        module buffers still count. The decision must be the same on every worker. To skip a
-        micro-batch because of an exception, call this inside the ``except`` block: the other
-        workers then check that they cannot compute the micro-batch either.
+        module buffers still count. The decision must not depend on which worker computes the
+        micro-batch. To skip a micro-batch because of an exception, call this inside the ``except``
+        block: the other workers then check that they cannot compute the micro-batch either.
 
         Raises:
             UsageError: If called outside the micro-batch loop.

@@ -98,8 +98,9 @@ class RestoreMemory:
         """
         offers = self._reader.offers
         if self._needs_device_memory(copied_objects):
-            offers.clear()  # No released tensors remain, so the next call allows no reuse.
-        offers.allow_reuse(self._live_tensors.unshared_indices(offers.released()))
+            offers.clear()
+        else:
+            offers.allow_reuse(self._live_tensors.unshared_indices(offers.released()))
 
     def decode_for(self, name: str, item: Any, encoded: Any) -> Any:
         """Return the argument for a ``load_state_dict()`` that may copy or keep the tensors.
@@ -141,6 +142,7 @@ class RestoreMemory:
         3. Warn, and overwrite all tensors of the object that are not known to share memory.
 
         A failed attempt writes only saved values into its targets, so it is safe to repeat.
+        *Claiming* a target reserves it, so that no other saved tensor is read into it.
         """
         indices = self._overwritable_indices(encoded)
         sharded_targets = self._live_tensors.claim_sharded_targets(item, encoded, indices)

@@ -41,7 +41,7 @@ class Frame(msgspec.Struct, kw_only=True):
 
     * Running: neither ``ended`` nor ``was_left`` is set.
     * Finished: only ``ended`` is set. A resume continues if the script has a longer sequence.
-    * Left early, as by ``break``: both are set. A resume yields no further item.
+    * Left early (:meth:`mark_left_early`): both are set. A resume yields no further item.
     * Resuming after it was left early: only ``was_left`` is set, until the loop ends again.
 
     A resume creates a new frame for the current iterable, and moves it to the saved position:
@@ -54,7 +54,7 @@ class Frame(msgspec.Struct, kw_only=True):
        position down.
 
     A new field needs a default, so that older checkpoints still load. If it records the loop's
-    history instead of describing the current iterable, :meth:`continue_from` must copy it.
+    history instead of describing the current iterable, step 1 or 2 must copy it.
     """
 
     # The number of loops that started before this one in the same iteration of the enclosing loop.
@@ -85,8 +85,7 @@ class Frame(msgspec.Struct, kw_only=True):
     # The previous loop over the same stream was left early.
     continues_stream: bool = False
     # `started` is an estimate, which `PositionTransfer` has scaled from a different world size.
-    # The `convert_to_*` methods count samples instead, and do not set this flag.
-    is_converted: bool = False
+    is_estimated: bool = msgspec.field(default=False, name="is_converted")
 
     @property
     def consumed(self) -> int:
@@ -111,6 +110,11 @@ class Frame(msgspec.Struct, kw_only=True):
         """Return whether both loops are known to have the same global batch size."""
         return self.is_redistributable and self.samples_per_step == other.samples_per_step
 
+    def mark_left_early(self) -> None:
+        """End the loop before its iterable is exhausted, as ``break`` does."""
+        self.ended = True
+        self.was_left = True
+
     def continue_from(self, saved: Frame, *, is_innermost: bool) -> None:
         """Adopt a saved position. An enclosing loop starts its saved iteration again.
 
@@ -122,7 +126,7 @@ class Frame(msgspec.Struct, kw_only=True):
         self.was_left = saved.was_left
         self.encloses_loops = saved.encloses_loops
         self.continues_stream = saved.continues_stream
-        self.is_converted = saved.is_converted
+        self.is_estimated = saved.is_estimated
         if not is_innermost:
             self.started -= 1
             self.encloses_loops = True
@@ -142,6 +146,9 @@ class Frame(msgspec.Struct, kw_only=True):
         """Convert ``samples_before`` to whole batches of the current size.
 
         At a global batch size of 48, 320 samples become ``started=6``, so 32 samples are repeated.
+
+        ``started`` must be 0. A stream is always saved in whole batches, so it has
+        ``samples_before`` only after :meth:`convert_to_samples` has reset ``started``.
         """
         assert self.is_redistributable
         self.started = self.samples_before // self.samples_per_step

@@ -204,7 +204,7 @@ class Loops:
         item = self._iterators.fetch(loop)
         if item is END:
             loop.is_exhausted = True
-            if not loop.frame.is_converted:  # An estimated count need not match the length.
+            if not loop.frame.is_estimated:  # An estimated count need not match the length.
                 loop.order.check_exhausted(loop.frame.started, loop.total)
             return END
 
@@ -292,8 +292,7 @@ class Loops:
         """
         if not self.starter.is_resuming and loop in self.stack.loops:
             self.stack.drop_abandoned(depth=0)
-            loop.frame.ended = True
-            loop.frame.was_left = True
+            loop.frame.mark_left_early()
             self.coordinator.hold_final_state(
                 lambda: self.drain_and_capture(collective=False), on_all_ranks=on_all_ranks
             )

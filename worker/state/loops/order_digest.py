@@ -349,6 +349,7 @@ def _field_digests(item: object) -> dict[str, int]:
 
 
 def _fields(value: object, path: str, depth: int) -> Iterator[tuple[str, object]]:
+    """Yield the comparable values by path. Floats and unknown objects are omitted."""
     if isinstance(value, torch.Tensor | np.ndarray | np.integer | int | str | bytes):
         yield path, value
     elif isinstance(value, list | tuple | Mapping) and depth < _MAX_NESTING:

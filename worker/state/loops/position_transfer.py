@@ -137,7 +137,7 @@ class PositionTransfer:
         frame.started = resizability.convert_count(
             frame.started, lengths=lengths, world_sizes=world_sizes
         )
-        frame.is_converted = True
+        frame.is_estimated = True
         if transfer is TransferMethod.ESTIMATE:
             self._warn(loop.iterable, _ESTIMATED_POSITION_WARNING)
 

@@ -48,6 +48,8 @@ def term_status(latest: RunRecord | None, spec: JobSubmitted, event_log: str) ->
     A *continuation* is a run that its surviving nodes have registered with a new event log. For
     example, run A started in term 3, and now requests term 5. It may follow its own term 4, or
     another run's term 2, but not a term 4 that run B has claimed with another event log.
+
+    `spec.term`, the requested term, must not be None.
     """
     assert spec.term is not None
     if latest is None:
@@ -121,6 +123,9 @@ class LeaseWatch:
     for as long as `verdict` returns `wait`. A renewal proves that the term is alive, and
     `EXPIRY_SECONDS` without a change make it free. All times are on the observer's own clock, so
     the clocks of the nodes need not agree.
+
+    Slow storage prolongs the wait. If the readings are 10 s apart, the second one restarts the
+    count, and each further one adds only 5 s, so an expiry of 30 s takes 70 s.
     """
 
     # The latest reading, by file name. A lease is None if its file is incomplete.
@@ -130,40 +135,42 @@ class LeaseWatch:
     # The time of the latest reading, or None before the first.
     read_at: float | None = None
     # A lease that was renewed since the previous reading, and is not stopping.
-    alive: LauncherLease | None = None
+    renewed_lease: LauncherLease | None = None
     # Whether `unchanged_seconds` counts from a slow reading, which has followed the previous
     # reading by more than `RENEW_SECONDS`.
     was_slow: bool = False
 
     def with_reading(self, leases: Mapping[str, LauncherLease | None], now: float) -> LeaseWatch:
         """Apply one successful reading of all leases of the latest term."""
-        changed = {
-            name: lease
-            for name, lease in leases.items()
-            if (name, lease) not in self.leases.items()
-        }
         gap = 0.0 if self.read_at is None else now - self.read_at
         is_slow = gap > RENEW_SECONDS
-        if changed:
-            renewed = (
-                lease
-                for name, lease in changed.items()
-                if lease is not None and name in self.leases
-            )
-            alive = next((lease for lease in renewed if lease.state != "stopping"), None)
-            return LeaseWatch(
-                leases, unchanged_seconds=0.0, read_at=now, alive=alive, was_slow=is_slow
-            )
-        if is_slow and not self.was_slow:
-            # A storage outage that delayed this reading may have prevented the renewals too, so the
-            # expiry restarts. It does so only once, or leases on slow storage would never expire.
-            return LeaseWatch(leases, unchanged_seconds=0.0, read_at=now, alive=None, was_slow=True)
+        # A new or rewritten file is a change, but a deleted file is not.
+        has_changed = any(entry not in self.leases.items() for entry in leases.items())
+        # A storage outage that delayed this reading may have prevented the renewals too, so the
+        # expiry restarts. It does so only once, or leases on slow storage would never expire.
+        is_first_slow_reading = is_slow and not self.was_slow
+
+        if has_changed or is_first_slow_reading:
+            unchanged_seconds = 0.0
+            was_slow = is_slow
+        else:
+            unchanged_seconds = self.unchanged_seconds + min(gap, RENEW_SECONDS)
+            was_slow = self.was_slow
         return LeaseWatch(
             leases,
-            unchanged_seconds=self.unchanged_seconds + min(gap, RENEW_SECONDS),
+            unchanged_seconds=unchanged_seconds,
             read_at=now,
-            was_slow=self.was_slow,
+            renewed_lease=self._find_renewed(leases),
+            was_slow=was_slow,
         )
+
+    def _find_renewed(self, leases: Mapping[str, LauncherLease | None]) -> LauncherLease | None:
+        for name, lease in leases.items():
+            # A lease that is seen for the first time may belong to a launcher that has died.
+            was_rewritten = name in self.leases and lease != self.leases[name]
+            if was_rewritten and lease is not None and lease.state != "stopping":
+                return lease
+        return None
 
     def verdict(self, broker: str, *, awaits_survivors: bool) -> Literal["free", "wait", "refuse"]:
         """Decide whether a submission that uses `broker` may request the next term.
@@ -174,7 +181,7 @@ class LeaseWatch:
             return "wait"
         if not self.leases or self.unchanged_seconds >= EXPIRY_SECONDS:
             return "free"
-        if self.alive is None:
+        if self.renewed_lease is None:
             return "wait"
         readable = [lease for lease in self.leases.values() if lease is not None]
         # This node may replace the one that ran the broker of the lease holders. They will then

@@ -36,6 +36,8 @@ ENDLESS = 1 << 40
 """A number of steps that no run reaches, which bounds an epoch of unknown length."""
 UNBOUNDED_EPOCHS = 1_000_000
 """A run with at least this many epochs is treated as one that trains until its script stops it."""
+_NOT_COUNTED = 0
+"""The value of `RunConfiguration.batches` for an `IndexedSchedule`."""
 
 
 def _ceil_div(dividend: int, divisor: int) -> int:
@@ -413,26 +415,27 @@ def configuration_fields(schedule: SampleSchedule) -> dict[str, Any]:
     return fields
 
 
-def schedule_of(terms: RunConfiguration) -> SampleSchedule:
+def schedule_of(config: RunConfiguration) -> SampleSchedule:
     """Return the sample schedule for a run configuration.
 
     Raise `UsageError` if the configuration is invalid.
     """
-    fields = _shared_fields(terms)
-    fields["max_steps"] = terms.max_steps or None
-    if terms.batches == 0:
-        return IndexedSchedule(samples=terms.samples, **fields)
+    fields = _shared_fields(config)
+    fields["max_steps"] = config.max_steps or None
+    if config.batches == _NOT_COUNTED:
+        return IndexedSchedule(samples=config.samples, **fields)
+    is_endless = config.batches == ENDLESS * config.slots
     return CountedSchedule(
-        samples=None if terms.order == Order.STREAM else terms.samples,
-        micro_batches_per_epoch=None if terms.batches == ENDLESS * terms.slots else terms.batches,
+        samples=None if config.order == Order.STREAM else config.samples,
+        micro_batches_per_epoch=None if is_endless else config.batches,
         **fields,
     )
 
 
-def known_schedule(terms: RunConfiguration | None) -> SampleSchedule | None:
+def known_schedule(config: RunConfiguration | None) -> SampleSchedule | None:
     """Return the schedule for a run configuration, or None if that is missing or invalid."""
     try:
-        return schedule_of(terms) if terms is not None else None
+        return schedule_of(config) if config is not None else None
     except UsageError:
         return None
 
