@@ -145,7 +145,7 @@ def ignore_dead_writers(monkeypatch: pytest.MonkeyPatch) -> None:
 
 def skip_final_checkpoint(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(CheckpointRequests, "waits_for_ring", lambda _self, _now, _step: False)
-    monkeypatch.setattr(CheckpointRequests, "remaining_grace", lambda _self, _now: 0.0)
+    monkeypatch.setattr(CheckpointRequests, "seconds_left_to_save", lambda _self, _now: 0.0)
 
 
 def start_new_run_for_late_node(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,4 +1,8 @@
-"""Keeps a standby process for each worker of a node."""
+"""Keeps a standby process for each worker of a node.
+
+A standby is forked from a *forkserver*, from which it inherits the *shared modules*, such as torch.
+The standby imports the script's remaining packages itself.
+"""
 
 from __future__ import annotations
 
@@ -155,10 +159,11 @@ class Standbys:
 
         self._imports = _ScriptImports(context.run, agent)
 
-        # The standbys and their roles, by worker.
-        self._roles: dict[str, StandbyRole] = {}
+        # The role with which each worker has started the script.
+        self._current_roles: dict[str, StandbyRole] = {}
+        # The roles after a planned resize. While set, they take precedence over the current roles.
         self._planned_roles: Mapping[str, StandbyRole] | None = None
-        self._standbys: dict[str, _Standby] = {}
+        self._standbys: dict[str, _Standby] = {}  # By worker.
         self._exiting_pids: list[int] = []  # Discarded standbys that still hold memory.
         self._retry_at = 0.0  # No standby is started before this monotonic time.
 
@@ -215,7 +220,7 @@ class Standbys:
     ) -> None:
         """Receive the imports of a worker whose script starts now.
 
-        The caller still owns ``connection``.
+        This discards any roles from :meth:`plan_roles`. The caller still owns ``connection``.
 
         Args:
             worker: The worker ID.
@@ -224,14 +229,16 @@ class Standbys:
             publish: Whether this node publishes the script's imports for the other nodes.
         """
         self._imports.start_recording(worker, role, connection, publish=publish)
-        self._roles[worker] = role
+        self._current_roles[worker] = role
         self._planned_roles = None
         if self._status == "ready":
             self._status = "preparing"
 
     def keep_only(self, has_role: Callable[[str], bool]) -> None:
         """Forget the workers that no longer have a role. :meth:`maintain` stops their standbys."""
-        self._roles = {worker: role for worker, role in self._roles.items() if has_role(worker)}
+        self._current_roles = {
+            worker: role for worker, role in self._current_roles.items() if has_role(worker)
+        }
 
     def plan_roles(self, roles: Mapping[str, StandbyRole] | None) -> None:
         """Prepare standbys for the roles of a planned resize, or with None for the current ones."""
@@ -248,7 +255,7 @@ class Standbys:
         different ``device``. Restart mode passes None, which matches any device.
         """
         # Without a role, `maintain` forks no new standby that would slow down the worker's start.
-        self._roles.pop(worker, None)
+        self._current_roles.pop(worker, None)
         if self._planned_roles is not None:
             self._planned_roles = {
                 other: role for other, role in self._planned_roles.items() if other != worker
@@ -277,35 +284,48 @@ class Standbys:
             return
         roles = dict(self._wanted_roles)
         self._discard_outdated(roles)
-        if not self._can_start_standbys():
+        if self._can_start_standbys():
+            self._imports.publish_once(self._current_roles)
+            self._agent.start_forkserver(self.shared_modules)
+            self._status = await self._replenish(roles, measure_free_bytes, total_bytes)
+        else:
             self._status = "preparing"
-            return
+        if self._status == "ready":
+            self._announce_once()
 
-        self._imports.publish_once(self._roles)
-        self._agent.start_forkserver(self.shared_modules)
+    async def _replenish(
+        self,
+        roles: Mapping[str, StandbyRole],
+        measure_free_bytes: Callable[[], int],
+        total_bytes: int,
+    ) -> StandbyStatus:
+        """Start the missing standbys if the resources permit it, and return the new status."""
         missing = self._missing_standbys(roles)
         free_bytes = measure_free_bytes()
         if self._lacks_memory(missing, free_bytes, total_bytes):
             self._turn_off(free_bytes)
-            return
+            return "off"
         if not self._agent.is_forkserver_ready(self.shared_modules):
-            self._status = "preparing"
-            return
+            return "preparing"
 
-        if time.monotonic() >= self._retry_at:
-            for worker, imports in missing.items():
-                # The roles may have changed during the previous fork.
-                if self._wanted_roles.get(worker) == roles[worker]:
-                    await self._start(worker, roles[worker], imports)
+        await self._start_missing(missing, roles)
         if missing or not all(standby.is_ready for standby in self._standbys.values()):
-            self._status = "preparing"
-        else:
-            self._status = "ready"
-            self._announce_once()
+            return "preparing"
+        return "ready"
+
+    async def _start_missing(
+        self, missing: Mapping[str, tuple[Import, ...]], roles: Mapping[str, StandbyRole]
+    ) -> None:
+        if time.monotonic() < self._retry_at:
+            return
+        for worker, imports in missing.items():
+            # The roles may have changed during the previous fork.
+            if self._wanted_roles.get(worker) == roles[worker]:
+                await self._start(worker, roles[worker], imports)
 
     @property
     def _wanted_roles(self) -> Mapping[str, StandbyRole]:
-        return self._roles if self._planned_roles is None else self._planned_roles
+        return self._current_roles if self._planned_roles is None else self._planned_roles
 
     def _discard_outdated(self, roles: Mapping[str, StandbyRole]) -> None:
         for worker, standby in list(self._standbys.items()):
@@ -325,7 +345,7 @@ class Standbys:
         return self._imports.records.common() is not None
 
     def _have_workers_started_up(self) -> bool:
-        return self._imports.records.have_started_up(self._roles)
+        return self._imports.records.have_started_up(self._current_roles)
 
     def _missing_standbys(self, roles: Mapping[str, StandbyRole]) -> dict[str, tuple[Import, ...]]:
         """Return the imports of each standby that should be started, by worker."""
@@ -368,7 +388,7 @@ class Standbys:
         for worker in list(self._standbys):
             self._discard(worker)
         self._imports.reset()
-        self._roles = {}
+        self._current_roles = {}
         self._planned_roles = None
 
     def _standby_imports(self, recorded: ImportRecord) -> tuple[Import, ...]:

@@ -150,7 +150,7 @@ class SnapshotProcedure:
         start_time = time.monotonic()
         state = read()
         # Warn only at the first snapshot, and only if training can continue from it.
-        if not kind.is_result and not self.snapshotter.has_snapshot:
+        if not kind.is_result and not self.snapshotter.has_attempted_snapshot:
             self.live_state.report_unsaved_parameters(state.captured)
         header = self.headers.build(
             kind,

@@ -39,7 +39,8 @@ class SavePoint(NamedTuple):
 class RankSnapshotter:
     """Writes this rank's part of each snapshot, and measures what that costs.
 
-    At a coordination point, :meth:`advance_checkpoints` precedes :meth:`plan`. If a snapshot is
+    A *coordination point* is a step boundary at which the ranks all-reduce their measurements.
+    At each such point, :meth:`advance_checkpoints` precedes :meth:`plan`. If a snapshot is
     due, :meth:`start_snapshot` and :meth:`store` follow. Once a snapshot exceeds a node's memory
     budget, ``intervals.in_memory`` remains false, and the state is copied only for checkpoints.
     A snapshot that could not be stored still counts as taken, so that the schedule advances.
@@ -77,8 +78,8 @@ class RankSnapshotter:
         self.last_checkpoint = start
 
     @property
-    def has_snapshot(self) -> bool:
-        """Whether this process has taken a snapshot of the current training."""
+    def has_attempted_snapshot(self) -> bool:
+        """Whether this process has taken a snapshot of the current training, stored or not."""
         return bool(self._durations)
 
     @property
@@ -133,8 +134,8 @@ class RankSnapshotter:
         This is collective, so ``measured`` must be the all-reduced measurements.
 
         Returns:
-            The measurements to pass to :meth:`plan`. Their ``writing`` states whether a checkpoint
-            is still in progress, which postpones the next periodic one.
+            ``measured`` for :meth:`plan`, with only ``writing`` updated. That flag means that a
+            checkpoint is still in progress, which postpones the next periodic one.
         """
         if measured.stop_requested and measured.saver_succeeded:
             # The agents have already written the latest snapshot as a checkpoint, which makes the

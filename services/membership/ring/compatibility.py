@@ -51,10 +51,13 @@ _HARDWARE = ("device_model", "machine", "cpu_capability", "nnpack")
 def configuration_difference(job: RunConfiguration, worker: RunConfiguration) -> str | None:
     """Describe the first configuration difference that prevents a worker from joining."""
     for name in _PLAIN_FIELDS:
-        ours = getattr(job, name)
-        theirs = getattr(worker, name)
-        if ours != theirs:
-            return f"{_STORED_NAMES[name]} differs: the job has {ours}, this worker has {theirs}"
+        job_value = getattr(job, name)
+        worker_value = getattr(worker, name)
+        if job_value != worker_value:
+            return (
+                f"{_STORED_NAMES[name]} differs: the job has {job_value}, "
+                f"this worker has {worker_value}"
+            )
 
     if job.sampler_order_digest != worker.sampler_order_digest and job.order == Order.STREAM:
         return (
@@ -78,13 +81,13 @@ def _verification_difference(job: RunConfiguration, worker: RunConfiguration) ->
             return "verify_weights differs: the job has it on, this worker has it off"
         return "verify_weights differs: the job has it off, this worker has it on"
 
-    ours = job.numerics.get("device")
-    theirs = worker.numerics.get("device")
+    job_value = job.numerics.get("device")
+    worker_value = worker.numerics.get("device")
     # The digest of the weights is computed differently on an accelerator.
-    if job.verify and ours != theirs:
+    if job.verify and job_value != worker_value:
         return (
-            f"the device type differs: the job has {ours}, this worker has {theirs}. Weights on "
-            "different device types cannot be compared."
+            f"the device type differs: the job has {job_value}, this worker has {worker_value}. "
+            "Weights on different device types cannot be compared."
         )
     return None
 
@@ -105,33 +108,37 @@ def numerics_difference(
 ) -> str | None:
     """Describe a difference in numerical settings that could prevent bitwise identical results."""
     for name in sorted(job.numerics.keys() | worker.numerics.keys()):
-        ours = job.numerics.get(name, "nothing")
-        theirs = worker.numerics.get(name, "nothing")
-        if ours != theirs and name not in ignored:
-            return f"numerics.{name} differs: the job has {ours}, this worker has {theirs}"
+        job_value = job.numerics.get(name, "nothing")
+        worker_value = worker.numerics.get(name, "nothing")
+        if job_value != worker_value and name not in ignored:
+            return (
+                f"numerics.{name} differs: the job has {job_value}, this worker has {worker_value}"
+            )
     return None
 
 
-def _describe_tensor_difference(ours: tuple[str, ...], theirs: tuple[str, ...]) -> str | None:
+def _describe_tensor_difference(
+    job_tensors: tuple[str, ...], worker_tensors: tuple[str, ...]
+) -> str | None:
     """Describe the first difference between the job's list of model tensors and a worker's list.
 
     The order of the tensors matters, because it defines the layout of the all-reduce.
     """
-    for index, (job_tensor, other_tensor) in enumerate(zip_longest(ours, theirs)):
-        if job_tensor == other_tensor:
+    for index, (job_tensor, worker_tensor) in enumerate(zip_longest(job_tensors, worker_tensors)):
+        if job_tensor == worker_tensor:
             continue
         if job_tensor is None:
             return (
-                f"tensor {index} is unexpected: this worker tracks '{other_tensor}', but the job "
-                f"tracks {len(ours)}"
+                f"tensor {index} is unexpected: this worker tracks '{worker_tensor}', but the job "
+                f"tracks {len(job_tensors)}"
             )
-        if other_tensor is None:
+        if worker_tensor is None:
             return (
                 f"tensor {index} is missing: the job tracks '{job_tensor}', but this worker "
-                f"tracks only {len(theirs)} tensors"
+                f"tracks only {len(worker_tensors)} tensors"
             )
         return (
-            f"tensor {index} differs: the job has '{job_tensor}', this worker has '{other_tensor}'"
+            f"tensor {index} differs: the job has '{job_tensor}', this worker has '{worker_tensor}'"
         )
     return None
 
@@ -161,7 +168,10 @@ def mismatched_workers(
 
 
 def minority_datasets(workers: Sequence[Worker]) -> dict[WorkerIncarnation, str]:
-    """Return the workers whose dataset differs from the majority's, each with the reason."""
+    """Return the workers whose dataset differs from the majority's, each with the reason.
+
+    `workers` must be in order of arrival, because the earliest worker decides a tie.
+    """
     groups: list[list[Worker]] = []
     for worker in workers:
         for group in groups:
@@ -210,7 +220,7 @@ def dataset_fingerprint(log_state: LogState) -> DatasetFingerprint:
     return DatasetFingerprint()
 
 
-def dataset_change(log_state: LogState, event: WorkerRegistered) -> str | None:
+def dataset_change_since_interruption(log_state: LogState, event: WorkerRegistered) -> str | None:
     """Describe how the first worker's dataset differs from that of the resumed run."""
     indices = find_differences(
         log_state.compatibility.resumed_fingerprint, event.terms.dataset_fingerprint

@@ -86,7 +86,7 @@ def _propose_change(state: MembershipState, verdict: Verdict, now: float) -> Wor
     should_admit = bool(admitted) and is_admission_due(
         local, now, has_syncing_workers=bool(syncing)
     )
-    if not should_admit and not _is_repair_due(log_state, local, verdict, now):
+    if not should_admit and not _is_change_due_without_joiners(log_state, local, verdict, now):
         return None
 
     joiners = _Joiners(admitted, syncing, quarantined_with_waiting_workers(log_state, local, now))
@@ -127,7 +127,7 @@ def _describe_additions(
     return clauses
 
 
-def _is_repair_due(
+def _is_change_due_without_joiners(
     log_state: LogState, local: LocalObservations, verdict: Verdict, now: float
 ) -> bool:
     """Return whether the ring must change even if no worker joins."""
@@ -161,7 +161,7 @@ def _propose_without_ring(
     """Return the membership that starts a new ring, or that states what the job waits for.
 
     If responsive workers still hold the training state, their ring starts as soon as it can run.
-    Otherwise, a ring starts only after any pause before a retry, and once `may_start` permits it.
+    Otherwise, a ring starts once the backoff after a failure has ended and `may_start` permits it.
     Workers of quarantined nodes take part only if the quorum needs them.
     """
     log_state = state.log_state

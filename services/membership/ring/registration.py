@@ -40,7 +40,7 @@ from reknit.services.membership.state_updates import (
 
 from .compatibility import (
     configuration_difference,
-    dataset_change,
+    dataset_change_since_interruption,
     dataset_difference,
     forbidden_numerics_difference,
     numerics_difference,
@@ -147,7 +147,7 @@ def _incompatibility(log_state: LogState, event: WorkerRegistered) -> str | None
 def _record_inexact(log_state: LogState, event: WorkerRegistered) -> LogState:
     """Record a difference in numerics or data that may prevent bitwise identical results."""
     if log_state.terms is None:
-        difference = dataset_change(log_state, event)
+        difference = dataset_change_since_interruption(log_state, event)
     else:
         difference = numerics_difference(log_state.terms, event.terms)
     if difference is None:

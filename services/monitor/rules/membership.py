@@ -24,7 +24,7 @@ RECOVERY_SECONDS = 10.0
 RECOVERY_STEPS = 3.0
 
 # Seconds for which a job may be paused without an alert, if a worker was lost.
-LEAVING_SECONDS = 5.0
+WAIT_AFTER_FAILURE_SECONDS = 5.0
 # Seconds for which a job may wait for nodes without an alert, if no worker was lost.
 WAIT_SECONDS = 60.0
 # Seconds that a joining worker may take to receive the state and catch up.
@@ -127,7 +127,7 @@ def _check_paused(view: View, _now: float) -> Iterable[Finding]:
         alert = AlertType.INSUFFICIENT_WORKERS_AFTER_FAILURE
         # The delay avoids a false alarm if a node was lost earlier and the remaining nodes are now
         # leaving gracefully.
-        hold = LEAVING_SECONDS
+        hold = WAIT_AFTER_FAILURE_SECONDS
     cause = f"waiting for {world.awaiting}" if world.awaiting else world.reason
     yield Finding(alert, view.job, f"paused: {cause}", ADD_WORKERS_HINT, hold=hold)
 

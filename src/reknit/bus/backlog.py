@@ -101,7 +101,7 @@ class Backlog:
     Attributes:
         log_end: The end of the event log, once `find_end` or `read` has returned.
         ledger_end: The same for the sample ledger, if `selects_records` is true.
-        is_abridged: Whether `read` may have omitted events.
+        is_abridged: Whether any part of `read` may have omitted events or ledger records.
     """
 
     def __init__(
@@ -252,6 +252,7 @@ class _LastingEventReader:
             for run in runs
             if isinstance(run.event, JobSubmitted) and run.event.mode == "ring"
         }
+        # Only restart mode has settled attempts, so a job with any run in ring mode gets no cut.
         restart_jobs = {run.job for run in runs} - ring_jobs
         cuts = {job: await self._find_cut(_for_job(worlds, job)) for job in restart_jobs}
         if not any(cuts.values()):

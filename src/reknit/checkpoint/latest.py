@@ -74,7 +74,8 @@ LATEST_RUN = RunSelection(resume_from=Resume.LATEST)
 def candidates(listed: Sequence[Listed], selection: RunSelection = LATEST_RUN) -> list[Listed]:
     """Return the checkpoints that a run may start from, in order of preference.
 
-    Within each run, the latest checkpoint is first. Unreadable checkpoints are last.
+    Within each run, the latest checkpoint is first. Unreadable checkpoints are last. The order
+    ignores whether the weights are finite, which `_reading_order` considers.
 
     A run's own checkpoints always precede those of the runs that it was resumed from. An earlier
     run may still be training under another launcher, and its later checkpoints must not replace
@@ -93,17 +94,19 @@ def candidates(listed: Sequence[Listed], selection: RunSelection = LATEST_RUN) -
     abandoned = [item for item in listed if item.is_abandoned]
     manifests = readable_manifests(eligible + abandoned)
 
-    runs = _selected_runs(selection, manifests)
-    check_formats(_written_by(eligible, runs))
+    lineage = _selected_runs(selection, manifests)
+    check_formats(_written_by(eligible, lineage))
 
-    included_runs = runs
+    reported_runs = lineage
     if selection.resume_from is Resume.LATEST:
         # A run whose manifests are all unreadable may be the latest. Include it, so that the
         # problem is reported. Its format is an error only if the job has no readable checkpoint.
-        included_runs = runs | _unreadable_runs(eligible, manifests)
+        reported_runs = lineage | _unreadable_runs(eligible, manifests)
         if not manifests:
             check_formats(eligible)
-    return _sort_by_preference(_written_by(eligible, included_runs), manifests, selection.run, runs)
+    return _sort_by_preference(
+        _written_by(eligible, reported_runs), manifests, selection.run, lineage
+    )
 
 
 def _selected_runs(selection: RunSelection, manifests: Sequence[Manifest]) -> frozenset[str]:

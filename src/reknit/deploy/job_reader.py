@@ -148,7 +148,8 @@ async def _open_remote_job(home: Home, settings: Settings) -> AsyncIterator[JobR
         raise _unknown_job_error(name, [job.name for job in home.jobs()])
 
     permitted_job = read_key(broker.key).job if broker.key else ALL_JOBS
-    # A connection with credentials is scoped to one job, so find the job first.
+    # A connection with credentials is scoped to one job, so a temporary connection has to select
+    # the latest job first.
     if broker.key and not name:
         async with _connected(broker) as bus:
             name = await _resolve_on_broker(bus, name, permitted_job)
@@ -175,8 +176,9 @@ def read_job(settings: Settings, read: Callable[[JobReader], Awaitable[T]]) -> T
 def needs_broker_lookup(settings: Settings) -> bool:
     """Return whether a command that needs only the job's checkpoint location must use the broker.
 
-    A local job has that location on disk, so only an explicit `--nats` flag overrides it.
-    `open_job` needs the events, and also uses a broker from the environment or a config file.
+    A local job stores that location on disk, so it uses the broker only if `--nats` is on the
+    command line. Unlike in `open_job`, a broker from the environment or a config file is ignored
+    for such a job.
     """
     home = Home.at(settings.control.home)
     name = settings.job.job

@@ -34,7 +34,7 @@ _STARTUP_TIMEOUT = 30.0  # Seconds for all services to start replying.
 _HEARTBEAT_WINDOW = 1.0
 _SERVICE_STOP_TIMEOUT = 5.0  # Seconds for the services to stop gracefully.
 _KILL_TIMEOUT = 3.0  # Seconds for processes to exit after SIGKILL.
-PID_FILE = "up.json"
+UP_FILE = "up.json"
 
 
 class UpFile(msgspec.Struct, frozen=True, kw_only=True):
@@ -47,7 +47,7 @@ class UpFile(msgspec.Struct, frozen=True, kw_only=True):
 def read_up_file(directory: ControlDirectory) -> UpFile | None:
     """Read up.json, or return None if the file is missing or invalid."""
     try:
-        return from_json((directory.path / PID_FILE).read_bytes(), UpFile)
+        return from_json((directory.path / UP_FILE).read_bytes(), UpFile)
     except (OSError, ValueError):
         return None
 
@@ -218,11 +218,11 @@ class _Supervisor:
             supervisor=ProcessId.of(os.getpid(), "up"),
             children=(*self._plane.process_ids, *self._services.process_ids),
         )
-        state_files.writer.submit(lambda: self._write_pid_file(file))
+        state_files.writer.submit(lambda: self._write_up_file(file))
 
-    def _write_pid_file(self, file: UpFile) -> None:
+    def _write_up_file(self, file: UpFile) -> None:
         try:
-            write_private(self._directory.path / PID_FILE, to_json(file, indent=2))
+            write_private(self._directory.path / UP_FILE, to_json(file, indent=2))
         except UsageError as error:
             output.warn(str(error))
 
@@ -364,5 +364,5 @@ def _wait(processes: list[ProcessId], timeout: float) -> list[ProcessId]:
 
 
 def _remove_runtime_files(directory: ControlDirectory) -> None:
-    for name in (PID_FILE, directory.endpoint_file.name, DASHBOARD_PORT_FILE):
+    for name in (UP_FILE, directory.endpoint_file.name, DASHBOARD_PORT_FILE):
         (directory.path / name).unlink(missing_ok=True)

@@ -42,7 +42,8 @@ same information.
 """
 
 _MAX_METRICS_IN_LINE = 4
-_MIN_BAR_WIDTH = 10
+_BAR_INCREMENT = 10
+_MIN_BAR_WIDTH = _BAR_INCREMENT
 _MAX_BAR_WIDTH = 30
 
 MODE_LINES = {
@@ -86,7 +87,7 @@ def live_line(status: Status, *, started: bool = True, compact: bool = False) ->
     world = status.world
     states = [worker.state for worker in status.workers.values()]
     present = sum(state not in GONE for state in states)
-    if status.ringless:
+    if status.ringless:  # The job only processes leased work items, and does not train.
         leases = short_summaries(progress_of(status.leases))
         return "  ".join([*leases, format_worker_counts(present)])
     if world is None:
@@ -95,8 +96,9 @@ def live_line(status: Status, *, started: bool = True, compact: bool = False) ->
         ready = states.count("ready") + states.count("active")
         return f"{status.state}: {format_worker_counts(present)}, {ready} ready"
 
-    is_starting = world.status == "running" or "starting" in states
-    if is_starting and not started and status.finished is None:
+    # The membership is published as running before its workers have completed a step.
+    expects_steps = world.status == "running" or "starting" in states
+    if expects_steps and not started and status.finished is None:
         return _starting_line(status)
     if not world.members and not status.committed:
         return f"waiting for {world.awaiting or 'workers'}{_add_workers_hint(status)}"
@@ -189,7 +191,7 @@ def progress_bar(status: Status, width: int, *, started: bool = True, unicode: b
 
     # The length changes only in large increments, so that the bar stays still when the numbers
     # change in width.
-    length = min(_MAX_BAR_WIDTH, (width - len(text) - 1) // _MIN_BAR_WIDTH * _MIN_BAR_WIDTH)
+    length = min(_MAX_BAR_WIDTH, (width - len(text) - 1) // _BAR_INCREMENT * _BAR_INCREMENT)
     if not total or length <= 0:
         return text
     filled = length * min(done, total) // total

@@ -11,7 +11,7 @@ from reknit._utils.errors import UsageError
 from reknit.config.home import Home
 from reknit.config.resolve import resolve
 from reknit.deploy import process_supervisor
-from reknit.deploy.shared_control_plane import PID_FILE, _Supervisor
+from reknit.deploy.shared_control_plane import UP_FILE, _Supervisor
 
 
 def test_loser_keeps_the_files_of_the_winner(
@@ -22,9 +22,9 @@ def test_loser_keeps_the_files_of_the_winner(
     monkeypatch.setattr(process_supervisor, "kill_descendants", list)
     directory = Home(tmp_path).up
     directory.make()
-    (directory.path / PID_FILE).touch()
+    (directory.path / UP_FILE).touch()
 
     loser = _Supervisor(directory, "", resolve({}, {}, tmp_path).control)
     with directory.lock_broker("up"), pytest.raises(UsageError, match="already runs the broker"):
         asyncio.run(loser.run())
-    assert (directory.path / PID_FILE).exists()
+    assert (directory.path / UP_FILE).exists()

@@ -115,7 +115,7 @@ class Workers(FakeCluster):
                 process.stopping = True
                 self._leave(process)
             case CheckpointCommitted():
-                process.saving.record_commit(event.step)
+                process.saving.record_saved(event.step)
 
     def _leave(self, process: Process) -> None:
         """Handle a leave request, like `Run.leave`."""
@@ -173,7 +173,7 @@ class Workers(FakeCluster):
             return
         checkpoint = f"{process.run}-{len(self.disk)}"
         self.disk.append((process.run, checkpoint, copy.step))
-        process.saving.record_commit(copy.step)
+        process.saving.record_saved(copy.step)
         committed = CheckpointCommitted(
             checkpoint=checkpoint, step=copy.step, path="", bytes=1, seconds=0.0
         )
@@ -192,7 +192,7 @@ class Workers(FakeCluster):
         process.out_of_loop = True
         last = process.last
         is_unsaved = last is not None and last.step == process.total > self._restorable()
-        if not is_unsaved or process.saving.remaining_grace(self.now) <= 0:
+        if not is_unsaved or process.saving.seconds_left_to_save(self.now) <= 0:
             self._schedule_delivery(f"from {process.name}", lambda: self._finish(process))
             return
         attempt = dataclasses.replace(last, writers=self._final_writers(last), is_final=True)
@@ -398,7 +398,7 @@ class Workers(FakeCluster):
         stay = [
             m.worker for m in self.world.members if m.worker != me and m.worker not in self._leavers
         ]
-        stays = short(stay) and process.saving.waits_for_commit(self.now)
+        stays = short(stay) and process.saving.waits_for_save(self.now)
         if can_exit(me, settled, owners) if me in self._leavers else me not in busy and not stays:
             process.leaving = "idle"
             self._publish_from(

@@ -18,26 +18,25 @@ which world sizes are usable. See `batch_units` and docs/design/resizing.md.
 
 from __future__ import annotations
 
-import dataclasses
-import math
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
 from torch.utils.data import DataLoader
 
-from reknit.worker.state.accumulation import declared_batch
 from reknit.worker.state.api import TrainerHandle
-from reknit.worker.state.batch_plan import BatchPlan, Constraints
-from reknit.worker.state.loops import skipping
+from reknit.worker.state.batch_plan import BatchPlan
 
-from . import _compat
+from .adaptation import (
+    CHANGING_ACCUMULATION,
+    LIMIT_TRAIN_BATCHES,
+    VAL_CHECK_INTERVAL,
+    Adaptation,
+    PlannedEpoch,
+)
 from .batch_units import BatchUnits, ValidationSchedule
 
 _ACCUMULATION = "accumulate_grad_batches"
-_LIMIT_TRAIN_BATCHES = "limit_train_batches"
-_VAL_CHECK_INTERVAL = "val_check_interval"
-_CHANGING_ACCUMULATION = "a callback or hook changes accumulate_grad_batches during training"
 
 
 class _Override:
@@ -80,7 +79,7 @@ class BatchSettings:
         trainer: The ``Trainer``, before its ``setup`` hooks.
         handle: Its ``State``, which has read the saved plan of the training.
         declared_world_size: The world size that the script's ``num_nodes`` and ``devices``
-            describe, if it differs.
+            describe, if it differs from the current world size.
     """
 
     def __init__(
@@ -92,12 +91,12 @@ class BatchSettings:
         # The accumulation is an estimate until the first loader exists.
         self._accumulation_override = _Override(trainer, _ACCUMULATION)
         # The batch limit is computed again for each new loader.
-        self._batch_limit_override = _Override(trainer, _LIMIT_TRAIN_BATCHES)
+        self._batch_limit_override = _Override(trainer, LIMIT_TRAIN_BATCHES)
         # The validation interval is overridden only inside `creating_loader`.
-        self._validation_interval_override = _Override(trainer, _VAL_CHECK_INTERVAL)
+        self._validation_interval_override = _Override(trainer, VAL_CHECK_INTERVAL)
         self._validation: ValidationSchedule | None = None  # None if Lightning's own is correct.
         self._expected_accumulation: int | None = None  # The value for the first loader.
-        self._adaptation: _Adaptation | None = None  # None until the first loader exists.
+        self._adaptation: Adaptation | None = None  # None until the first loader exists.
 
         # The batch size is unknown until a loader exists, so the estimate assumes the saved size.
         planner = handle.batch_planner
@@ -119,7 +118,7 @@ class BatchSettings:
             self._accumulation_override.apply(steps)
 
     def restore(self) -> None:
-        """Return all settings to the script's values."""
+        """Return the accumulation and the batch limit to the script's values."""
         self._accumulation_override.restore()
         self._batch_limit_override.restore()
 
@@ -137,23 +136,32 @@ class BatchSettings:
         If they cannot be converted for the current world size, this call does not return: the rank
         reports the usable sizes, and its agent stops it.
         """
+        # The conversion reads the script's values, so the earlier overrides are undone first.
         self._batch_limit_override.restore()
         if self._adaptation is None:
-            self._accumulation_override.restore()
-            units = self._choose_units(_batch_size(loader))
-            self._adaptation = _Adaptation(self._trainer, self._handle, units, loader)
+            self._adapt_to_first(loader)
+        else:
+            self._convert(self._adaptation, loader)
 
-        adaptation = self._adaptation
+    def _adapt_to_first(self, loader: Any) -> None:
+        """Convert the settings, and replace the estimated accumulation for the rest of ``fit``."""
+        self._accumulation_override.restore()
+        units = self._choose_units(_batch_size(loader))
+        self._adaptation = Adaptation(self._trainer, self._handle, units, loader)
+        accumulation = self._convert(self._adaptation, loader)
+        self._expected_accumulation = accumulation
+        self._accumulation_override.apply(accumulation)
+
+    def _convert(self, adaptation: Adaptation, loader: Any) -> int:
+        """Convert the settings that depend on a loader, and return the required accumulation."""
         epoch = adaptation.plan_epoch(loader)
         adaptation.constrain_to_loader(loader, epoch)
         accumulation = adaptation.enforce_constraints()
         if adaptation.changes_batch_counts:
             self._convert_batch_counts(adaptation, epoch)
-        if self._expected_accumulation is None:
-            self._expected_accumulation = accumulation
-            self._accumulation_override.apply(accumulation)
+        return accumulation
 
-    def _convert_batch_counts(self, adaptation: _Adaptation, epoch: _PlannedEpoch) -> None:
+    def _convert_batch_counts(self, adaptation: Adaptation, epoch: PlannedEpoch) -> None:
         limit = adaptation.batch_limit(epoch)
         if limit is not None:
             self._batch_limit_override.apply(limit)
@@ -171,7 +179,7 @@ class BatchSettings:
         """Restrict the job to the planned world size if the script has changed the accumulation."""
         assert self._adaptation is not None
         if self._trainer.accumulate_grad_batches != self._expected_accumulation:
-            self._adaptation.require_planned_size(_CHANGING_ACCUMULATION)
+            self._adaptation.require_planned_size(CHANGING_ACCUMULATION)
 
     def schedule_validation(self) -> None:
         """Make Lightning validate after the next batch if it completes an interval's samples."""
@@ -186,166 +194,13 @@ class BatchSettings:
     def _read_script(self, micro_batch_size: int) -> BatchPlan:
         trainer = self._trainer
         settings = {
-            name: getattr(trainer, name, None)
-            for name in (_LIMIT_TRAIN_BATCHES, _VAL_CHECK_INTERVAL)
+            name: getattr(trainer, name, None) for name in (LIMIT_TRAIN_BATCHES, VAL_CHECK_INTERVAL)
         }
         counts = {name: value for name, value in settings.items() if isinstance(value, int)}
         model_parallel = max(1, trainer.world_size // _replicas(trainer))
         # Lightning also accepts 4.0 or a NumPy integer.
         accumulation = int(trainer.accumulate_grad_batches)
         return BatchPlan(trainer.world_size, micro_batch_size, accumulation, model_parallel, counts)
-
-
-@dataclasses.dataclass(frozen=True, slots=True)
-class _PlannedEpoch:
-    """The length of an epoch at the planned world size."""
-
-    batches: int | None  # None if the length is unknown.
-    samples_per_batch: int
-    may_omit_samples: bool  # Because of `drop_last` or `limit_train_batches`.
-
-    @property
-    def sample_limit(self) -> int | None:
-        """The samples after which the epoch must end, or None to exhaust the loader.
-
-        For example, 100 samples in batches of 8 with ``drop_last`` have a limit of 96. Without that
-        limit, batches of 4 would train on four more samples.
-        """
-        if self.batches is None or not self.may_omit_samples:
-            return None
-        return self.batches * self.samples_per_batch
-
-
-class _Adaptation:
-    """Computes the converted settings, and tracks the constraints on the world size.
-
-    It needs the batch size of the first loader. It reads the Trainer, but never modifies it.
-    """
-
-    def __init__(self, trainer: Any, handle: TrainerHandle, units: BatchUnits, loader: Any) -> None:
-        self._trainer = trainer
-        self._planner = handle.batch_planner
-        self._is_resizable = bool(handle.resizable)
-        self._units = units
-        self._constraints = Constraints()
-        self._has_batch_size = isinstance(loader, DataLoader) and loader.batch_size is not None
-
-    @property
-    def changes_batch_counts(self) -> bool:
-        """Whether a batch of all ranks has a different size than planned."""
-        return self._units.run_plan.samples_per_batch != self._units.script_plan.samples_per_batch
-
-    def plan_epoch(self, loader: Any) -> _PlannedEpoch:
-        """Return the epoch that a loader would have at the planned world size."""
-        length = self._units.planned_length(loader)
-        batches = self._limited_length(length)
-        drops_last = skipping.can_redistribute(loader) and loader.drop_last
-        return _PlannedEpoch(
-            batches,
-            self._units.run_plan.samples_per_batch,
-            may_omit_samples=drops_last or batches != length,
-        )
-
-    def batch_limit(self, epoch: _PlannedEpoch) -> int | None:
-        """Return the converted ``limit_train_batches``, or None to keep the script's."""
-        if epoch.sample_limit is None or self._units.is_converted_by_script(_LIMIT_TRAIN_BATCHES):
-            return None
-        return math.ceil(epoch.sample_limit / self._units.script_plan.samples_per_batch)
-
-    def validation_schedule(self, epoch: _PlannedEpoch) -> ValidationSchedule | None:
-        """Return the converted schedule of the validation, or None to keep Lightning's."""
-        interval = self._planned_validation_interval(epoch.batches)
-        if interval is None:
-            return None
-        return ValidationSchedule(self._units, interval, epoch.batches)
-
-    def constrain_to_loader(self, loader: Any, epoch: _PlannedEpoch) -> None:
-        """Record the constraints of a new loader. An earlier reason for a fixed size remains."""
-        reason = self._constraints.fixed_size_reason
-        if reason is None:
-            reason = self._fixed_size_reason(loader)
-        self._constraints = dataclasses.replace(
-            self._constraints, fixed_size_reason=reason, epoch_samples=epoch.sample_limit
-        )
-
-    def require_planned_size(self, reason: str) -> None:
-        """Forbid any other world size from now on, and enforce that."""
-        if self._constraints.fixed_size_reason is None:
-            self._constraints = dataclasses.replace(self._constraints, fixed_size_reason=reason)
-            self.enforce_constraints()
-
-    def enforce_constraints(self) -> int:
-        """Report the usable world sizes, and end the attempt unless the current one is among them.
-
-        Returns:
-            The accumulation that keeps the global batch at the current size.
-        """
-        constraints = dataclasses.replace(
-            self._constraints, fixed_accumulation_reason=self._fixed_accumulation_reason()
-        )
-        return self._planner.apply(self._units.run_plan, self._units.script_plan, constraints)
-
-    def _fixed_size_reason(self, loader: Any) -> str | None:
-        trainer = self._trainer
-        package = _compat.package_of(trainer)
-        if isinstance(trainer.strategy, package.strategies.SingleDeviceStrategy):
-            return (
-                'the strategy of the Trainer is for a single device; pass strategy="ddp" to permit '
-                "a resize"
-            )
-        for callback in trainer.callbacks:
-            if isinstance(callback, package.callbacks.GradientAccumulationScheduler):
-                return _CHANGING_ACCUMULATION
-        if self._is_resizable:
-            return None
-        if skipping.is_indexed(loader) and not skipping.can_redistribute(loader):
-            return (
-                "the training loader is not a DataLoader with a batch_size and a plain "
-                "DistributedSampler"
-            )
-        return None
-
-    def _fixed_accumulation_reason(self) -> str | None:
-        if not self._trainer.lightning_module.automatic_optimization:
-            return (
-                "Lightning cannot accumulate gradients with manual optimization, so the global "
-                "batch would change"
-            )
-        if not self._has_batch_size and declared_batch() is None:
-            return (
-                "the training loader has no batch_size, so reknit cannot determine the global "
-                "batch (to declare it, pass the result of reknit.accumulation_steps() as "
-                "accumulate_grad_batches)"
-            )
-        schedulers = self._trainer.lr_scheduler_configs
-        if any(config.interval == "step" and config.frequency != 1 for config in schedulers):
-            return (
-                "the frequency of a learning rate scheduler counts batches, so the schedule "
-                "would change"
-            )
-        return None
-
-    def _limited_length(self, length: int | None) -> int | None:
-        """Apply ``limit_train_batches``, a count or a fraction, to a planned epoch length."""
-        limit = self._trainer.limit_train_batches
-        if not isinstance(limit, int):
-            return None if length is None else int(length * limit)
-        if self._units.is_converted_by_script(_LIMIT_TRAIN_BATCHES):
-            limit = self._units.to_planned(limit)
-        return limit if length is None else min(length, limit)
-
-    def _planned_validation_interval(self, planned_batches: int | None) -> int | None:
-        """Return the interval in planned batches, or ``None`` if it needs no conversion."""
-        if _compat.validates_by_time(self._trainer) or self._units.is_converted_by_script(
-            _VAL_CHECK_INTERVAL
-        ):
-            return None
-        interval = self._trainer.val_check_interval
-        if isinstance(interval, int):
-            return interval
-        if interval == 1.0 or planned_batches is None:
-            return None
-        return max(1, int(planned_batches * interval))
 
 
 def samples_per_batch(trainer: Any, loader: Any) -> int:

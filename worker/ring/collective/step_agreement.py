@@ -127,6 +127,15 @@ class SaveStatus(msgspec.Struct, frozen=True, omit_defaults=True):
 class StepRequests(msgspec.Struct, frozen=True, omit_defaults=True):
     """The requests and digests of the *contributors*: the owners that the message has passed.
 
+    The fields serve these purposes::
+
+        Assignment     plan, switch_generation, servers_changed
+        Leaving        leaving, stopping, has_joining_worker
+        Loop exits     left_loop, left_since, runs_since
+        Durability     saving, ledger_stored
+        Verification   chain, *_digest, attempts, exact_gradients, reference
+        Slot outputs   notes
+
     A new field needs a rule in `merge`, which would otherwise reset it to its default.
     """
 
@@ -179,6 +188,13 @@ class StepDecision(msgspec.Struct, frozen=True, omit_defaults=True):
     Check `commits` first. It is false if redundant computation has found a mismatch (`audit`), or
     if a script has left its loop, for example with ``break`` (`left_loop`). A committed step is the
     last step of the run if `stop` is set.
+
+    The other fields serve these purposes::
+
+        Next step      owners, leaving, switch_generation, servers_changed, accumulates, ends_run
+        Durability     checkpoint, saving, ledger_stored
+        Verification   chain, chain_after, *_digest, reference
+        Slot outputs   metrics, weights_of_metrics, nonfinite, lanes
 
     `decide` returns the decision for a step that no script has left. The ring protocol sets
     `left_loop` and `ends_run`, and the transport sets `chain_after`.
@@ -289,7 +305,7 @@ def decide(
     generation: int,
     ring: Sequence[str],
     up_to_date_workers: Collection[str],
-    used: int | None = None,  # The number of slots that contain samples. By default all slots do.
+    used: int | None = None,
     too_few: Callable[[Collection[str]], bool] = lambda _remaining: False,
 ) -> StepDecision:
     """Assign the slots of the next step, and grant or defer the workers' other requests.
@@ -297,8 +313,14 @@ def decide(
     A new assignment from the shards service is used only if it `is_applicable`.
 
     Args:
+        requests: The merged requests of all owners.
+        owners: The assignment with which this step was computed.
+        slots: The number of slots in a step.
+        generation: The generation of the ring.
+        ring: All members in ring order, including those without slots.
         up_to_date_workers: The workers that were up to date in the recovery handshake. Others may
             have caught up since.
+        used: The number of slots that contain samples. By default all slots do.
         too_few: Returns whether the given remaining workers are too few to continue.
     """
     ranges = tuple(owners)
@@ -364,16 +386,7 @@ def _decide_leaves(
     accumulates: bool,
     too_few: Callable[[Collection[str]], bool],
 ) -> _Leaves:
-    """Grant or defer all requests to leave. The first matching case applies.
-
-    1. No worker can take the slots, and the optimizer step is incomplete: defer.
-    2. No worker can take the slots, and a syncing worker still needs the state: defer.
-    3. No worker can take the slots: stop the run.
-    4. Too few workers would remain, and the state is not saved yet: defer.
-    5. Otherwise grant the requests, and divide the slots among the next owners.
-
-    Cases 2 and 4 do not apply if the job was asked to stop.
-    """
+    """Grant or defer all requests to leave, and divide the slots among the next owners."""
     # The busy workers that stay take the slots. If all busy workers leave, the idle workers whose
     # state is up to date take them.
     remaining = [worker for worker in ring if worker not in requests.leaving]
@@ -384,20 +397,28 @@ def _decide_leaves(
 
     deferred = _Leaves(ranges, are_deferred=True)
     if not next_owners:
-        if accumulates:
-            return deferred
-        is_syncing = any(worker not in up_to_date_workers for worker in remaining)
-        is_state_needed = requests.has_joining_worker or is_syncing
-        if is_state_needed and not requests.stopping:
+        # No worker can take the slots, so the run stops, but only after a complete optimizer step.
+        if accumulates or _is_state_needed(requests, remaining, up_to_date_workers):
             return deferred
         return _Leaves((), stop=True)
 
+    # If the job will pause without the leaving workers, they stay until the state is saved.
     awaits_save = requests.saving.awaited > requests.saving.saved and not requests.stopping
     if awaits_save and too_few(remaining):
         return deferred
     if next_owners == busy:
         return _Leaves(ranges)
     return _Leaves(micro_batch_assignment.split(slots, next_owners))
+
+
+def _is_state_needed(
+    requests: StepRequests, remaining: Sequence[str], up_to_date_workers: Collection[str]
+) -> bool:
+    """Return whether a syncing worker needs the leaving workers' state to continue the run."""
+    if requests.stopping:
+        return False
+    is_syncing = any(worker not in up_to_date_workers for worker in remaining)
+    return requests.has_joining_worker or is_syncing
 
 
 def _decide_checkpoint(requests: StepRequests, leaves: _Leaves) -> bool:
@@ -417,6 +438,18 @@ def _accumulates(notes: Sequence[SlotNote], slots: int) -> bool:
     if len(ended) == slots:
         return False
     return any(note.accumulates for note in notes)
+
+
+def can_exit(worker: str, decision: StepDecision, owners: Sequence[Range]) -> bool:
+    """Return whether a worker's request to leave was granted, and an active worker remains.
+
+    The remaining worker must be in `owners`, the workers that computed micro-batches in this step.
+    An idle worker does not count, because it cannot add requests to the control message and may
+    also be about to leave.
+    """
+    if worker not in decision.leaving:
+        return False
+    return any(owner.worker not in decision.leaving for owner in owners)
 
 
 def is_applicable(
@@ -462,15 +495,3 @@ def decode(data: bytes) -> StepRequests | StepDecision:
         if data.startswith(prefix):
             return msgpack_codec.decode(data[len(prefix) :], kind)
     raise WireError("not a control message")
-
-
-def can_exit(worker: str, decision: StepDecision, owners: Sequence[Range]) -> bool:
-    """Return whether a worker's request to leave was granted, and an active worker remains.
-
-    The remaining worker must be in `owners`, the workers that computed micro-batches in this step.
-    An idle worker does not count, because it cannot add requests to the control message and may
-    also be about to leave.
-    """
-    if worker not in decision.leaving:
-        return False
-    return any(owner.worker not in decision.leaving for owner in owners)

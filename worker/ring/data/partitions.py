@@ -155,7 +155,7 @@ class PartitionReader:
         because it loses the contents of its shuffle buffer.
         """
         if resume_point is not None:
-            self._seek(resume_point.position, resume_point.state)
+            self._open_at(resume_point.position, resume_point.state)
             while (
                 self._next_position < resume_point.position + resume_point.sample_count
                 and self._read()
@@ -164,9 +164,9 @@ class PartitionReader:
             if content_digest.digest([sample for _, sample in self._buffer]) == resume_point.digest:
                 return
             self._resume_differs = True
-        self._seek(0, None)
+        self._open_at(0, None)
 
-    def _seek(self, position: int, state: Any) -> None:
+    def _open_at(self, position: int, state: Any) -> None:
         self._buffer.clear()
         self._states.clear()
         self.length = None
@@ -247,9 +247,9 @@ class Partitioner:
         self._base_seed = base_seed
         self._worker_init_fn = worker_init_fn
         self.parts = parts  # The requested number, or 1 if the dataset cannot be split.
-        self._split_by_node = _split_by_node(dataset)
+        self._split_by_node = _find_node_splitter(dataset)
         needs_probe = parts > 1 or worker_init_fn is not None
-        if self._split_by_node is None and needs_probe and not self._splits_itself():
+        if self._split_by_node is None and needs_probe and not self._check_self_splitting():
             self.parts = 1
 
     def open(self, part: int, epoch: int, state: Any = None) -> Opened:
@@ -261,8 +261,8 @@ class Partitioner:
             info = WorkerInfoProbe(0, 1, seed, self.dataset)
         return self._open_copy(part, epoch, state, info)
 
-    def _splits_itself(self) -> bool:
-        """Return whether the dataset uses ``get_worker_info()`` and leaves no partition empty.
+    def _check_self_splitting(self) -> bool:
+        """Return whether the dataset splits itself by ``num_workers`` into nonempty partitions.
 
         The method reads the first samples of partitions 0 and 1 with the same seed. If they are
         equal, the dataset ignores the worker ID. It also reads the last partition, which is empty
@@ -348,7 +348,7 @@ def _can_load_state(value: Any) -> bool:
     return callable(getattr(value, "load_state_dict", None))
 
 
-def _split_by_node(dataset: Any) -> Any:
+def _find_node_splitter(dataset: Any) -> Any:
     """Return ``split_dataset_by_node`` for a Hugging Face ``IterableDataset``, or else None."""
     # The module may be the script's own `datasets`.
     kind = getattr(sys.modules.get("datasets"), "IterableDataset", None)

@@ -8,10 +8,12 @@ import math
 from reknit.checkpoint.policy import CheckpointSchedule
 from reknit.worker.ring.collective.step_agreement import Committed, SaveActivity, SaveStatus
 
-# The fraction of the grace period for which a leaving worker waits for the ring.
-_AGREEMENT_SHARE = 0.5
-# The fraction of the grace period for which it waits for the storage.
-_WRITE_SHARE = 0.9
+# The fraction of the grace period for which a leaving worker waits for the ring. The rest is
+# reserved for writing a checkpoint.
+_RING_WAIT_SHARE = 0.5
+# The fraction of the grace period for which the worker waits for the storage. The rest lets the
+# worker exit before it is killed.
+_SAVE_WAIT_SHARE = 0.9
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -25,11 +27,10 @@ class CheckpointRequests:
 
     A checkpoint is identified by the number of steps that it contains. It is *taken* when the ring
     decides to write it, and *saved* once it is durable. In each step, `begin_step` supplies this
-    worker's view, and `follow` adopts the ring's decision. `Committed` describes a completed step,
-    whereas "commit" in a method name refers to a checkpoint.
+    worker's view, and `follow` adopts the ring's decision.
 
     With a grace period of 100 s, a leaving worker waits for a ring that can save until 50 s have
-    passed (`waits_for_ring`), and for the commit until 90 s have passed (`waits_for_commit`).
+    passed (`waits_for_ring`), and for the save until 90 s have passed (`waits_for_save`).
 
     Args:
         schedule: The run's intervals, or None if it has no checkpoints.
@@ -38,7 +39,7 @@ class CheckpointRequests:
 
     def __init__(self, schedule: CheckpointSchedule | None, grace: float, now: float) -> None:
         self.grace = grace
-        # The number of steps in the latest checkpoint that is known to be committed.
+        # The number of steps in the latest checkpoint that is known to be saved.
         self.saved_steps = 0
 
         self._schedule = schedule
@@ -53,13 +54,13 @@ class CheckpointRequests:
         # When this worker was asked to leave. It stays None in a run without checkpoints.
         self._leave: _LeaveRequest | None = None
         # The checkpoint for which this leaving worker waits cannot be written.
-        self._has_failed = False
+        self._has_awaited_save_failed = False
 
     def request(self, num_steps: int) -> None:
         """Make a checkpoint due unless one with at least `num_steps` steps has been started."""
         self._requested_steps = max(self._requested_steps, num_steps)
 
-    def record_commit(self, num_steps: int) -> None:
+    def record_saved(self, num_steps: int) -> None:
         """Record that a checkpoint of `num_steps` steps is durable."""
         self.saved_steps = max(self.saved_steps, num_steps)
 
@@ -76,7 +77,10 @@ class CheckpointRequests:
         if max(self.saved_steps, self._taken_steps) > step:
             # For example, this worker knows of a checkpoint of 200 steps, but the peer has resumed
             # the run from step 100. The next `follow` adopts the peer's counts.
-            self.record_restore(now, num_steps=0, is_saved=True)
+            self._in_progress = None
+            self._taken_steps = 0
+            self._taken_at = now
+            self.saved_steps = 0
 
     def begin_step(
         self, now: float, step: int, activity: SaveActivity, *, training_step: int | None
@@ -99,7 +103,7 @@ class CheckpointRequests:
             step + 1, self._taken_steps, elapsed, requested_step=self._requested_steps
         )
         awaited = 0
-        if self._leave is not None and self.waits_for_commit(now):
+        if self._leave is not None and self.waits_for_save(now):
             awaited = self._leave.num_steps
         return SaveStatus(
             taken=self._taken_steps,
@@ -119,7 +123,7 @@ class CheckpointRequests:
     def follow(self, now: float, completed: Committed) -> None:
         """Record what the ring has reported and decided in a step."""
         decision = completed.decision
-        self.record_commit(decision.saving.saved)
+        self.record_saved(decision.saving.saved)
         if self._in_progress is not None and decision.saving.activity is SaveActivity.IDLE:
             self._conclude(self._in_progress, completed)
 
@@ -145,7 +149,7 @@ class CheckpointRequests:
         if _writers(start) != _writers(end):
             self.request(num_steps + 1)  # Any later checkpoint replaces the failed one.
         elif self._leave is not None and num_steps >= self._leave.num_steps:
-            self._has_failed = True
+            self._has_awaited_save_failed = True
 
     def leave_requested(self, now: float, num_steps: int) -> None:
         """Start the grace period of a worker that has to leave after `num_steps` steps."""
@@ -154,27 +158,27 @@ class CheckpointRequests:
 
     def waits_for_ring(self, now: float, num_steps: int) -> bool:
         """Return whether this leaving worker waits for a ring that can save `num_steps` steps."""
-        if self._leave is None or self._has_failed:
+        if self._leave is None or self._has_awaited_save_failed:
             return False
         return self.saved_steps < num_steps and not self.is_urgent(now)
 
-    def waits_for_commit(self, now: float) -> bool:
-        """Return whether this leaving worker waits for a commit, in case too few nodes remain."""
-        if self._leave is None or self._has_failed:
+    def waits_for_save(self, now: float) -> bool:
+        """Return whether this leaving worker waits for a save, in case too few nodes remain."""
+        if self._leave is None or self._has_awaited_save_failed:
             return False
-        return self.saved_steps < self._leave.num_steps and self.remaining_grace(now) > 0
+        return self.saved_steps < self._leave.num_steps and self.seconds_left_to_save(now) > 0
 
     def is_urgent(self, now: float) -> bool:
         """Return whether too little of the grace period remains to wait for other workers."""
         if self._leave is None:
             return False
-        return now >= self._leave.time + _AGREEMENT_SHARE * self.grace
+        return now >= self._leave.time + _RING_WAIT_SHARE * self.grace
 
-    def remaining_grace(self, now: float) -> float:
+    def seconds_left_to_save(self, now: float) -> float:
         """Return the seconds left for checkpoints, or infinity unless this worker is leaving."""
         if self._leave is None:
             return math.inf
-        deadline = self._leave.time + _WRITE_SHARE * self.grace
+        deadline = self._leave.time + _SAVE_WAIT_SHARE * self.grace
         return deadline - now
 
 

@@ -5,15 +5,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from reknit._utils.errors import StaleGeneration
-from reknit.events import CheckpointRestored
 
 from . import events as ev
-from . import instructions as op
 from .config import Config
 from .joining import Joining
 from .leaving import Leaving
 from .membership import Membership
-from .output import ProtocolOutput
 from .recovery import Recovery
 from .recovery_plan import ColdStart, HandshakeReport, UndecidedVote, plan_recovery
 from .stages import RingStage, Stages
@@ -24,21 +21,32 @@ from .weights_check import WeightsCheck
 
 
 class Handshaking:
-    """Exchanges progress reports until they result in a final plan.
+    """Acts on the progress reports that `HandshakeExchange` has gathered from all members.
 
-    All members compute the same outcome from the reports:
+    In `on_reports_received`, all members compute the same outcome:
 
-    - No member is up to date. The leader passes through `PREPARING_RESTORE` and `RESTORING`, and
-      the handshake is repeated.
-    - A vote is undecided. The missing voters pass through `AWAITING_DIGEST`, and the handshake is
-      repeated.
-    - The plan is final, and `Recovery.adopt` carries it out.
+    - `ColdStart`: No member is *up to date*, that is, has the run's current state. The member with
+      the latest state in memory or in a checkpoint becomes the *leader* and provides that state
+      (see `ColdStartLeader`). The handshake is then repeated.
+    - `UndecidedVote`: The members' weights differ, and more digests (*votes*) are needed for a
+      majority. The missing voters enter `AWAITING_DIGEST`, which calls `repeat_if_hashed`.
+    - `RecoveryPlan`: The plan is final.
+
+    Args:
+        config: Provides this worker's name and the number of slots.
+        membership: Provides the ring's generation.
+        log: Holds this worker's step, and the step at which the run ends.
+        stages: Holds the current stage.
+        joining: Tracks whether this worker is up to date.
+        leaving: Records which members are leaving.
+        weights: Provides this worker's vote.
+        stepping: Ends the run early if the peers have agreed on that.
+        recovery: Carries out the final plan.
     """
 
     def __init__(
         self,
         config: Config,
-        output: ProtocolOutput,
         *,
         membership: Membership,
         log: StepLog,
@@ -50,7 +58,6 @@ class Handshaking:
         recovery: Recovery,
     ) -> None:
         self._config = config
-        self._output = output
         self._membership = membership
         self._log = log
         self._stages = stages
@@ -59,53 +66,6 @@ class Handshaking:
         self._weights = weights
         self._stepping = stepping
         self._recovery = recovery
-
-    def exchange_reports(self) -> op.Handshake:
-        """Exchange progress reports with all members."""
-        self._joining.skip_to_received_state()
-        return op.Handshake(self._membership.rank, len(self._membership.ring), self._build_report())
-
-    def _build_report(self) -> HandshakeReport:
-        """Build this worker's handshake report, in which an unavailable digest is 0."""
-        log = self._log
-        joining = self._joining
-        weights = self._weights
-        member = self._membership.member_of(self._membership.ring_world)
-        assert member is not None
-        digest = weights.digest_of(log.step)
-        sketch = 0
-        optimizer_digest = 0
-        if digest:
-            sketch = weights.sketch
-            optimizer_digest = weights.optimizer_digest
-        initial_digest = 0
-        if log.step == 0 and weights.verified and joining.initial_digest is not None:
-            initial_digest = joining.initial_digest
-
-        return HandshakeReport(
-            worker=member.worker,
-            incarnation=member.incarnation,
-            role=member.role,
-            last_result_step=log.step - 1,
-            up_to_date=joining.has_confirmed_state,
-            can_resend=log.step - 1 in log.results,
-            owners=log.owners,
-            computed=tuple(sorted(log.slots.computed)),
-            plan=log.plan,
-            chain=log.chain,
-            initial_digest=initial_digest,
-            last_step_in_memory=joining.last_step,
-            restorable=-1 if joining.restorable_step is None else joining.restorable_step,
-            leaving=self._leaving.is_leaving,
-            finished=log.training_finished,
-            weights_digest=digest,
-            sketch=sketch,
-            optimizer_digest=optimizer_digest,
-            verified=weights.verified,
-            total=log.total,
-            ended_by=tuple(sorted(log.end.ended_by)),
-            interrupted=log.end.interrupted,
-        )
 
     def on_reports_received(self, event: ev.ReportsReceived) -> None:
         """Compute the recovery plan, and carry out this worker's part of it."""
@@ -116,15 +76,16 @@ class Handshaking:
         )
         if was_up_to_date and not self._joining.has_confirmed_state:
             # This worker discarded its state after it had sent its report, so the plan that its
-            # peers compute is invalid.
-            stages.end_ring_after_divergence("next", self._weights.mismatch_reason)
+            # peers compute is invalid. Reporting a broken link obtains a new generation.
+            stages.end_ring_after_divergence(side="next", reason=self._weights.mismatch_reason)
             return
 
         self._leaving.set_leavers(report.worker for report in event.reports if report.leaving)
         try:
             plan = plan_recovery(event.reports, self._config.slots, self._membership.generation)
             if not isinstance(plan, ColdStart):
-                self._agree_on_end(event.reports, plan.step)
+                self._log.check_can_reach(plan.step)
+                self._adopt_early_end(event.reports, plan.step)
         except (Diverged, StaleGeneration) as error:
             stages.abort(error)
             return
@@ -155,17 +116,17 @@ class Handshaking:
         else:
             self._stages.enter(RingStage.HANDSHAKE)
 
-    def _agree_on_end(self, reports: Sequence[HandshakeReport], step: int) -> None:
+    def _adopt_early_end(self, reports: Sequence[HandshakeReport], step: int) -> None:
         """Adopt a decision to end early that this worker has missed.
 
         For example, a script has ended the run with `break` before this worker joined the ring. A
         copy of the state does not record that decision, so only the peers' reports show it.
         """
-        log = self._log
-        log.check_can_reach(step)
         for report in reports:
             ends_early = bool(report.ended_by) or report.interrupted
-            if ends_early and step <= report.total < log.total:
+            is_passed = report.total < step  # The ring has already trained beyond that end.
+            shortens_run = report.total < self._log.total
+            if ends_early and shortens_run and not is_passed:
                 self._stepping.end_run_before(
                     report.total, frozenset(report.ended_by), interrupted=report.interrupted
                 )
@@ -178,42 +139,3 @@ class Handshaking:
         vote = self._weights.vote(self._log.step, training_at_step=self._joining.training_at_step)
         if vote is not None:
             self._stages.enter(RingStage.HANDSHAKE)
-
-    # ----------------------------------------------------------------------------------- Cold start
-
-    def prepare_restore(self) -> op.PrepareRestore:
-        """Find the latest state that this worker can provide."""
-        # While this worker was evicted, other workers may have saved more steps than it has in
-        # memory.
-        return op.PrepareRestore(list_checkpoints=self._joining.has_state)
-
-    def on_restore_prepared(self, event: ev.RestorePrepared) -> None:
-        """Continue from the state in memory, or make the training thread restore a later one."""
-        log = self._log
-        if event.restorable_step is not None:
-            self._joining.add_restorable(event.restorable_step)
-        # Otherwise the training thread would compute slots of the old assignment in vain.
-        log.clear_assignment()
-        continues_from_memory = self._joining.provide_state()
-        if continues_from_memory:
-            self._output.publish(
-                CheckpointRestored(
-                    run=self._config.run,
-                    checkpoint="",
-                    step=log.step,
-                    worker=log.worker,
-                    generation=log.generation,
-                    chain=log.chain,
-                    memory=True,
-                )
-            )
-        self._stages.enter(RingStage.RESTORING)
-
-    def repeat_if_restored(self) -> None:
-        """Repeat the handshake once this worker has a state."""
-        if self._joining.has_confirmed_state:
-            self._output.emit(op.RewindLedger(self._log.step))
-            self._stages.enter(RingStage.HANDSHAKE)
-        elif self._membership.interrupted:
-            self._joining.cancel_restore()
-            self._stages.end_ring()

@@ -211,7 +211,7 @@ class Leaving:
         # request followed the control message. If too few members remain, a checkpoint is needed.
         staying = self._membership.nodes.keys() - self._leavers - {worker}
         will_pause = self._membership.too_few(staying)
-        if will_pause and self._checkpoint.waits_for_commit(self._output.now):
+        if will_pause and self._checkpoint.waits_for_save(self._output.now):
             return False
         return self._is_idle_after(committed)
 

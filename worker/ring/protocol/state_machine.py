@@ -29,10 +29,12 @@ from .audit_selection import DataQueries
 from .audit_state import AuditState
 from .catch_up_progress import CatchUpProgress
 from .checkpoint_requests import CheckpointRequests
+from .cold_start import ColdStartLeader
 from .config import Config
 from .contribution import Contribution
 from .divergence import DivergenceHandler
 from .finishing import Finishing
+from .handshake_exchange import HandshakeExchange
 from .handshaking import Handshaking
 from .joining import Joining
 from .leaving import Leaving
@@ -169,9 +171,23 @@ class RingProtocol:
             audit=self.audit,
             reporter=self.reporter,
         )
-        self._handshaking = Handshaking(
+        self._handshake_exchange = HandshakeExchange(
+            membership=self.membership,
+            log=self.log,
+            joining=self.joining,
+            leaving=self.leaving,
+            weights=self.weights,
+        )
+        self._cold_start = ColdStartLeader(
             config,
             self.output,
+            membership=self.membership,
+            log=self.log,
+            stages=self.stages,
+            joining=self.joining,
+        )
+        self._handshaking = Handshaking(
+            config,
             membership=self.membership,
             log=self.log,
             stages=self.stages,
@@ -273,9 +289,9 @@ class RingProtocol:
             RingStage.IDLE: self._idle,
             RingStage.JOINING: self.recovery.finish_catch_up,
             RingStage.CONNECTING: self.recovery.connect,
-            RingStage.HANDSHAKE: self._handshaking.exchange_reports,
-            RingStage.PREPARING_RESTORE: self._handshaking.prepare_restore,
-            RingStage.RESTORING: self._handshaking.repeat_if_restored,
+            RingStage.HANDSHAKE: self._handshake_exchange.exchange_reports,
+            RingStage.PREPARING_RESTORE: self._cold_start.prepare_restore,
+            RingStage.RESTORING: self._cold_start.repeat_if_restored,
             RingStage.AWAITING_DIGEST: self._handshaking.repeat_if_hashed,
             RingStage.STARTING_SYNC: self.recovery.fetch_state,
             RingStage.RESENDING: self.recovery.resend_result,
@@ -314,7 +330,7 @@ class RingProtocol:
             ev.CopyFinished: self.source.on_copy_finished,
             ev.CopyFailed: self.source.on_copy_failed,
             ev.CheckpointDue: lambda event: self.checkpoints.request(event.step),
-            ev.Saved: lambda event: self.checkpoints.record_commit(event.step),
+            ev.Saved: lambda event: self.checkpoints.record_saved(event.step),
             ev.PeerLeaving: self.leaving.on_peer_leaving,
             ev.LeaveRequested: self.leaving.on_leave_requested,
             ev.RunStopRequested: self.leaving.on_stop_requested,
@@ -329,7 +345,7 @@ class RingProtocol:
             ev.CatchUpFinished: self.recovery.on_catch_up_finished,
             ev.Connected: self.recovery.on_connected,
             ev.ReportsReceived: self._handshaking.on_reports_received,
-            ev.RestorePrepared: self._handshaking.on_restore_prepared,
+            ev.RestorePrepared: self._cold_start.on_restore_prepared,
             ev.ResultSent: self.recovery.on_result_sent,
             ev.ResultReceived: self.recovery.on_result_received,
             ev.ResultCorrupted: self.recovery.on_result_corrupted,

@@ -232,9 +232,9 @@ class ProtocolStatus:
         """The number of steps in the latest checkpoint that is known to be on disk."""
         return self._protocol.checkpoints.saved_steps
 
-    def remaining_grace(self, now: float) -> float:
+    def seconds_left_to_save(self, now: float) -> float:
         """Return the seconds left for checkpoints, or infinity unless this worker is leaving."""
-        return self._protocol.checkpoints.remaining_grace(now)
+        return self._protocol.checkpoints.seconds_left_to_save(now)
 
     # ------------------------------------------------------- Queries that require the driver's lock
 

@@ -26,6 +26,7 @@ from reknit.worker.state.tensors.checksums import download_row_sums, row_sums
 from .tracked import Tracked
 
 NameAndTensor = tuple[str, torch.Tensor]
+_Structure = tuple[Sequence[NameAndTensor], Sequence[str]]  # The parameters and the buffer names.
 Tensors = Mapping[str, torch.Tensor]
 """The tensors of a training state, by their names in its layout.
 
@@ -72,9 +73,7 @@ class WeightsDigest:
         parameters: Sequence[NameAndTensor],
         buffer_names: Sequence[str] = (),
         buffers: Callable[[], Sequence[torch.Tensor]] = tuple,
-        find_changes: Callable[[], tuple[Sequence[NameAndTensor], Sequence[str]] | None] = lambda: (
-            None
-        ),
+        find_changes: Callable[[], _Structure | None] = lambda: None,
     ) -> None:
         self._buffers = buffers
         self._find_changes = find_changes
@@ -150,7 +149,7 @@ class WeightsDigest:
             hasher.update(entry.data)
         for buffer in self._buffers():
             hasher.update(_host_bytes(checksums.get(id(buffer), buffer)))
-        return hasher.intdigest() or 1
+        return hasher.intdigest() or 1  # 0 is reserved for `NO_DIGEST`.
 
     @staticmethod
     def _sketch(entries: Sequence[_ParameterBytes]) -> int:

@@ -132,7 +132,7 @@ class FinalCheckpoint:
             return _Outcome.SAVED
         if self._is_unshared:
             return _Outcome.UNSHARED
-        if state.remaining_grace(time.monotonic()) <= 0:
+        if state.seconds_left_to_save(time.monotonic()) <= 0:
             return _Outcome.GRACE_EXPIRED
         if self._committer.outage.seconds_until_outage() <= 0:
             return _Outcome.STORAGE_OUTAGE
@@ -199,7 +199,7 @@ class FinalCheckpoint:
     def _deadline_of(self, earlier: PendingCheckpoint) -> float:
         """Return when to cancel a periodic checkpoint, so the final one fits the grace period."""
         now = time.monotonic()
-        remaining = self._driver.state.remaining_grace(now)
+        remaining = self._driver.state.seconds_left_to_save(now)
         timeout = pending_checkpoint_timeout(
             remaining, self._previous_seconds, now - earlier.start_time
         )

@@ -36,6 +36,8 @@ from . import saver_claim, snapshot_contents
 from .flat_state import weights_are_finite
 from .ledger_coverage import verified_steps
 
+# A random ID distinguishes the few attempts to save the same snapshot. It is short, because it is
+# part of the checkpoint's name.
 _SAVER_ID_BITS = 20
 _Announce = Callable[[CheckpointCommitted | CheckpointFailed], None]
 
@@ -47,7 +49,8 @@ def save(request: RingSave, announce: _Announce) -> None:
     """
     context = request.context
     memory = FilePair(request.memory)
-    # This first check avoids the storage. `_save_if_newer` repeats it with the latest checkpoint.
+    # A node without usable snapshots returns before it accesses the storage. `_save_if_newer` later
+    # compares the snapshots with the latest checkpoint.
     snapshots = _unsaved_snapshots(request, memory, latest=None)
     if not snapshots:
         return

@@ -83,6 +83,7 @@ class TrainerLoops:
 
     def has_saved_state(self) -> bool:
         """Return whether the run resumes, without restoring any item."""
+        # A restore of no items only searches for the saved state.
         return self.restore_counters(names=())
 
     def restore_counters(self, names: Collection[str]) -> bool:

@@ -100,13 +100,14 @@ class FiniteCheck:
         """Return the name of the first suspect tensor on this rank, if there is one.
 
         This also updates ``tolerated``. In the first check of a tensor, an infinity is assumed to
-        be intended, and so is NaN in a buffer. Later checks accept that level too.
+        be intended, and so is NaN in a buffer other than a running statistic. Later checks accept
+        that level too.
         """
-        measured, buffers = self._measure(items)
+        measured, lenient_buffers = self._measure(items)
         new = measured.keys() - self._checked
-        self.tolerated = rules.tolerate_new(self.tolerated, measured, new, buffers)
+        self.tolerated = rules.tolerate_new(self.tolerated, measured, new, lenient_buffers)
         self._checked.update(measured)
-        return rules.first_suspect(measured, self.tolerated, buffers)
+        return rules.first_suspect(measured, self.tolerated, lenient_buffers)
 
     def _parameters(self, path: str, module: nn.Module) -> Iterator[tuple[str, torch.Tensor]]:
         """Yield the parameters that this rank owns, and remember the sharded ones for later calls.
@@ -132,17 +133,17 @@ class FiniteCheck:
             # For DeepSpeed, `stand_in` returns an adapter to the engine's partitioned state.
             named += _optimizer_tensors(name, items.stand_in(item))
 
-        buffers: set[str] = set()
+        lenient_buffers: set[str] = set()
         for path, module in modules.items():
             for prefix, layer in module.named_modules(prefix=path):
                 layer_buffers = dict(layer.named_buffers(prefix, recurse=False))
                 named += layer_buffers.items()
                 if not vars(layer).get("track_running_stats"):
-                    buffers.update(layer_buffers)
+                    lenient_buffers.update(layer_buffers)
 
         shards = _local_shards(named)
         measured = levels.measure(list(shards.values()))
-        return _Measurement(dict(zip(shards, measured, strict=True)), buffers)
+        return _Measurement(dict(zip(shards, measured, strict=True)), lenient_buffers)
 
 
 def _local_shards(named: Iterable[tuple[str, torch.Tensor]]) -> dict[str, torch.Tensor]:

@@ -81,7 +81,7 @@ _CLOCK_SYNC_INTERVAL = 30.0
 # Seconds between two attempts to load the history.
 _HISTORY_RETRY_PAUSE = 30.0
 # Seconds for which a finished job still receives ticks.
-_TICKS_AFTER_END = 30.0
+_TICK_SECONDS_AFTER_END = 30.0
 # Seconds for which a reducer error appears in the service's health status.
 _UNHEALTHY_SECONDS = 60.0
 # Maximum length of the health status message.
@@ -169,7 +169,7 @@ class _Job(Generic[S]):
         return self.inactive_since is not None
 
     def needs_ticks(self, now: float) -> bool:
-        return self.inactive_since is None or now - self.inactive_since < _TICKS_AFTER_END
+        return self.inactive_since is None or now - self.inactive_since < _TICK_SECONDS_AFTER_END
 
     def track_lifecycle(self, input_: ReducerInput) -> None:
         """Record whether an event starts or ends a run."""
@@ -215,7 +215,8 @@ class Service(Generic[S]):
     # Whether a job's state needs no prompt ticks. While that holds for all jobs, `quiet_tick`
     # replaces `tick`.
     is_quiet: Callable[[S], bool] = lambda _state: False
-    # Seconds between ticks while all jobs are quiet, or None for `sleeps_when_quiet`.
+    # Seconds between ticks while all jobs are quiet. None stops the ticks during that time, and
+    # also delays the subscription to heartbeats until a job first becomes busy.
     quiet_tick: float | None = None
     # Whether to subscribe to heartbeats.
     heartbeats: bool = False
@@ -232,7 +233,7 @@ class Service(Generic[S]):
 
     @property
     def sleeps_when_quiet(self) -> bool:
-        """Whether ticks stop while all jobs are quiet, and heartbeats start with a busy job."""
+        """Whether the service needs neither ticks nor heartbeats while all jobs are quiet."""
         return self.quiet_tick is None
 
 

@@ -414,7 +414,7 @@ async def test_actions_are_deduplicated_and_their_errors_are_not_fatal(endpoint:
 async def test_finished_job_stops_receiving_ticks(
     endpoint: Endpoint, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("reknit.bus.service_runner.service._TICKS_AFTER_END", 0.1)
+    monkeypatch.setattr("reknit.bus.service_runner.service._TICK_SECONDS_AFTER_END", 0.1)
     ticks: list[str] = []
 
     def reducer(state: Any, item: ReducerInput) -> Decision[Any]:

@@ -95,7 +95,7 @@ def test_checkpoint_is_repeated_only_if_it_has_lost_a_writer(
     ring = Ring(every_steps=10)
     ring.run(11)
     if was_committed:
-        ring.workers["a"].record_commit(10)
+        ring.workers["a"].record_saved(10)
     ring.workers["b"] = CheckpointRequests(CheckpointSchedule(10), GRACE, 0.0)
     ring.generation += 1
     assert ring.run(9) == taken
@@ -108,7 +108,7 @@ def test_worker_stays_until_its_checkpoint_ends_if_too_few_would_remain(outcome:
     ring.leave("b")
     assert (ring.run(1), ring.run(5, SaveActivity.WRITING), ring.released) == ([8], [], set())
     if outcome == "committed":
-        ring.workers["a"].record_commit(8)
+        ring.workers["a"].record_saved(8)
     taken = ring.run(22, SaveActivity.WRITING) if outcome == "blocked" else ring.run(2)
     assert (taken, ring.released) == ([], {"b"})
 
@@ -122,15 +122,15 @@ def test_ring_stops_immediately_when_all_workers_leave() -> None:
 
 def test_worker_waits_for_a_ring_during_half_of_its_grace_period() -> None:
     worker = Ring().workers["a"]
-    assert (worker.waits_for_ring(0.0, 7), worker.remaining_grace(0.0)) == (False, math.inf)
+    assert (worker.waits_for_ring(0.0, 7), worker.seconds_left_to_save(0.0)) == (False, math.inf)
     worker.leave_requested(0.0, 7)
-    worker.record_commit(7)
+    worker.record_saved(7)
     assert [worker.waits_for_ring(*at) for at in ((1.0, 7), (1.0, 8), (16.0, 8))] == [
         False,
         True,
         False,
     ]
-    assert 0.0 < worker.remaining_grace(20.0) < 10.0
+    assert 0.0 < worker.seconds_left_to_save(20.0) < 10.0
 
 
 def test_worker_does_not_wait_when_checkpoints_are_disabled() -> None:
@@ -138,7 +138,7 @@ def test_worker_does_not_wait_when_checkpoints_are_disabled() -> None:
     worker.leave_requested(0.0, 7)
     assert (
         worker.waits_for_ring(0.0, 7),
-        worker.waits_for_commit(0.0),
+        worker.waits_for_save(0.0),
         worker.is_urgent(29.0),
     ) == (
         False,
@@ -149,6 +149,6 @@ def test_worker_does_not_wait_when_checkpoints_are_disabled() -> None:
 
 def test_checkpoint_of_discarded_steps_does_not_count_as_saved() -> None:
     ring = Ring()
-    ring.workers["b"].record_commit(50)
+    ring.workers["b"].record_saved(50)
     ring.run(1)
     assert [worker.saved_steps for worker in ring.workers.values()] == [0, 0]
