@@ -12,8 +12,9 @@ a rejoin, as in route flap damping (RFC 2439).
 *Failures.* After three worker failures within ten minutes, a node is quarantined for 1, 2, 4
 minutes and so on, up to one hour. The backoff level decreases by one for each hour after a
 quarantine. Processes that were terminated externally are not counted. If another node has more than
-half as many failures, the training script is the likely cause, so the retry policy applies. The
-only node of a job is never quarantined for failures.
+half as many failures, the training script is the likely cause, so the retry policy applies. This
+rule also exempts a node that is *alone*: the only node in ring mode, or a node without which the
+job cannot run in restart mode.
 """
 
 from __future__ import annotations
@@ -135,7 +136,7 @@ def record_failure(
     """Record a worker failure on a node, and return the updated failure histories of all nodes.
 
     The node is quarantined if its workers fail much more often than those of other nodes, unless
-    it is `alone`, which means that the job cannot run without it.
+    it is `alone`: the only node (ring mode), or one that the job needs to run (restart mode).
     """
     if not node:
         return histories

@@ -5,8 +5,8 @@ decodes it with `read_will`, and starts a `WillPublisher`.
 
 The kernel closes the sockets of a killed process only after freeing its memory, so TCP probes of
 the agent and its workers are not refused immediately. The guard waits on the agent's liveness lock
-instead. As soon as the lock is released, it publishes that the node is gone and kills the node's
-remaining processes.
+instead. As soon as the lock is released, `WillPublisher` publishes that the node is gone. The
+guard kills the node's remaining processes separately.
 """
 
 from __future__ import annotations

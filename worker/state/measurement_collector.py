@@ -67,7 +67,7 @@ class MeasurementCollector:
         """
         self._checkpoints.continue_training()
         # This is collective, so it must run even if `resumable` already postpones the snapshot.
-        awaits_buckets = self._bucket_orders.rebuild_or_postpone()
+        awaits_buckets = self._bucket_orders.rebuild_and_should_postpone()
         return self.poll_and_measure(
             postpone=awaits_buckets or not resumable,
             has_unreduced_gradients=self._live_state.items.has_unreduced_gradients(),

@@ -3,12 +3,20 @@
 * A *rejected* size is one at which the ranks have reported that they cannot run.
 * A *temporary* rejection holds only for the current training state, such as the position of a
   data stream within its epoch.
-* A *failed* size is one that is suspected of having caused a failure. The job avoids it until a
-  backoff has expired.
-* The *fallback* is the size to which the job then returns, normally the last one that has trained.
+* A *failed* size is one that is suspected of having caused a failure.
+* A failed size is *persistent* if a failure was fatal, or if its failures have lasted for
+  `retry_period`, which makes a temporary outage an unlikely cause.
+* The *fallback* is the size to which the job returns, normally the last one that has trained.
 
 For example, a job trains with 8 ranks, grows to 12 and crashes before its next step. Size 12 has
 failed, so the job restarts with the fallback 8, and avoids 12 for `MIN_BACKOFF` seconds.
+
+The job uses a failed size again as follows::
+
+    the nodes allow   persistent   the size is usable
+    another size      either       after the backoff (`SizeLimits.retry_at`)
+    no other size     no           after a short pause (`Attempt.retry_pause`), as a last resort
+    no other size     yes          after the backoff, during which the job waits for nodes
 
 `record_end` updates the fallback after each attempt. If the attempt has failed, `blame_size` then
 decides whether its size has failed. `select_next` applies the result to the next attempt.
@@ -169,12 +177,15 @@ def _with_saved_size(log_state: LogState) -> Attempts:
 
 
 def record_end(log_state: LogState, attempt: Attempt) -> Attempts:
-    """Make an ended attempt's size the fallback if it trained, or was the first not to fail."""
+    """Make an ended attempt's size the fallback if the attempt has trained.
+
+    While the job has no fallback, it suffices that the script has not failed.
+    """
     attempts = _with_saved_size(log_state)
     if attempt.rejection is not None:
         return attempts
-    is_first = attempts.size_limits.fallback is None and not _has_script_failed(attempt)
-    if is_first or _classify(attempts, attempt) is _Training.TRAINED:
+    is_first_fallback = attempts.size_limits.fallback is None and not _has_script_failed(attempt)
+    if is_first_fallback or _classify(attempts, attempt) is _Training.TRAINED:
         return _with_fallback(attempts, attempt)
     return attempts
 
@@ -325,7 +336,8 @@ def select_next(
 ) -> dict[str, int]:
     """Return the ready nodes for the next attempt.
 
-    A failed size is retried only if the live nodes allow no other.
+    `ready` nodes can start ranks now, whereas `live` also includes nodes that are not ready yet.
+    During its backoff, a failed size is retried only if the live nodes allow no other size.
     """
     limits = sizes.in_effect(log_state.attempts.size_limits, broker_time)
     rank_counts = node_selection.rank_counts(log_state, ready)
@@ -339,7 +351,7 @@ def select_next(
 def _select_fallback(
     log_state: LogState, rank_counts: Mapping[str, int], limits: SizeLimits
 ) -> dict[str, int]:
-    """Return the nodes for the fallback size, if the latest attempt has failed for its size."""
+    """Return the nodes for the fallback size, if the latest attempt's size was blamed."""
     previous = log_state.attempts.latest
     if previous is None or not previous.has_failed_size:
         return {}

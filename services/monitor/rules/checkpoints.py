@@ -51,7 +51,7 @@ def check_overdue(view: View, now: float) -> Iterable[Finding]:
 
     assert view.subscribed_at is not None
     step = status.completed_steps
-    first_step, started_at = saving.started or (0, 0.0)
+    first_step, started_at = saving.latest_restore or (0, 0.0)
     saved_step = max(saving.resumable_step or 0, first_step)
     # A script without `State` has no step, and one that has saved its last step may do other work
     # for hours.

@@ -91,8 +91,8 @@ class Issuer(msgspec.Struct, kw_only=True):
 class Authority(msgspec.Struct, kw_only=True):
     """The state of the cluster's certificate authority, as stored in `authority.json`."""
 
-    # Secret for the NATS operator and account keys. Never rotated, because the account owns the
-    # event log.
+    # Secret from which the NATS operator and account keys and the job secrets are derived. It is
+    # never rotated, because the account owns the event log and running jobs use their secrets.
     seed: str
     # One issuer, or the old and the new one during a rotation.
     issuers: list[Issuer]
@@ -160,7 +160,11 @@ class Authority(msgspec.Struct, kw_only=True):
             holder.expires = int(time.time()) + holder.days * DAY
 
     def finish(self) -> None:
-        """Finish a key rotation, which invalidates the old credentials."""
+        """Finish a key rotation, which invalidates the old credentials.
+
+        This covers the certificates, signing keys and gossip secrets. A revoked holder still knows
+        the job secret, but workers also require a valid certificate.
+        """
         if len(self.issuers) == 1:
             raise UsageError(
                 "no key rotation is in progress", hint="start one with: reknit secure rotate"
@@ -170,17 +174,7 @@ class Authority(msgspec.Struct, kw_only=True):
     def key(self, name: str) -> Key:
         """Generate the contents of the credentials file for the machine or user `name`."""
         holder = self.holders[name]
-        can_train = holder.role != "reader"
-
-        def secret(seed: str) -> str:
-            if not can_train:
-                return ""
-            root_secret = derive(seed, "jobs").hex()
-            if holder.job == ALL_JOBS:
-                return root_secret
-            return derive(root_secret, holder.job).hex()
-
-        host = NODE_NAME if can_train else "reader.reknit.invalid"
+        host = "reader.reknit.invalid" if holder.role == "reader" else NODE_NAME
         credentials = tuple(
             Credentials(
                 authority=issuer.certificate,
@@ -195,7 +189,7 @@ class Authority(msgspec.Struct, kw_only=True):
                 signing={
                     role: issuer.signing(role, holder.job) for role in _SIGNABLE_ROLES[holder.role]
                 },
-                gossip=secret(issuer.seed),
+                gossip=_holder_secret(holder, issuer.seed),
             )
             for issuer in self.issuers
         )
@@ -207,7 +201,7 @@ class Authority(msgspec.Struct, kw_only=True):
             expires=holder.expires,
             account=self._account("REKNIT"),
             system_account=self._account("SYS"),
-            secret=secret(self.seed),
+            secret=_holder_secret(holder, self.seed),  # A rotation does not change it.
             credentials=credentials,
         )
 
@@ -274,6 +268,16 @@ class Authority(msgspec.Struct, kw_only=True):
 
     def _account(self, name: str) -> str:
         return NKey(ACCOUNT, derive(self.seed, f"account/{name}")).public
+
+
+def _holder_secret(holder: CredentialsHolder, seed: str) -> str:
+    """Derive the secret of the holder's job, or the root secret of all jobs. Readers get none."""
+    if holder.role == "reader":
+        return ""
+    root_secret = derive(seed, "jobs").hex()
+    if holder.job == ALL_JOBS:
+        return root_secret
+    return derive(root_secret, holder.job).hex()
 
 
 def _scope(issuer: Issuer, role: BrokerRole, job: str) -> dict[str, Any]:

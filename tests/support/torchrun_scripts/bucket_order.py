@@ -163,7 +163,7 @@ def train(case, restarts, *, restore=True):
     calls, gradients, due = [], [], list(restarts)
     models, orders = build(case, calls)
     for step in range(STEPS):
-        while due and due[0] <= step and not (restore and orders.rebuild_or_postpone()):
+        while due and due[0] <= step and not (restore and orders.rebuild_and_should_postpone()):
             due.pop(0)
             models, orders = restart(case, calls, models, orders, restore=restore)
         for model in models.values():
@@ -197,7 +197,7 @@ assert changed.read()["model0"][1] == ""
 
 # A static graph that stays halfway delays only one snapshot, and a resume from it warns.
 models, orders = build(Case(STATIC, warmup=1), [])
-assert [orders.rebuild_or_postpone(), orders.rebuild_or_postpone()] == [True, False]
+assert [orders.rebuild_and_should_postpone(), orders.rebuild_and_should_postpone()] == [True, False]
 build(Case(STATIC), [])[1].restore(orders.read())
 assert "cannot be restored" in warnings.pop()
 

@@ -6,8 +6,15 @@ Workers get a grace period to exit, and then receive SIGKILL. For example, after
 2. `enforce_deadlines` kills each worker that exceeds the grace period, and marks it `killed`.
 3. `exit_if_idle` publishes `node.left` and ends the agent once no worker or pending save remains.
 
-At the end of a run, `finish` replaces the first step. All functions are pure: they return the new
-state and the actions that the agent must perform.
+At the end of a run, `finish` replaces the first step. The agent exits from one of these phases::
+
+    phase       cause                                workers
+    draining    The node leaves, or the run stops.   They get the grace period.
+    finishing   Training has reached its end.        The members' scripts run to their end.
+    failing     The run has failed before that.      They get at most `FAIL_FAST_SECONDS`.
+    running     Ring mode: no outcome has arrived.   They have already exited.
+
+All functions are pure: they return the new state and the actions that the agent must perform.
 """
 
 from __future__ import annotations
@@ -95,7 +102,10 @@ def kill(
 
 
 def leave(state: AgentState, now: float, reason: str) -> AgentDecision:
-    """Drain the node by stopping its workers gracefully, unless they are already being stopped."""
+    """Drain the node by stopping its workers gracefully, unless they are already being stopped.
+
+    This also interrupts a `finishing` node, which then no longer reports its work as done.
+    """
     if state.phase in {"draining", "failing"}:
         return AgentDecision(state)
     if state.phase == "finishing":  # A save that is in progress gets the whole grace period.
@@ -154,6 +164,11 @@ def finish(state: AgentState, event: JobFinished, now: float) -> AgentDecision:
             replace(state, phase="draining", exit_reason=reason), now, state.config.grace, reason
         )
 
+    return _finish_failed_run(state, event, now)
+
+
+def _finish_failed_run(state: AgentState, event: JobFinished, now: float) -> AgentDecision:
+    """Set the exit code to 1, and stop the workers unless training has reached its end."""
     reason = f"the run failed: {event.reason}"
     state = replace(state, exit_code=1)
     if _has_training_ended(state):
@@ -181,7 +196,7 @@ def _has_training_ended(state: AgentState) -> bool:
 
 
 def _let_scripts_finish(state: AgentState, now: float, reason: str) -> AgentDecision:
-    # Training has ended, so even a node that was draining has no work left.
+    # Training has ended, so even a node that was draining becomes `finishing`.
     decision = AgentDecision(replace(state, phase="finishing", exit_reason=reason))
     for record in state.records:
         # A worker that is not a member would wait for admission forever.
@@ -247,7 +262,7 @@ def _exit_after_outcome(state: AgentState, now: float) -> AgentDecision:
             replace(state, exit_reason="no worker on this node can continue", exit_code=1),
             gave_up=True,
         )
-    # The exit code is 1 if a worker has failed after its last step.
+    # `state.has_failed` can still be true, if a worker has failed after its last step.
     return _end(
         replace(state, exit_reason="all workers of the node have finished"),
         gave_up=state.has_failed,
@@ -278,6 +293,7 @@ def _abandon_worker(state: AgentState, record: WorkerRecord, now: float) -> Agen
 
 def _end(state: AgentState, *, gave_up: bool = False) -> AgentDecision:
     """Publish `node.left` and exit. Set `gave_up` if the node leaves because its workers failed."""
+    # `done` distinguishes a node that has completed its work from one that was asked to leave.
     done = state.phase != "draining" and state.exit_code == 0
     left = AgentLeft(
         node=state.node,

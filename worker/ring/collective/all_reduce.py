@@ -2,8 +2,8 @@
 
 Each micro-batch of a step has an index, its *slot*, and each worker owns a range of slots. Ring
 positions are numbered from the owner of the first slot to the owner of the last slot, position L.
-Workers after L have no slots. The gradient buffer is sent in chunks. With three workers that own
-one slot each (L = 2), every chunk takes this path::
+Workers after L have no slots, so they only receive and forward the result. The gradient buffer is
+sent in chunks. With three workers that own one slot each (L = 2), every chunk takes this path::
 
     0 -> 1   REDUCE   g0
     1 -> 2   REDUCE   g0 + g1
@@ -18,11 +18,11 @@ the module buffers, the counts and the loss.
 The canonical order groups the slots into blocks, such as (g0 + g1) + (g2 + g3). A worker whose last
 slot is 2 cannot add g2 to the total yet. It sends this *open block* in a separate frame.
 
-A control message is sent after the last chunk, so it can include information about the computed
-micro-batches. No worker commits the step before receiving this message. If L is 0, the only active
-worker does not depend on the other workers and could get several steps ahead of them. To prevent
-this, it waits until the control message has passed through every worker, which confirms that all of
-them have the result.
+The *control message* follows the last chunk on the same path. Up to position L, it collects the
+workers' digests and requests, such as to leave (`StepRequests`). Position L replaces them with the
+`StepDecision`, without which no worker commits the step. If L is 0, the single owner depends on no
+other worker and could get several steps ahead. It therefore waits until its decision has passed
+around the ring, which confirms that every worker has the result.
 
 A worker can reduce the first chunks of its last micro-batch while the backward pass is still
 running (see `GradientChunkSource`). While waiting for its next local chunk, the worker continues to
@@ -66,7 +66,7 @@ producing more chunks.
 """
 _TAIL_BYTES = 16 << 10
 """Small chunks within this many bytes of the end are sent in one system call with the control
-message.
+message. `Link.send_with_next` requires that this does not exceed `shared_memory.MIN_PAYLOAD`.
 """
 
 
@@ -343,7 +343,7 @@ class _ControlExchange:
         self._incoming_requests = payload
 
     def contribute(self, new_chain: int) -> None:
-        """Add this worker's requests to the control message. The last active worker decides.
+        """Add this worker's requests to the control message. The last owner decides.
 
         `new_chain` is the rolling hash that includes this step's result.
         """
@@ -358,7 +358,7 @@ class _ControlExchange:
                 work.step,
                 chain=work.chain,
                 weights=requests.weights_digest,
-                state=requests.optimizer_digest,
+                optimizer=requests.optimizer_digest,
             )
             if incoming.sent_digest != self.received_digest.intdigest():
                 reason = f"diverged: the partial sums of step {work.step} were corrupted in transit"
@@ -406,7 +406,8 @@ class _IncomingFrames:
         self._work = work
         # The index of the next chunk to receive, for each kind of frame that this worker accepts.
         # Position 0 receives no partial sums, and position L no final chunks. Kinds that are
-        # missing here are rejected.
+        # missing here are rejected. After position L, no `REDUCE` frame arrives, so that index
+        # never advances and the worker never contributes.
         self._next_chunk_by_kind: dict[Kind, int] = {}
         if not work.route.is_first:
             self._next_chunk_by_kind[Kind.REDUCE] = first_chunk
@@ -425,7 +426,7 @@ class _IncomingFrames:
         return self._next_chunk_by_kind[kind]
 
     def expect_own_decision(self) -> None:
-        """Allow the control message to return to the only active worker."""
+        """Allow the control message to return to the single owner of all slots."""
         self._next_chunk_by_kind[Kind.FINAL] = len(self._work.buffers.chunks)
 
     def accept(self, header: Header) -> None:
@@ -463,6 +464,16 @@ class _Action(enum.Enum):
     RECEIVE_FRAME = enum.auto()
     ADD_CHUNK = enum.auto()
     EXCHANGE_CONTROL_MESSAGE = enum.auto()
+
+
+class _Placement(enum.Enum):
+    """Where the sum of a chunk must be stored when it is sent."""
+
+    RESULT_BUFFER = enum.auto()
+    # In shared memory that is reserved for the outgoing link's next frame.
+    OUTGOING_LINK = enum.auto()
+    # All operands are local, so one that needs no addition is sent without a copy.
+    ANYWHERE = enum.auto()
 
 
 class _ChunkExchange:
@@ -625,21 +636,19 @@ class _ChunkExchange:
 
             stored      the chunk's part of the result buffer
             incoming    `stored`, or memory of the incoming link that is valid until `release()`
-            out         `stored`, or memory of the outgoing link if `is_reserved`
+            out         `stored`, or memory of the outgoing link (see `_destination`)
             total       `out`, or the only operand if there was nothing to add
         """
-        route = self._route
         # A worker whose slots are all empty has nothing to compare.
         if sums:
             self._work.check_shape()
 
         chunk = self._work.buffers.chunks[self._chunks_reduced]
         stored = self._work.result[chunk.start : chunk.end]
-        prefers_outgoing_link = self._prefers_outgoing_link(sums)
-        out, is_reserved = self._destination(stored, prefer_link=prefers_outgoing_link)
+        out, placement = self._destination(stored, sums)
 
         incoming = None
-        if not route.is_first:
+        if not self._route.is_first:
             incoming = stored if incoming_link is None else incoming_link.borrow_payload(stored)
         open_block = self._work.open_block_memory(chunk) if self._work.receives_open_block else None
         _hash_transfers(self._control.received_digest, self._previous, open_block, incoming)
@@ -651,37 +660,32 @@ class _ChunkExchange:
         terms = [(item.slots, item.buffer[chunk.start : chunk.end]) for item in sums]
         total, open_block = self._work.blocks.add(incoming, open_block, terms, add)
         assert total is not None
-        # Without an addition, `total` is one of the operands. It must be copied, unless it is this
-        # worker's own sum and only has to be sent.
-        can_send_in_place = route.is_first and not route.is_last and not prefers_outgoing_link
-        if total is not out and not can_send_in_place:
+        if total is not out and placement is not _Placement.ANYWHERE:
             out[:] = total
             total = out
         if incoming_link is not None:
             incoming_link.release()
-        self._send_sums(total, open_block, is_reserved=is_reserved)
+        self._send_sums(total, open_block, is_reserved=placement is _Placement.OUTGOING_LINK)
 
-    def _prefers_outgoing_link(self, sums: Sequence[SlotSum]) -> bool:
-        """Return whether adding into the outgoing link's shared memory, if any, saves a copy."""
-        if self._route.is_last:  # It must keep the sum as its result.
-            return False
-        # Reserved memory must be sent as the link's next frame, but `OPEN_BLOCK` is sent first.
-        if self._work.sends_open_block:
-            return False
-        is_only_term = self._route.is_first and len(sums) == 1
-        return not is_only_term  # A single term needs no addition.
+    def _destination(self, stored: Buffer, sums: Sequence[SlotSum]) -> tuple[Buffer, _Placement]:
+        """Return the memory into which a chunk is added, and where its sum must be stored.
 
-    def _destination(self, stored: Buffer, *, prefer_link: bool) -> tuple[Buffer, bool]:
-        """Return the memory for a chunk's sum, and whether it is reserved in the outgoing link.
-
-        A reservation belongs to the link, and must be sent as its next frame. The alternative is
+        The outgoing link's shared memory is preferred, because it saves a copy. The alternative is
         `stored`, the chunk's part of the result buffer.
         """
-        if prefer_link and self._following is not None:
+        route = self._route
+        if route.is_last:  # It must keep the sum as its result.
+            return stored, _Placement.RESULT_BUFFER
+        if self._work.sends_open_block:
+            # Reserved memory must be sent as the link's next frame, but `OPEN_BLOCK` is sent first.
+            return stored, _Placement.ANYWHERE if route.is_first else _Placement.RESULT_BUFFER
+        if route.is_first and len(sums) == 1:  # A single term needs no addition.
+            return stored, _Placement.ANYWHERE
+        if self._following is not None:
             reserved = self._following.reserve(stored.nbytes)
             if reserved is not None:
-                return reserved, True
-        return stored, False
+                return reserved, _Placement.OUTGOING_LINK
+        return stored, _Placement.RESULT_BUFFER
 
     def _send_sums(self, total: Buffer, open_block: Buffer | None, *, is_reserved: bool) -> None:
         """Hash the sums of the chunk that was just added, and send them to the next worker."""
@@ -701,7 +705,7 @@ class _ChunkExchange:
 
     def _exchange_control_message(self) -> None:
         self._control.contribute(self._digest.intdigest())
-        # The only active worker waits for the message to return.
+        # The single owner waits for the message to return.
         if self._route.has_single_owner and self._previous is not None:
             self._frames.expect_own_decision()
             header = self._previous.receive_header()
@@ -792,7 +796,12 @@ def decode_control(payload: bytes, kind: type[C]) -> C:
 
 
 def compare_digests(
-    other: StepRequests | StepDecision, step: int, *, chain: int, weights: int = 0, state: int = 0
+    other: StepRequests | StepDecision,
+    step: int,
+    *,
+    chain: int,
+    weights: int = 0,
+    optimizer: int = 0,
 ) -> None:
     """Raise `LinkBroken` if a peer's state digests differ from this worker's.
 
@@ -808,10 +817,10 @@ def compare_digests(
             f"the weight digest for step {step} is {other.weights_digest:016x} on the peer, but "
             f"{weights:016x} on this worker"
         )
-    elif _digests_differ(other.optimizer_digest, state):
+    elif _digests_differ(other.optimizer_digest, optimizer):
         reason = (
             f"the optimizer digest for step {step} is {other.optimizer_digest:016x} on the peer, "
-            f"but {state:016x} on this worker"
+            f"but {optimizer:016x} on this worker"
         )
     else:
         return

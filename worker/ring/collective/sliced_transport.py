@@ -270,7 +270,7 @@ def _exchange_requests(work: Reduction) -> list[StepRequests]:
             work.step,
             chain=work.chain,
             weights=own.weights_digest,
-            state=own.optimizer_digest,
+            optimizer=own.optimizer_digest,
         )
     return requests
 

@@ -35,6 +35,8 @@ class Membership:
 
     def __init__(self, config: Config, output: ProtocolOutput, incarnation: int) -> None:
         self.incarnation = incarnation
+
+        # --- The membership that the job requires ---
         # The latest generation that has taken effect, of any status.
         self.world: WorldChanged | None = None
         # A graceful change that waits for a step boundary.
@@ -42,6 +44,8 @@ class Membership:
         # The members of `world` that agents have reported as failed. It is empty if bypassing them
         # would leave fewer than `min_nodes` nodes.
         self.dead: tuple[str, ...] = ()
+
+        # --- The current ring, which `enter_ring` and `ring_recovered` set ---
         # The generation of the current ring, or 0 before the first one.
         self.generation = 0
         # The members of that generation that the current ring excludes.
@@ -52,6 +56,8 @@ class Membership:
         self.ring: tuple[str, ...] = ()
         # The nodes of the members of the latest ring that has recovered.
         self.nodes: dict[str, str] = {}
+
+        # --- This worker's participation ---
         # A generation has excluded this worker, and it has not registered again yet.
         self.evicted = False
         # The latest generation that was passed to `skip_generation`.
@@ -148,7 +154,10 @@ class Membership:
             self.pending_world = None
 
     def enter_ring(self, world: WorldChanged) -> None:
-        """Make the members of a generation that have not failed the current ring."""
+        """Form the current ring from the members of `world`, except those in `dead`.
+
+        Pass the generation that is in effect (`self.world`), because `dead` refers to its members.
+        """
         self.generation = world.generation
         self.bypassed = self.dead
         members = tuple(member for member in world.members if member.worker not in self.bypassed)

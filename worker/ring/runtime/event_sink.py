@@ -192,7 +192,7 @@ class BusEventSink(EventSink):
         self._job = context.job
         self._run = context.run
         self._join_trace = _JoinTrace(context.worker, context.trace, join_start)
-        # The latest event of each registration type, which `register_again` repeats.
+        # The latest event of each registration type, which `register_again` repeats in order.
         self._registration: dict[type[Event], Event] = {}
 
         self._registration_lock = threading.Lock()

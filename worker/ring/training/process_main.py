@@ -66,8 +66,8 @@ def main(
         spec: The script and the context of the run.
         stdout: Pipe to the agent for standard output.
         stderr: Pipe to the agent for standard error.
-        imports: The channel on which the agent learns the script's imports and activates a standby,
-            if it uses them.
+        imports: The channel that reports the script's imports to the agent, and on which the agent
+            activates a standby. It is None if preloading is turned off.
     """
     os.setsid()
     die_with_parent(os.getppid())
@@ -86,6 +86,8 @@ def main(
 
     directory = script_runner.script_directory(spec.script, module=spec.module)
     if imports is not None and spec.standby is not None:
+        # A standby imports the script's packages, which must see the setup above. It then blocks
+        # until the agent needs a worker.
         argv = spec.script, *spec.args
         activation, _ = stand_by(
             spec.standby, imports, argv=argv, script_directory=directory, until=imports
@@ -296,7 +298,10 @@ def _install_signal_handlers() -> None:
 
 
 def _drain() -> None:
-    """Handle SIGTERM: leave gracefully if a session is open, and otherwise exit."""
+    """Handle SIGTERM: leave gracefully if a session is open, and otherwise exit.
+
+    The script keeps running if the worker has already left, or if the script handles SIGTERM.
+    """
     session = current_session.current()
     if session is not None:
         session.drain("SIGTERM")

@@ -71,7 +71,7 @@ def ddp_models(items: Items) -> dict[str, DistributedDataParallel]:
 class BucketOrders:
     """The bucket orders of the DDP models in a ``State``.
 
-    :meth:`rebuild_buckets`, :meth:`rebuild_or_postpone` and :meth:`restore` are collective.
+    :meth:`rebuild_buckets`, :meth:`rebuild_and_should_postpone` and :meth:`restore` are collective.
 
     To save, call one of the first two and then :meth:`read`. To resume, pass that result to
     :meth:`restore` before the first forward pass.
@@ -111,7 +111,7 @@ class BucketOrders:
         except (AttributeError, KeyError) as error:
             self._disable(error)
 
-    def rebuild_or_postpone(self) -> bool:
+    def rebuild_and_should_postpone(self) -> bool:
         """Rebuild the buckets, and return whether a snapshot should wait for a static graph.
 
         With ``static_graph=True``, DDP needs two backward passes to determine the order, and a new

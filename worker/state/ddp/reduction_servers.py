@@ -150,7 +150,8 @@ class RankServers:
 
         A server may have failed for only one rank, but all ranks must send its chunks again.
         """
-        # This small collective replaces `agree` if no rank has a failure or a changed connection.
+        # This small collective replaces `agree`. It returns True only if no connection has changed
+        # and `failed_here` is empty on all ranks, so the result always includes `failed_here`.
         if self._exchange.confirm(failed_here, self._workload):
             return frozenset()
         return self.agree(failed_here)

@@ -216,7 +216,8 @@ class _Search:
         members = _members(node.value)
         self._classify(node, members.values())
         is_container = _has_type(node.value, *_CONTAINER_TYPES, types.GeneratorType)
-        may_be_dataset = bool(node.ancestors) and not is_container and _is_indexable(node.value)
+        is_root = not node.ancestors
+        may_be_dataset = not is_root and not is_container and _is_indexable(node.value)
         if may_be_dataset:
             members = _non_indexable_iterables(members)
 
@@ -234,21 +235,21 @@ class _Search:
                 yield _Node(value, path, ancestors, owner, name)
 
     def _classify(self, node: _Node, members: Iterable[Any]) -> None:
-        """Record the loaders, samplers and datasets that an object reveals."""
+        """Update `loaders` and `has_dataset`, and mark the samplers and datasets of the members."""
         if _is_loader(node.value):
             self.loaders[node.path] = node.value
         self.has_dataset |= _has_type(node.value, DataLoader, IterableDataset)
         # A wrapper may have copied the attributes of its loader.
         for member in (node.value, *members):
-            self._note_roles(member)
+            self._mark_samplers_and_dataset(member)
 
     def _register(self, variable: Variable, path: str, kind: type) -> None:
         """Add a variable, or only a further path if it is already known."""
         known = self.variables.setdefault((id(variable.owner), variable.name), variable)
         known.paths.append(f"{path}:{kind.__module__}.{kind.__name__}")
 
-    def _note_roles(self, value: Any) -> None:
-        """Record which objects are samplers or map-style datasets."""
+    def _mark_samplers_and_dataset(self, value: Any) -> None:
+        """Mark a sampler, which may own index lists, or a loader's samplers and skipped dataset."""
         if _has_type(value, Sampler):
             self._sampler_ids.add(id(value))
         elif _is_loader(value):

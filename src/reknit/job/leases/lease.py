@@ -77,8 +77,8 @@ class LeaseState:
     failures: Mapping[int, tuple[str, ...]] = dataclasses.field(default_factory=dict)
     # Number of reported completions that were ignored as late or duplicate.
     ignored_completions: int = 0
-    # Whether a shard was completed in this run, or before a resume that retries failed shards.
-    # Until then, repeated failures suggest a broken script and fail the run.
+    # Whether the script has completed a shard. Until then, repeated failures suggest a broken
+    # script and fail the run. A resumed run counts earlier completions only if it retries failures.
     has_succeeded: bool = False
 
     @property
@@ -224,7 +224,7 @@ def _release(
 
 
 def _return_shards(lease: LeaseState, shards: Spans) -> LeaseState:
-    """Make released shards grantable again. Those that have never failed are granted first."""
+    """Make released shards returned, due for a retry, or failed, depending on their failures."""
     return _retry_or_fail(
         dataclasses.replace(lease, returned_shards=ranges.union(lease.returned_shards, shards))
     )

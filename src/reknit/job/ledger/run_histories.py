@@ -37,8 +37,8 @@ from reknit.job.sampling.sample_order import SampleSchedule
 
 from .committed_steps import StepHistory
 
-# Number of recent `StepsCommitted` events that `read` keeps in full, to compare them with late
-# duplicates.
+# The number of recent spans (see `Ledger`) for which `read` keeps each step's rolling hash, to
+# compare it with late duplicates.
 UNMERGED_SPANS = 2048
 # The event categories that `Ledger.add` uses.
 LEDGER_AREAS = ("checkpoint", "job", "shards", "worker", "world")
@@ -55,7 +55,7 @@ class Ledger:
         self, unmerged_spans: int = sys.maxsize, protected_ranges: Iterable[tuple[int, int]] = ()
     ) -> None:
         self.histories: dict[str, StepHistory] = {}
-        self._terms: dict[tuple[str, int], RunConfiguration] = {}
+        self._configurations: dict[tuple[str, int], RunConfiguration] = {}
         self._unmerged_spans = unmerged_spans
         self._protected_ranges = tuple(protected_ranges)
 
@@ -92,7 +92,7 @@ class Ledger:
             case JobSubmitted(run=run):
                 self._history_for(run).is_restart_mode = event.mode != "ring"
             case WorkerRegistered():
-                self._terms[event.worker, event.incarnation] = event.terms
+                self._configurations[event.worker, event.incarnation] = event.terms
                 history = self._history_for(event.run)
                 if history.schedule is None:
                     history.configure(event.terms)
@@ -123,14 +123,19 @@ class Ledger:
         if history.has_had_steps:
             return
         for member in members:
-            if member in self._terms:
-                history.configure(self._terms[member])
+            if member in self._configurations:
+                history.configure(self._configurations[member])
                 return
 
     def _restore(self, event: CheckpointRestored, seq: int) -> None:
-        """Apply a restore. A run's first restore also determines the origin of earlier steps."""
+        """Apply a restore. A run's first restore also determines the origin of earlier steps.
+
+        They come from an earlier run in this log, or from a state that the script has loaded
+        itself. Otherwise, only the checkpoint's verified steps account for them.
+        """
         history = self._history_for(event.run)
-        if event.step > 0 and not event.memory and not history.has_had_steps:
+        resumes_from_storage = event.step > 0 and not event.memory
+        if resumes_from_storage and not history.has_had_steps:
             resumed = self._find_resumed_run(history, event)
             if resumed is not None:
                 history.inherit(resumed, event.step, event.original_step)
@@ -168,7 +173,8 @@ def _is_continuation(
 ) -> bool:
     """Return whether a resumed run starts with the first sample after its checkpoint.
 
-    Changing the number of epochs or the batch size does not change the sample order.
+    Changing the number of epochs or the batch size does not change the sample order. For example,
+    after the batch size is doubled, an `original_step` of 100 must resume at `step` 50.
     """
     if schedule is None or earlier is None:
         return False

@@ -70,7 +70,8 @@ from .status import (
 )
 from .worker_states import WorkerEvent, apply_worker_event
 
-# These events are ignored unless they name the current run.
+# These events are ignored unless they name the current run. Each needs a case in
+# `_apply_run_event`.
 _RunEvent = (
     CheckpointRestored
     | GrowthDeferred
@@ -121,7 +122,7 @@ def apply_event(
 def _with_size_limits(status: Status, event: Event) -> Status:
     """Update the usable world sizes, and the reason why the job does not use all nodes.
 
-    Each membership change provides the current failed sizes and clears that reason.
+    In restart mode, each membership change provides the failed sizes and clears that reason.
     """
     limits = sizes.limits_after(status.size_limits, event, status.run)
     if isinstance(event, WorldChanged) and status.has_accepted(event) and event.mode == "restart":
@@ -206,7 +207,7 @@ def _apply_run_event(  # noqa: C901, PLR0911, PLR0912 - One case per event type.
             spikes = tuple(spike for spike in status.loss_spikes if spike.step <= event.step)
             return frozen.replace(
                 status,
-                saving=frozen.replace(status.saving, started=(event.step, now)),
+                saving=frozen.replace(status.saving, latest_restore=(event.step, now)),
                 loss_spikes=spikes,
             )
         case LastStepReported():
@@ -232,6 +233,7 @@ def _apply_job_event(  # noqa: PLR0911 - One case per event type.
         case JobSubmitted() if lifecycle.is_run_start(event, status.run, over=over):
             return _start_run(status, event, now)
         case JobScaled():
+            # The request sets a new target, so earlier losses no longer count as missing workers.
             return frozen.replace(
                 status, requested_workers=event.workers, lost={}, partitioned=frozenset()
             )

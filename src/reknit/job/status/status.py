@@ -179,15 +179,16 @@ class SavingStatus:
     failed_id: str = ""
     # Number of failed checkpoints since the latest commit.
     failures: int = 0
-    # Step from which the run resumed. It is reset when the run commits a checkpoint.
+    # The step from which the run resumed, according to `checkpoint.restored`. A commit clears it.
     restored: int | None = None
     # False if the weights in the latest checkpoint contain NaN or Inf.
     finite: bool = True
     # If `finite` is False, the step and path of the run's latest checkpoint with finite weights, if
     # there is one.
     last_good: tuple[int, str] | None = None
-    # Restart mode: the step and monotonic time of the latest restore. The next commit clears it.
-    started: tuple[int, float] | None = None
+    # Restart mode: the step and monotonic time of the latest `restore` milestone, from which the
+    # monitor measures unsaved work. A commit clears it.
+    latest_restore: tuple[int, float] | None = None
 
     @property
     def resumable_step(self) -> int | None:

@@ -142,7 +142,8 @@ class Link:
         """Send a frame without blocking, and return its sequence number (a ticket).
 
         The payload must not be modified until `done` reaches that number. The other arguments are
-        the fields of `frames.Header`.
+        the fields of `frames.Header`: `piece` is the index of a chunk, and `coverage` is the number
+        of micro-batches in its sum.
         """
         view = memoryview(payload).cast("B") if len(payload) else memoryview(b"")
         shared = self._outgoing is not None and shared_memory.fits(view.nbytes)
@@ -168,7 +169,10 @@ class Link:
     def send_with_next(
         self, kind: Kind, step: int, piece: int, coverage: int, payload: memoryview
     ) -> None:
-        """Copy a small frame and send it with the next one, so that the peer wakes only once."""
+        """Copy a small frame and send it with the next one, so that the peer wakes only once.
+
+        The payload always uses the socket, so `uses_shared_memory` must be false for its size.
+        """
         check = frames.payload_checksum(payload)
         header = Header(
             kind=kind,

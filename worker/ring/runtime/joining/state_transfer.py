@@ -43,8 +43,8 @@ MAX_FAILURES_KEPT = 16
 _RETRY_DELAY = 0.1
 # The header includes serialized values, which may be as large as the model.
 _MAX_HEADER_BYTES = 1 << 31
-# Seconds that a peer has to reach the requested step, before the state is requested from another
-# peer.
+# Seconds that a source has to provide a copy before the next source is tried. For sources that have
+# reached the requested step, the limit doubles each time that one of them exceeds it.
 _SOURCE_TIMEOUT = 20.0
 
 # After these errors, the client tries the next source.
@@ -81,9 +81,9 @@ class StateServer(SideServer):
         super().__init__("state", self._serve_copy)
         self._driver = driver
         self._prepare = prepare
-        # The copies that are still in use, which further clients can share. The inherited `_lock`
-        # guards this set.
+        # The copies that are still in use, which further clients can share.
         self._copies: weakref.WeakSet[StateCopy] = weakref.WeakSet()
+        self._copies_lock = threading.Lock()
 
     def _serve_copy(self, sock: socket.socket) -> None:
         lower_thread_priority()
@@ -96,10 +96,10 @@ class StateServer(SideServer):
             kind = "never" if error.is_permanent else "cannot"
             peer_connection.send(sock, {kind: error.reason})
         else:
-            _send(sock, copy)
+            _send_copy(sock, copy)
 
     def _find(self, min_step: int) -> StateCopy | None:
-        with self._lock:
+        with self._copies_lock:
             return next((copy for copy in self._copies if copy.step >= min_step), None)
 
     def _wait_for_copy(self, sock: socket.socket, min_step: int) -> StateCopy:
@@ -125,7 +125,7 @@ class StateServer(SideServer):
                     last_sent = time.monotonic()
         finally:
             driver.handle_event(ev.CopyRequestWithdrawn(request))
-        with self._lock:
+        with self._copies_lock:
             self._copies.add(request.copy)
         return request.copy
 
@@ -146,7 +146,7 @@ class StateServer(SideServer):
             raise _Unavailable(f"stopped training at step {driver.state.training_step}")
 
 
-def _send(sock: socket.socket, copy: StateCopy) -> None:
+def _send_copy(sock: socket.socket, copy: StateCopy) -> None:
     header = {
         "step": copy.step,
         "chain": copy.chain,
@@ -213,7 +213,13 @@ class StateFetcher:
     A worker that is catching up passes a rolling hash to `fetch`, to verify that the copy belongs
     to the same history as its stream of results. The two arrive independently. For example, the
     state before step 105 may arrive when the stream has only reached step 102. That copy is kept
-    as `early_copy` until `record_chain_after` supplies the hash after step 104.
+    as `early_copy` until `record_chain_after` supplies the hash after step 104. No outcome
+    requires waking the thread:
+
+    * The protocol accepts the copy, which completes the request.
+    * The hashes differ, so `on_mismatch` is called.
+    * The protocol declines the copy, because the catch-up has ended or restarted. The caller must
+      call `fetch` for each restart.
 
     `_condition` guards changes to the request, the sources, the socket and the thread, and is
     acquired before the driver's lock. `_cancelled` polls without it. Only the fetcher thread uses
@@ -280,11 +286,9 @@ class StateFetcher:
             request.chains[step + 1] = chain
             copy = request.early_copy
             if copy is not None and copy.step <= step + 1:
-                # The thread need not wake up: a mismatch leads to `fetch` or `cancel`. The protocol
-                # declines a copy only if its sync has ended or restarted, and a restart also
-                # leads to `fetch`.
+                # The thread is not notified, because only a new `fetch` needs another download.
                 request.early_copy = None
-                self._handle_copy(copy)
+                self._verify_and_offer(copy)
 
     def stop(self) -> None:
         """Stop the thread that fetches the training state.
@@ -314,7 +318,7 @@ class StateFetcher:
                 min_step = self._request.min_step
                 generation = self._generation
             try:
-                self._receive(source, generation, min_step)
+                self._try_source(source, generation, min_step)
             except StateNotSerializable as error:
                 self._driver.refuse(f"failed to fetch the training state: {error}")
                 return  # The refusal ends this worker, so no further fetch is needed.
@@ -328,12 +332,12 @@ class StateFetcher:
     def _is_idle(self) -> bool:
         return self._request is None or self._request.early_copy is not None or not self._sources
 
-    def _receive(self, source: Member, generation: int, min_step: int) -> None:
-        copy = self._request_copy(source, generation, min_step)
+    def _try_source(self, source: Member, generation: int, min_step: int) -> None:
+        copy = self._download(source, generation, min_step)
         with self._condition:
-            self._handle_copy(copy)
+            self._verify_and_offer(copy)
 
-    def _request_copy(self, source: Member, generation: int, min_step: int) -> StateCopy:
+    def _download(self, source: Member, generation: int, min_step: int) -> StateCopy:
         """Download a copy of the training state from one peer, verify its hash, and return it."""
         driver = self._driver
         context = self._driver.context
@@ -377,7 +381,7 @@ class StateFetcher:
             if self._cancelled():
                 peer_connection.shutdown(sock)
 
-    def _handle_copy(self, copy: StateCopy) -> None:
+    def _verify_and_offer(self, copy: StateCopy) -> None:
         """Drop, defer, reject or deliver a fetched state. `_condition` must be held.
 
         A copy is dropped if it is unwanted or too old, deferred if its expected rolling hash is not
