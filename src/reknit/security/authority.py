@@ -148,6 +148,11 @@ class Authority(msgspec.Struct, kw_only=True):
 
         revocable = sorted(self.holders.keys() - {CONTROL})
         for name in set(revoke):
+            if name == CONTROL:
+                raise UsageError(
+                    f"cannot revoke {name!r}: this machine needs these credentials",
+                    hint="a rotation without --revoke also replaces them",
+                )
             if name not in revocable:
                 raise UsageError(
                     f"cannot revoke {name!r}: no credentials have that name",
