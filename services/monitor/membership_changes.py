@@ -2,6 +2,10 @@
 
 They are derived from the event log alone, so they are available wherever the nodes ran. Details
 that only the processes have, such as which slot was recomputed, are in the traces.
+
+An *observation* is an event that reports a failure or a departure, such as `WorkerExited`. The
+*evidence* is the list of reasons in a `WorldChanged`. It is shown only for the workers and nodes
+that have no observation.
 """
 
 from __future__ import annotations
@@ -116,7 +120,15 @@ class Changes:
     joining: Mapping[str, tuple[ChangeSpan, ...]] = dataclasses.field(default_factory=dict)
 
     def apply(self, event: Event, time: float, trace: str, source: str, step: int) -> Changes:
-        """Return the history of membership changes updated with one event from the event log."""
+        """Return the history of membership changes updated with one event from the event log.
+
+        Args:
+            event: The next event of the run.
+            time: The Unix time at which the event was stored.
+            trace: The event's W3C `traceparent`, or an empty string.
+            source: The publisher of the event.
+            step: The number of committed steps at that time.
+        """
         match event:
             case WorldChanged():
                 return self._on_world_changed(event, time, trace, step)

@@ -145,5 +145,6 @@ class ThroughputModel:
         largest_measured = max(self.step_times)
         larger = [size for size in allowed if size > largest_measured]
         next_size = min(larger, default=largest_measured)
+        # The next size is always a candidate, or a job with the sizes 1 and 4 could never grow.
         limit = max(next_size, _MAX_EXTRAPOLATION * largest_measured)
         return [size for size in allowed if size <= limit]

@@ -64,7 +64,7 @@ class Saver(abc.ABC):
         self._retry_pauses = list(_RETRY_PAUSES)
         # Once the retries are exhausted, `_may_need_save` is false. `save` still calls the
         # subclass, which may have to wait for a save that another node has started.
-        self._has_given_up = False
+        self._are_retries_exhausted = False
 
     def on_event(self, event: Event) -> None:  # noqa: B027
         """Observe an event of the job.
@@ -94,7 +94,7 @@ class Saver(abc.ABC):
         started_at = time.monotonic()
         while (problem := await self._try_to_save(after_failure=after_failure)) is not None:
             if not self._retry_pauses or time.monotonic() - started_at > _RETRY_WINDOW:
-                self._has_given_up = True
+                self._are_retries_exhausted = True
                 return problem
             await asyncio.sleep(self._retry_pauses.pop(0))
         return None
@@ -104,13 +104,16 @@ class Saver(abc.ABC):
         """Make one attempt if `_may_need_save` allows it, and return the reason for its failure."""
 
     def _may_need_save(self, *, after_failure: bool) -> bool:
-        return not self._has_given_up and self._snapshots.is_unsaved(after_failure=after_failure)
+        return not self._are_retries_exhausted and self._snapshots.is_unsaved(
+            after_failure=after_failure
+        )
 
     async def _run_process(self, request: SaveRequest, *, after_failure: bool) -> str | None:
         """Run a saver process, and return the reason for its failure.
 
         A cancellation kills the process.
         """
+        # Read this first, so that a snapshot that arrives during the save is not marked as saved.
         latest = self._snapshots.latest()
         channel, child_channel = agent_channel.pair()
         process = None

@@ -96,6 +96,7 @@ def _remember_failure(log_state: LogState, attempt: Attempt, failure: WorkerFail
     attempts = replace(
         before,
         last_signature=failure.signature,
+        # The next attempt's steps are compared with these to detect progress.
         last_steps=steps_reached(attempt) or before.last_steps,
         restarts_without_progress=before.restarts_without_progress + 1,
     )

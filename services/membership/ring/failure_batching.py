@@ -70,7 +70,10 @@ def update_removal(
 def is_removal_due(
     log_state: LogState, local: LocalObservations, verdict: Verdict, now: float
 ) -> bool:
-    """Return whether the workers that have failed or left should be removed from the job now."""
+    """Return whether the workers that have failed or left should be removed from the job now.
+
+    Keep the waits consistent with `removal_deadlines`, which schedules the calls.
+    """
     removal = local.ring.removal
     if removal is None:
         return False
@@ -88,13 +91,24 @@ def is_removal_due(
     if not verdict.dead and any(map(log_state.is_leaving, remaining)):
         # Workers that leave at the same step boundary share one membership change.
         return has_settled
+    return _is_certain_removal_due(log_state, local, verdict, removal, now)
 
+
+def _is_certain_removal_due(
+    log_state: LogState,
+    local: LocalObservations,
+    verdict: Verdict,
+    removal: PendingRemoval,
+    now: float,
+) -> bool:
+    """Return True unless an urgent probe or a burst may soon reveal a further death."""
+    waited = now - removal.started_at
     if waited < PROBE_WAIT and _has_pending_probes(log_state, local, verdict, now):
         return False
     has_burst_ended = now - removal.changed_at >= _burst_wait(verdict)
-    may_wait = not has_burst_ended and waited < MAX_BURST_WAIT
-    awaits_more_deaths = may_wait and _is_burst(log_state, local, verdict, now)
-    return not awaits_more_deaths
+    if has_burst_ended or waited >= MAX_BURST_WAIT:
+        return True
+    return not _is_burst(log_state, local, verdict, now)
 
 
 def _burst_wait(verdict: Verdict) -> float:

@@ -90,6 +90,7 @@ def _probe_ring_mode() -> None:
             "the version counter", torch_internals.tensor_version(tensor.zero_()) > version, True
         )
         loss = torch.nn.functional.mse_loss(torch.nn.Parameter(tensor), tensor, reduction="sum")
+        # ATen encodes the reduction "sum" as 2.
         _expect("the saved reduction of a loss", torch_internals.loss_reduction(loss.grad_fn), 2)
 
         layer = torch.nn.BatchNorm1d(1)

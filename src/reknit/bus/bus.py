@@ -431,7 +431,7 @@ class Bus:
 
         deadline = time.monotonic() + timeout if from_seq == FollowFrom.NEW else math.inf
         backlog = Backlog(self._event_log, self._ledger, filters, deadline)
-        first_seq = await self._deliver_backlog(backlog, sink, from_seq, abridged=abridged)
+        first_seq = await self._prepare_subscription(backlog, sink, from_seq, abridged=abridged)
 
         subscription: LogSubscription
         if backlog.selects_records:
@@ -451,7 +451,7 @@ class Bus:
             raise
         return subscription
 
-    async def _deliver_backlog(
+    async def _prepare_subscription(
         self,
         backlog: Backlog,
         sink: Callable[[StoredMessage], None],
@@ -459,7 +459,10 @@ class Bus:
         *,
         abridged: bool,
     ) -> int:
-        """Deliver the stored messages if they must be merged or abridged.
+        """Find where a subscription starts, and deliver the messages that it cannot replay itself.
+
+        Stored messages are delivered here only if they must be merged or abridged. Otherwise, with
+        `FollowFrom.BEGINNING`, `backlog.log_end` remains 0 and the subscription replays the log.
 
         Returns:
             The sequence number of the event log at which the subscription takes over.

@@ -175,7 +175,7 @@ def _difference_row(difference: StateDifference) -> tuple[str, ...]:
     return (
         difference.name,
         difference.a,
-        "=",
+        "=",  # Both tensors have the same dtype and shape.
         f"{difference.changed} of {difference.elements}",
         f"{difference.largest:.3g}",
         f"{difference.relative:.3g}",

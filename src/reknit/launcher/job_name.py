@@ -66,7 +66,8 @@ class JobNamer:
 
     A Slurm claim is a file that assigns this invocation to a job, so that the command receives the
     same name after a requeue. It takes precedence over the rendezvous endpoint, which a requeue can
-    change. `requeue.choose_claim` has the rules.
+    change. `requeue.choose_claim` has the rules. A multi-node job with `--rdzv-id` but no endpoint
+    makes no claim, because its nodes find each other by that ID.
 
     Call `reserve` once. It may add a lock on the name to `locks`, which the caller must keep open
     until the command exits.

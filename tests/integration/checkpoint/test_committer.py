@@ -148,7 +148,7 @@ def test_outage_keeps_only_the_oldest_and_the_best_state(
 ) -> None:
     a = Saver("a", tmp_path, keep_best="min:loss")
     for step, loss in enumerate((5.0, 4.0, 1.0, 2.0, 3.0), 1):
-        a.cancel_superseded(a.unfinished)
+        a.cancel_replaced(a.unfinished)
         latest = a.save(step, manifest_fields=ManifestFields(evaluation={"loss": loss}))
     unblock.set()
     a.reach(latest)

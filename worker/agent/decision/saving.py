@@ -106,10 +106,11 @@ def reconcile(state: AgentState, now: float) -> AgentDecision:
 
 def _may_workers_save(state: AgentState, exiting_since: float, now: float) -> bool:
     """Return whether the workers are saving, or may still reach a step boundary in time to save."""
-    if not any(
+    has_training_workers = any(
         record.rank is not None or record.participation.registered
         for record in state.living_records
-    ):
+    )
+    if not has_training_workers:
         return False
     if state.saving.ranks_are_saving:
         return True

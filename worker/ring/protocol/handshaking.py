@@ -14,8 +14,8 @@ from .membership import Membership
 from .recovery import Recovery
 from .recovery_plan import ColdStart, HandshakeReport, UndecidedVote, plan_recovery
 from .stages import RingStage, Stages
+from .step_committer import StepCommitter
 from .step_log import StepLog
-from .stepping import Stepping
 from .verification import Diverged
 from .weights_check import WeightsCheck
 
@@ -40,7 +40,7 @@ class Handshaking:
         joining: Tracks whether this worker is up to date.
         leaving: Records which members are leaving.
         weights: Provides this worker's vote.
-        stepping: Ends the run early if the peers have agreed on that.
+        committer: Ends the run early if the peers have agreed on that.
         recovery: Carries out the final plan.
     """
 
@@ -54,7 +54,7 @@ class Handshaking:
         joining: Joining,
         leaving: Leaving,
         weights: WeightsCheck,
-        stepping: Stepping,
+        committer: StepCommitter,
         recovery: Recovery,
     ) -> None:
         self._config = config
@@ -64,7 +64,7 @@ class Handshaking:
         self._joining = joining
         self._leaving = leaving
         self._weights = weights
-        self._stepping = stepping
+        self._committer = committer
         self._recovery = recovery
 
     def on_reports_received(self, event: ev.ReportsReceived) -> None:
@@ -127,7 +127,7 @@ class Handshaking:
             is_passed = report.total < step  # The ring has already trained beyond that end.
             shortens_run = report.total < self._log.total
             if ends_early and shortens_run and not is_passed:
-                self._stepping.end_run_before(
+                self._committer.end_run_before(
                     report.total, frozenset(report.ended_by), interrupted=report.interrupted
                 )
 

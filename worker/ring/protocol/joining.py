@@ -234,7 +234,7 @@ class Joining:
         self._received = None
         self._weights.invalidate()
         self._restored_step = event.step
-        self._log.move_to(event.step, event.chain)
+        self._log.set_step_and_chain(event.step, event.chain)
         self.confirm_state()
         return True
 
@@ -247,7 +247,7 @@ class Joining:
         self._received = None
         self._weights.reset_for_sync()
         self._audit.reset_for_sync()
-        self._log.restart_at(step, owners, chain)
+        self._log.clear_and_restart_at(step, owners, chain)
         self._output.report_phase("sync")
         self._output.emit(op.RewindLedger(step))
 
@@ -280,4 +280,4 @@ class Joining:
         if received.step > self._log.step:
             self._log.release_slots()
             self._log.clear_assignment()
-            self._log.move_to(received.step, received.chain)
+            self._log.set_step_and_chain(received.step, received.chain)

@@ -210,7 +210,7 @@ class Recovery:
         """Commit the result if this worker lacks it, and finish the recovery."""
         plan = self._plan
         if self._log.worker in plan.result_receivers:
-            self._stepping.commit(event.result, publish=False)
+            self._stepping.commit_missed(event.result)
             self._log.assign(plan.step, plan.owners)
         self._finish()
 

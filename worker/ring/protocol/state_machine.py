@@ -44,6 +44,7 @@ from .recovery import Recovery
 from .recovery_reporter import RecoveryReporter
 from .stages import RingStage, Stages
 from .state_source import StateSource
+from .step_committer import StepCommitter
 from .step_log import StepLog
 from .stepping import Stepping
 from .training_tasks import TrainingTasks
@@ -145,16 +146,23 @@ class RingProtocol:
             audit=self.audit,
             exact_gradients=config.exact_gradients,
         )
+        self.committer = StepCommitter(
+            self.output,
+            log=self.log,
+            leaving=self.leaving,
+            checkpoints=self.checkpoints,
+            weights=self.weights,
+            audit=self.audit,
+            num_slots=config.slots,
+        )
         self.stepping = Stepping(
             self.output,
             membership=self.membership,
             log=self.log,
             stages=self.stages,
             leaving=self.leaving,
-            checkpoints=self.checkpoints,
+            committer=self.committer,
             audit_handler=self._audit_handler,
-            weights=self.weights,
-            audit=self.audit,
             reporter=self.reporter,
             num_slots=config.slots,
         )
@@ -194,7 +202,7 @@ class RingProtocol:
             joining=self.joining,
             leaving=self.leaving,
             weights=self.weights,
-            stepping=self.stepping,
+            committer=self.committer,
             recovery=self.recovery,
         )
         self.finishing = Finishing(
@@ -435,7 +443,7 @@ class RingProtocol:
         except StaleGeneration as error:
             self.output.fail(error)
             return
-        self.stepping.commit(event.result, publish=False)
+        self.stepping.commit_missed(event.result)
         self.catch_up.on_result()
 
     def _on_loop_left(self, _: ev.LoopLeft) -> None:

@@ -41,8 +41,8 @@ class StepLog:
     `slots` holds this worker's progress on its micro-batches of step 12.
 
     A commit advances `step` through `append`. A recovery or a repeated step uses `assign`, the
-    start of a sync uses `restart_at`, and a restored or received state uses `move_to`. Only
-    `move_training_to` changes `training_step`.
+    start of a sync uses `clear_and_restart_at`, and a restored or received state uses
+    `set_step_and_chain`. Only `move_training_to` changes `training_step`.
 
     To *release* a computed slot or a result returns its buffer for reuse. To *forget* it drops only
     the reference. To *stop* an unfinished slot makes it free to be started again.
@@ -163,7 +163,7 @@ class StepLog:
     def start_slot(self, slot: int) -> Compute:
         """Assign a free slot to the training thread."""
         self.slots.start(slot)
-        return Compute(self.step, slot, orphan=slot in self._reassigned_slots)
+        return Compute(self.step, slot, is_reassigned=slot in self._reassigned_slots)
 
     def add_slots(self, event: ev.SlotsComputed, *, valid: bool) -> bool:
         """Store a sum of slots, or release it if it is not `valid` or not needed.
@@ -231,12 +231,12 @@ class StepLog:
         self.release_slots()
         self.release_applied_results()
 
-    def move_to(self, step: int, chain: int) -> None:
+    def set_step_and_chain(self, step: int, chain: int) -> None:
         """Continue from a state that was restored or received, and not reached through results."""
         self.step = step
         self.chain = chain
 
-    def restart_at(self, step: int, owners: tuple[Range, ...], chain: int) -> None:
+    def clear_and_restart_at(self, step: int, owners: tuple[Range, ...], chain: int) -> None:
         """Forget all slots and results, and queue the results from `step` on."""
         # These buffers do not return to the pool, because a link may still be sending them.
         self.slots.forget_all()

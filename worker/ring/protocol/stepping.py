@@ -12,8 +12,6 @@ from . import early_exit
 from . import events as ev
 from . import instructions as op
 from .audit_handler import AuditHandler
-from .audit_state import AuditState
-from .checkpoint_requests import CheckpointRequests
 from .contribution import NO_SWITCH
 from .leaving import Leaving
 from .membership import Membership
@@ -21,9 +19,9 @@ from .output import ProtocolOutput
 from .recovery_plan import RecoveryPlan
 from .recovery_reporter import RecoveryReporter
 from .stages import RingStage, Stages
+from .step_committer import StepCommitter
 from .step_log import StepLog
 from .tasks import Result
-from .weights_check import WeightsCheck
 
 
 class Stepping:
@@ -45,11 +43,9 @@ class Stepping:
         membership: The current ring and the generations that have arrived.
         log: The step in progress, the owners of its slots, and the committed results.
         stages: The stage of the ring thread.
-        leaving: Decides after each step whether this worker is still needed.
-        checkpoints: Follows the ring's decisions to save.
+        leaving: Handles the workers whose scripts have left the training loop.
+        committer: Records a committed step, or the early end of the run.
         audit_handler: Handles the outcome of an *audit*, in which two workers compute one slot.
-        weights: Tracks whether this worker's weights match those of its peers.
-        audit: Schedules the audits.
         reporter: Measures and reports recoveries.
         num_slots: The number of micro-batches in a step.
     """
@@ -62,10 +58,8 @@ class Stepping:
         log: StepLog,
         stages: Stages,
         leaving: Leaving,
-        checkpoints: CheckpointRequests,
+        committer: StepCommitter,
         audit_handler: AuditHandler,
-        weights: WeightsCheck,
-        audit: AuditState,
         reporter: RecoveryReporter,
         num_slots: int,
     ) -> None:
@@ -75,10 +69,8 @@ class Stepping:
         self._log = log
         self._stages = stages
         self._leaving = leaving
-        self._checkpoints = checkpoints
+        self._committer = committer
         self._audit_handler = audit_handler
-        self._weights = weights
-        self._audit = audit
         self._reporter = reporter
         # The latest all-reduce.
         self._all_reduce: op.AllReduce | None = None
@@ -108,6 +100,7 @@ class Stepping:
         membership = self._membership
         if log.step >= log.total:
             self._stages.enter(RingStage.FINISHING)
+            # No step remains in which the workers could agree on a pending membership change.
             membership.activate_pending_world()
             return None
 
@@ -118,6 +111,7 @@ class Stepping:
             owners=log.owners,
             shape=log.shape,
             chain=log.chain,
+            # A member of a new ring may not know the shape of the gradient buffer.
             announce_shape=self._awaits_first_commit,
         )
         self._all_reduce_start = self._output.now
@@ -126,7 +120,8 @@ class Stepping:
     def decide(self, requests: StepRequests) -> StepDecision:
         """Turn the merged requests of all workers into this step's decision.
 
-        The last active worker calls this.
+        The last active worker calls this. `too_few` tests whether the workers that would remain
+        are on fewer nodes than the job requires.
         """
         operation = self._all_reduce
         assert operation is not None
@@ -144,9 +139,15 @@ class Stepping:
     def on_all_reduce_finished(self, event: ev.AllReduceFinished) -> None:
         """Commit the step, unless the ring's decision prevents that.
 
-        A step is not committed if two workers have computed different digests for a micro-batch,
-        or if a script has left its loop with `break` and has sent zeros instead of gradients. If
-        the ring continues, `start_all_reduce` then issues the same step again.
+        The first matching case applies:
+
+        1. Two workers have computed different digests for a micro-batch. `AuditHandler` has the
+           step repeated, or ends the ring.
+        2. Scripts have left their loops with `break`, and the run ends before this step.
+        3. Scripts have left their loops, but the run continues. They have sent zeros instead of
+           gradients, so the remaining workers repeat the step.
+        4. The step is committed. If the workers have also agreed on a membership change, it is
+           the last step of this ring.
         """
         operation = self._all_reduce
         assert operation is not None
@@ -157,10 +158,11 @@ class Stepping:
             return
         if decision.ends_run:
             were_all_asked_to_leave = decision.left_loop.issubset(decision.leaving)
-            self.end_run_before(step, decision.left_loop, interrupted=were_all_asked_to_leave)
+            self._committer.end_run_before(
+                step, decision.left_loop, interrupted=were_all_asked_to_leave
+            )
             return
         if decision.left_loop:
-            # The step is not committed. The workers that remain in the loop repeat it.
             self._log.assign(step, decision.owners)
             self._leaving.continue_without(decision.left_loop)
             return
@@ -189,44 +191,15 @@ class Stepping:
             event.buffer, committed, event.shape, event.link, event.ticket, event.on_device
         )
         owns_first_slot = operation.owners[0].worker == self._log.worker
-        self.commit(result, publish=owns_first_slot)
+        self._committer.commit(result, publish=owns_first_slot)
         if self._awaits_first_commit:
             self._awaits_first_commit = False
             self._reporter.on_first_commit(committed, self._all_reduce_start)
         self._reporter.on_committed(committed, publish=owns_first_slot)
 
-    def commit(self, result: Result, *, publish: bool) -> None:
-        """Store the all-reduce result of a committed step, and advance to the next step.
-
-        A recovery or a catch-up also calls this for a result that this worker has missed. Only one
-        worker passes `publish`, and records the step in the event log's *ledger*.
-        """
-        commit = result.commit
-        decision = result.commit.decision
-        self._checkpoints.follow(self._output.now, commit)
-        # This precedes `append`, so that a stop in the last step is not an interruption.
-        if self._is_data_exhausted(decision):
-            self._log.on_data_exhausted(ev.DataExhausted(commit.step + 1))
-
-        self._weights.mark_verified_if_equal(commit.step, decision.weights_digest)
-        self._log.append(result)
-        self._audit.on_committed(commit)
-        self._output.emit(op.Commit(result, publish))
-        if publish and decision.checkpoint:
-            # The event log should have the records of all saved steps.
-            self._output.emit(op.FlushLedger())
-        # This may flush the ledger too, so it must follow `op.Commit`.
-        self._leaving.on_step_committed(commit)
-
-    def _is_data_exhausted(self, decision: StepDecision) -> bool:
-        """Return whether the data stream of every slot has reached the end of its last epoch."""
-        exhausted = [slot for slot, note in decision.lanes if note.ended and note.last]
-        return len(exhausted) == self._num_slots
-
-    def end_run_before(self, step: int, ended_by: frozenset[str], *, interrupted: bool) -> None:
-        """End the run before `step`, because workers have left the loop or have to leave."""
-        self._log.end_before(step, ended_by, interrupted=interrupted)
-        self._weights.invalidate()  # The final digest also covers the optimizer state.
+    def commit_missed(self, result: Result) -> None:
+        """Commit a result from a recovery or a catch-up, without publishing its step."""
+        self._committer.commit(result, publish=False)
 
     # ------------------------------------------------------------------- Graceful membership change
 

@@ -102,12 +102,12 @@ class Begin(msgspec.Struct, frozen=True):
 class Compute(msgspec.Struct, frozen=True):
     """Compute a micro-batch.
 
-    `orphan` means that its owner has failed.
+    `is_reassigned` means that its owner has failed.
     """
 
     step: int
     slot: int
-    orphan: bool = False
+    is_reassigned: bool = False
 
 
 class Audit(msgspec.Struct, frozen=True):

@@ -128,7 +128,7 @@ class PeriodicCopies:
         step = scheduled.step
         checkpoint = checkpoint_id(self._driver.context.run, committed.generation, step)
         holding_memory = [pending for pending in self._committer.unfinished if pending.shares]
-        self._committer.cancel_superseded(holding_memory)
+        self._committer.cancel_replaced(holding_memory)
         cpu_start = time.thread_time()
         try:
             future = self._shares.copy(committed, scheduled.owners)

@@ -209,7 +209,12 @@ class RingDriver:
             self._run_lent_operation(operation)
 
     def next_operation(self) -> op.Operation:
-        """Wait for the next network operation that the ring thread must perform, and return it."""
+        """Wait for the next network operation that the ring thread must perform, and return it.
+
+        The training thread may already have queued an operation. Otherwise, this thread issues
+        one, which is either queued or lent. During a loan, this thread waits on the handoff's
+        condition. If the protocol has no operation, it waits on `lock` for a change of the state.
+        """
         with self.lock:
             while True:
                 self._handoff.wait_for_loan_end()

@@ -67,10 +67,10 @@ class SlotRunner:
         """The copies from the device that `submit_sums` waits for."""
         return self.sums.downloads
 
-    def compute(self, step: Step, index: int, slot: int, *, orphan: bool) -> Generator[Any]:
+    def compute(self, step: Step, index: int, slot: int, *, is_reassigned: bool) -> Generator[Any]:
         """Compute one micro-batch, and add its gradient to this worker's sums.
 
-        ``orphan`` is whether this worker has taken over the slot from a failed worker.
+        ``is_reassigned`` is whether this worker has taken over the slot from a failed worker.
         """
         started = time.monotonic()
         recorder = yield from self.lifecycle.run(
@@ -100,7 +100,7 @@ class SlotRunner:
 
         seconds = time.monotonic() - started
         self.sums.record_duration(seconds)
-        if orphan:
+        if is_reassigned:
             trace = self.driver.state.trace
             self.driver.sink.span(
                 "step.recompute", started, started + seconds, trace, step=index, slot=slot

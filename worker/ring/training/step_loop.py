@@ -198,9 +198,9 @@ class StepLoop:
         self._before_micro_batches(step)
         while not step.complete:
             match self._tasks.next_for_script(in_step=True):
-                case Compute(index, slot, orphan):
+                case Compute(index, slot, is_reassigned):
                     self.round_index = index
-                    yield from self.slots.compute(step, index, slot, orphan=orphan)
+                    yield from self.slots.compute(step, index, slot, is_reassigned=is_reassigned)
                 case Audit(index, slot):
                     self.round_index = index
                     yield from self.slots.compute_redundantly(step, index, slot)

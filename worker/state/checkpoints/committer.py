@@ -173,7 +173,7 @@ class Committer:
             if pending.stage is not Stage.COMMITTING:
                 self._unfinished.end(pending)
 
-    def cancel_superseded(self, queue: Sequence[PendingCheckpoint]) -> list[PendingCheckpoint]:
+    def cancel_replaced(self, queue: Sequence[PendingCheckpoint]) -> list[PendingCheckpoint]:
         """Cancel the checkpoints that a new snapshot replaces, to bound the memory of an outage.
 
         ``queue`` is ordered oldest first. Its first checkpoint is kept, so that slow storage still
@@ -184,10 +184,10 @@ class Committer:
         """
         goal = self._context.keep_best
         values = [pending.value_of(metric_of(goal)) for pending in queue]
-        superseded = [queue[position] for position in schedule.superseded(values, goal)]
-        for pending in superseded:
+        replaced = [queue[position] for position in schedule.superseded(values, goal)]
+        for pending in replaced:
             self.cancel(pending)
-        return [pending for pending in queue if pending not in superseded]
+        return [pending for pending in queue if pending not in replaced]
 
     def fail(self, pending: PendingCheckpoint, reason: str) -> None:
         """Announce a failure, and discard the checkpoint unless it is final."""
@@ -296,33 +296,28 @@ class Committer:
         """Save a checkpoint. Only a final one survives an error, and is then retried."""
         pending = procedure.pending
         while pending in self.unfinished:
-            may_retry = self._attempt(procedure)
-            if not may_retry:
+            try:
+                procedure.run()
+            except SaveCancelled:
                 break
+            except Superseded as error:
+                self._handle_rejected_commit(pending, error)
+                break
+            except Exception as error:  # noqa: BLE001
+                # If an error ended this thread, later checkpoints would wait for this one forever.
+                if pending.has_ended:
+                    break
+                self._abort_attempt(pending, self._describe_error(pending, error))
+            else:
+                self._watchdog.record_success()
+                break
+            # Unless the checkpoint is final, `fail` has discarded it, which ends both this pause
+            # and the loop.
             self.wait_for(lambda: pending.has_ended, RETRY_PAUSE)
         self._unfinished.end(pending)
 
-    def _attempt(self, procedure: SaveProcedure) -> bool:
-        """Run a procedure once, and return whether it has failed in a way that a retry may fix."""
-        pending = procedure.pending
-        try:
-            procedure.run()
-        except SaveCancelled:
-            return False
-        except Superseded as error:
-            self._report_superseded(pending, error)
-            return False
-        except Exception as error:  # noqa: BLE001
-            # If any error ended this thread, later checkpoints would wait for this one forever.
-            if pending.has_ended:
-                return False
-            self._abort_attempt(pending, self._describe_error(pending, error))
-            return True
-        self._watchdog.record_success()
-        return False
-
-    def _report_superseded(self, pending: PendingCheckpoint, error: Superseded) -> None:
-        """Report a commit that was rejected because the run already has a later checkpoint."""
+    def _handle_rejected_commit(self, pending: PendingCheckpoint, error: Superseded) -> None:
+        """Handle a commit that was rejected because the run already has a later checkpoint."""
         if pending.retries_errors:
             self._abort_attempt(pending, str(error))
         else:  # No progress is lost, so an alert would be misleading.

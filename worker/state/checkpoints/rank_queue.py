@@ -100,9 +100,9 @@ class RankQueue:
         """Cancel the queued checkpoints that a new snapshot replaces, to bound their memory."""
         queue = list(self._queue)
         replaceable = [pending for pending in queue[1:] if pending not in self._final_checkpoints]
-        # `cancel_superseded` keeps the first entry, so that slow storage still completes a
+        # `cancel_replaced` keeps the first entry, so that slow storage still completes a
         # checkpoint. Passing the oldest checkpoint is therefore safe even if it is final.
-        remaining = self._committer.cancel_superseded(queue[:1] + replaceable)
+        remaining = self._committer.cancel_replaced(queue[:1] + replaceable)
         for pending in set(replaceable) - set(remaining):
             del self._queue[pending]
 

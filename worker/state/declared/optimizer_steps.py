@@ -119,14 +119,14 @@ class OptimizerSteps:
         )
         # The optimizers inside other items, or None if a search is due. They are cached, because
         # the search is too slow for every step.
-        self._held: list[weakref.ref[Optimizer]] | None = None
+        self._nested_optimizers: list[weakref.ref[Optimizer]] | None = None
         self._has_observed_step = False
         self.update_step = 0
         self.longest_interval = 1
 
     def search_again(self) -> None:
         """Search the declared objects for optimizers again, because the script may have more."""
-        self._held = None
+        self._nested_optimizers = None
 
     def start_at(self, step: int) -> None:
         """Count the steps until the next optimizer step from a training's initial step."""
@@ -202,10 +202,10 @@ class OptimizerSteps:
             for item in items.values.values()
             if isinstance(item, Optimizer) and items.stand_in(item) is item
         ]
-        if self._held is None:
-            self._held = [weakref.ref(item) for item in _held_optimizers(items)]
-        held = [reference() for reference in self._held]
-        unwrapped = map(unwrap_optimizer, (*declared, *held))
+        if self._nested_optimizers is None:
+            self._nested_optimizers = [weakref.ref(item) for item in _find_nested_optimizers(items)]
+        nested = [reference() for reference in self._nested_optimizers]
+        unwrapped = map(unwrap_optimizer, (*declared, *nested))
         return [optimizer for optimizer in unwrapped if optimizer is not None]
 
     def _register(self, optimizer: Optimizer) -> _ObservedOptimizer | None:
@@ -230,7 +230,7 @@ class OptimizerSteps:
             yield optimizer, observed
 
 
-def _held_optimizers(items: Items) -> list[Optimizer]:
+def _find_nested_optimizers(items: Items) -> list[Optimizer]:
     """Search the attributes of the items for optimizers, breadth first.
 
     The search must not run the script's code. It therefore reads ``__dict__`` instead of

@@ -184,7 +184,7 @@ class OpenLoop:
     # The loader inside a wrapper such as `tqdm(loader)`, if it can be redistributed.
     wrapped: WrappedLoader | None = None
 
-    # Written by `LoopIterators`:
+    # Written by `LoopIterators` and its `SourceOpener`:
     # Yields the items. It is empty until the loop is opened, and if a finished loader resumes.
     iterator: Iterator[Any] = dataclasses.field(default_factory=lambda: iter(()))
     # The same object as `iterator`, if Accelerate has prepared the loader.

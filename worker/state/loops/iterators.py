@@ -11,12 +11,9 @@ module reads the items. They are the same object, with two exceptions:
 
 from __future__ import annotations
 
-import functools
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any
-
-from torch.utils.data import DataLoader
 
 from reknit.worker.state.coordinator import Coordinator
 from reknit.worker.state.declared import random_state
@@ -24,13 +21,11 @@ from reknit.worker.state.declared.random_state import RandomState
 from reknit.worker.state.saved import SavedState
 
 from . import accelerate_loaders, skipping
-from .accelerate_loaders import AccelerateIterator
 from .frames import Frame, OpenLoop
-from .loader_iterator import LoaderIterator, LoaderState
 from .position_transfer import PositionTransfer
 from .resume import LoopResume
 from .saved_iterator import SavedIterator, has_different_batches, select_saved_iterator
-from .worker_loaders import WorkerLoaders
+from .source_opener import SourceOpener
 
 END = object()
 """Takes the place of an item when an iterator is exhausted."""
@@ -44,23 +39,14 @@ _REPLAYED_STREAM = (
     'consumed items again; to avoid that, see "Resume a stream without reading it again" in '
     "docs/how-to/state-recipes.md"
 )
-_SAMPLER_DIFFERS = (
-    "its sampler yielded other indices after the restart; the prefetched batches were restored, "
-    "but later ones may differ; give the sampler its own generator, seeded from the epoch"
-)
 
 
 class LoopIterators:
-    """Creates the iterators of loops, and skips their consumed items as cheaply as possible.
+    """Creates the iterators of loops, and warns about those that may not resume exactly.
 
     For each loop, call either :meth:`start` or :meth:`resume`, and then :meth:`fetch` for each
-    item. The iterators are stored in the ``OpenLoop``. A resume uses the first applicable strategy:
-
-    1. An iterable that has saved its position, such as a ``StatefulDataLoader``, loads it.
-    2. With ``replay=True``, the consumed items are loaded and discarded.
-    3. A ``DataLoader`` with saved worker states restores them, and reloads only a few batches.
-    4. A sequence or a sampler skips the consumed indices without loading any data.
-    5. Any other iterable, such as a generator, is replayed as in the second case.
+    item. The iterators are stored in the ``OpenLoop``. A resume converts the saved position to
+    the current world size and batch size, and ``SourceOpener`` then skips the consumed items.
 
     Args:
         coordinator: The coordinator of this rank.
@@ -76,25 +62,10 @@ class LoopIterators:
         warn: Callable[[object, str], None],
         restore_random: Callable[[RandomState], None],
     ) -> None:
-        self._coordinator = coordinator
         self._group = coordinator.group
         self._transfer = transfer
         self._warn = warn
-        self._restore_random = restore_random
-        self._worker_loaders = WorkerLoaders({}, warn)
-
-    def restore_idle_workers(self, resume: LoopResume) -> None:
-        """Keep the saved states of persistent workers until a loop uses their loader.
-
-        Call this before the first loop of a resume. After a resize, the workers load different
-        samples, so their states are dropped.
-        """
-        idle = {} if resume.saved.resized else resume.values["idle_loaders"]
-        self._worker_loaders = WorkerLoaders(idle, self._warn)
-
-    def drain_and_save_idle_workers(self, active: Collection[object]) -> dict[str, LoaderState]:
-        """Wait for persistent workers that no ``active`` iterator uses, and return their states."""
-        return self._worker_loaders.drain_and_save_idle_workers(active)
+        self.opener = SourceOpener(coordinator, warn, restore_random)
 
     def check_iterable(self, loop: OpenLoop) -> None:
         """Warn if the iterable of a loop would resume inexactly or slowly."""
@@ -111,7 +82,7 @@ class LoopIterators:
     def start(self, loop: OpenLoop) -> None:
         """Give a loop an iterator that starts at the first item."""
         source = accelerate_loaders.source(loop.iterable)
-        self._set_iterators(loop, source, SavedIterator())
+        self.opener.set_iterators(loop, source, SavedIterator())
 
     def resume(self, loop: OpenLoop, depth: int, resume: LoopResume) -> object:
         """Give a loop an iterator that continues at the saved position.
@@ -136,8 +107,8 @@ class LoopIterators:
 
         checks_data = is_innermost and not saved_frame.ended
         if checks_data:
-            # This sets `loop.order.has_dataset_length_changed`, which decides below what can be
-            # restored.
+            # This must precede `select_saved_iterator` and `_comparing_skipped_items`, which read
+            # its result from `loop.order.has_dataset_length_changed`.
             _check_lengths_on_all_ranks(loop, resume)
 
         source = self._convert_position(loop, saved_frame, saved)
@@ -148,7 +119,7 @@ class LoopIterators:
 
         saved_iterator = select_saved_iterator(loop, depth, resume, self._transfer)
         with _comparing_skipped_items(loop, resume) if checks_data else nullcontext():
-            self._set_iterators(loop, source, saved_iterator)
+            self.opener.set_iterators(loop, source, saved_iterator)
         return source
 
     def fetch(self, loop: OpenLoop) -> Any:
@@ -207,120 +178,6 @@ class LoopIterators:
         if accelerate_loaders.is_prepared(loop.iterable):
             return accelerate_loaders.rest_of_epoch(source, frame.samples_before)
         return skipping.rest_of_epoch(source, frame.samples_before)
-
-    def _set_iterators(self, loop: OpenLoop, source: Any, saved_iterator: SavedIterator) -> None:
-        """Assign the iterators of ``loop``, advanced past the iterations that have started."""
-        count = loop.frame.started
-        if accelerate_loaders.is_prepared(loop.iterable):
-            self._set_accelerate_iterators(loop, source, saved_iterator, count)
-        else:
-            loop.iterator, loop.loader_iterator = self._open_source(
-                loop, source, saved_iterator, count
-            )
-
-    def _set_accelerate_iterators(
-        self, loop: OpenLoop, source: Any, saved_iterator: SavedIterator, count: int
-    ) -> None:
-        """Iterate through Accelerate's wrapper, but supply the iterator from which it reads.
-
-        The wrapper must run, because it moves each batch to the device and detects the last one.
-        It opens its source lazily, so ``loop.loader_iterator`` is ``None`` until its first fetch.
-        """
-        is_dispatched = accelerate_loaders.is_dispatched(loop.iterable)
-        # `AccelerateIterator` replaces this attribute while it calls `open_source`.
-        inner_loader = loop.iterable.base_dataloader
-
-        def open_source(skipped: int) -> Iterator[Any]:
-            if is_dispatched:
-                return self._open_dispatched(loop, inner_loader)
-            # A source that skips nothing must yield its first batch, for example for a replay.
-            # The saved state would move it past that batch.
-            state = saved_iterator if skipped else SavedIterator()
-            with self._coordinator.protecting_workers(source):
-                iterator, loop.loader_iterator = self._open_source(loop, source, state, skipped)
-            return iterator
-
-        loop.accelerate_iterator = AccelerateIterator(
-            loop.iterable, open_source, saved_iterator.prefetching
-        )
-        can_skip = not is_dispatched and not loop.replay and skipping.is_indexed(source)
-        if can_skip or saved_iterator.position is not None:
-            loop.accelerate_iterator.skip(count)
-        else:
-            loop.accelerate_iterator.replay(count, self._group.report)
-        loop.iterator = loop.accelerate_iterator
-
-    def _open_dispatched(self, loop: OpenLoop, inner_loader: Any) -> Iterator[Any]:
-        """Start the loader from which rank 0 reads the batches of all ranks."""
-        with self._coordinator.protecting_workers(inner_loader):
-            return loop.order.digest.observe_items(iter(inner_loader))
-
-    def _open_source(
-        self, loop: OpenLoop, source: Any, saved_iterator: SavedIterator, count: int
-    ) -> tuple[Iterator[Any], LoaderIterator | None]:
-        """Open ``source`` after ``count`` items, with the cheapest strategy that applies.
-
-        Returns:
-            The iterator, and the object that saves the states of its workers, if there is one.
-        """
-        if saved_iterator.position is not None:
-            return _open_at_own_position(source, saved_iterator.position), None
-        if loop.replay:
-            return self._open_by_loading(loop, source, count, batches=None), None
-
-        # This is `None` unless the source is a loader whose workers' RNG states can be saved.
-        batches = self._worker_loaders.start_epoch(
-            source, saved_iterator.workers, loop.order.digest.observe_indices
-        )
-        if batches is not None and saved_iterator.workers is not None:
-            iterator = self._open_with_restored_workers(batches, source, count)
-        elif skipping.skips_without_loading(source):
-            iterator = self._open_without_loading(loop, source, count)
-        else:
-            iterator = self._open_by_loading(loop, source, count, batches)
-        return iterator, batches
-
-    def _open_with_restored_workers(
-        self, batches: LoaderIterator, source: object, count: int
-    ) -> Iterator[Any]:
-        """Load only the few batches that followed the saved states of the workers."""
-        skipping.advance(batches, count - batches.position)
-        if batches.sampler_differs:
-            self._warn(source, _SAMPLER_DIFFERS)
-        return batches
-
-    def _open_without_loading(self, loop: OpenLoop, source: Any, count: int) -> Iterator[Any]:
-        """Advance only the sampler or the sequence."""
-        digest = loop.order.digest
-        observe = digest.observe_indices if isinstance(source, DataLoader) else digest.observe_items
-        before_first_item = functools.partial(self._restore_first_item_rng, loop)
-        return skipping.start_at(source, count, before_first_item, observe)
-
-    def _open_by_loading(
-        self, loop: OpenLoop, source: Any, count: int, batches: LoaderIterator | None
-    ) -> Iterator[Any]:
-        """Load and discard the consumed items, from ``batches`` if that is already open."""
-        if not count and skipping.saves_position(loop.iterable):
-            # A later resume loads the position that the iterable has saved for its source, so
-            # the items' digests would never be compared.
-            return iter(source)
-
-        iterator: Iterator[Any] | None = batches
-        if iterator is None:
-            iterator = loop.order.digest.observe_items(iter(source))
-        self._restore_first_item_rng(loop)
-        skipping.discard(iterator, count, self._group.report)
-        return iterator
-
-    def _restore_first_item_rng(self, loop: OpenLoop) -> None:
-        """Reproduce the draws of any hooks that ran between ``iter()`` and the first item."""
-        if loop.frame.at_first_item is not None:
-            self._restore_random(loop.frame.at_first_item)
-
-
-def _open_at_own_position(source: Any, position: Any) -> Iterator[Any]:
-    source.load_state_dict(position)
-    return iter(source)
 
 
 def _is_replayed_in_this_process(iterable: object) -> bool:

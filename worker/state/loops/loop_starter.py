@@ -110,7 +110,7 @@ class LoopStarter:
             self._coordinator.batches.resume(resume.saved, resume.values.get("batches", {}))
         resume.prepare_generators()
         # These are the persistent DataLoader workers that no loop was using at the snapshot.
-        self.iterators.restore_idle_workers(resume)
+        self.iterators.opener.restore_idle_workers(resume)
 
     def discard_resume(self) -> None:
         """Release an unfinished resume, which refers to the items of its training."""

@@ -138,7 +138,9 @@ class OrderDiagnostics:
     def _warn_if_unclaimed(self) -> None:
         """Warn if this pipeline may be that of a finished loop.
 
-        A restart cannot distinguish such a pipeline from a new one.
+        Suppose that pretraining and fine-tuning share a loader. A restart skips the finished
+        pretraining, so the loader's generator still has the value with which pretraining started.
+        A new loader with the same seed has that value too, so the saved state is not restored.
         """
         pairs = self._context.histories.match_unclaimed(self._pipeline)
         is_initial = any(current.digest == saved["initial"] for current, saved in pairs)

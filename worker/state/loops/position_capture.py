@@ -78,7 +78,7 @@ class PositionCapture:
 
         # This blocks until the idle workers have loaded their prefetched batches, which advance
         # their generators. It does not affect the active loaders that were read above.
-        idle_loaders = self.iterators.drain_and_save_idle_workers(active)
+        idle_loaders = self.iterators.opener.drain_and_save_idle_workers(active)
 
         # Only these two calls communicate. DDP's pending rebuild changes the order in which it adds
         # gradients, so it must precede the reading of that order below.

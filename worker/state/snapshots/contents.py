@@ -81,11 +81,11 @@ def agree_on_holders(
     all_ranks = sharing.Holders.of(range(group.size), group.rank)
     holders = {bucket.id: previous.get(bucket.id, all_ranks) for bucket in buckets}
     segments = {bucket.key: holders[bucket.id].segment for bucket in buckets}
-    reference = group.broadcast(segments, dict[int, int], source=number % group.size)
-    # The terms of a bucket's holders cancel if it is still identical on exactly those ranks. A
-    # nonzero value at the index `bucket.check` therefore means that its holders must be determined
-    # again.
-    failures = group.xor(sharing.check_terms(buckets, holders, reference, group.rank))
+    reference_segments = group.broadcast(segments, dict[int, int], source=number % group.size)
+    # Each holder contributes hashes of its bucket's key. If the assumption holds, each hash occurs
+    # twice and cancels in the XOR. A nonzero value at the index `bucket.check` therefore means that
+    # the bucket's holders must be determined again.
+    failures = group.xor(sharing.check_terms(buckets, holders, reference_segments, group.rank))
     if any(failures):  # All ranks have the same result, so all of them join the all-gather.
         changed = [bucket for bucket in buckets if failures[bucket.check]]
         keys = group.all_gather([bucket.key for bucket in changed], list[int])

@@ -27,6 +27,7 @@ from reknit.worker.state.snapshots.parts import StepDigests
 
 from . import conditions
 from . import verdict as verdicts
+from .compared_steps import ComparedSteps, Phase
 from .resume_test_schedule import ResumeTestSchedule
 from .verdict import Comparison, Condition, Trace
 from .verdict_publisher import VerdictPublisher
@@ -42,29 +43,6 @@ class Conclusion(enum.Enum):
     NEEDS_REPLAY = enum.auto()  # Call `ResumeCheck.restart`.
 
 
-class _Phase(enum.Enum):
-    """What the check does with the current steps.
-
-    All ranks are in the same phase. Each restart creates a new process, which starts as ``IDLE``.
-    The agent keeps one trace for each earlier execution of a running test's steps::
-
-        from            call                                     to
-        IDLE            start, with a saved state but no test    COMPARING
-        IDLE            start, with a test that has one trace    FIRST_REPLAY
-        IDLE            start, with a test that has two traces   SECOND_REPLAY
-        IDLE or a test  start_test                               RECORDING_TEST
-        RECORDING_TEST  restart, which passes on one trace       a new process
-        FIRST_REPLAY    restart, which passes on two traces      a new process
-        any phase       conclude, if it returns CONTINUE         IDLE
-    """
-
-    IDLE = enum.auto()
-    COMPARING = enum.auto()  # After an ordinary resume.
-    RECORDING_TEST = enum.auto()
-    FIRST_REPLAY = enum.auto()
-    SECOND_REPLAY = enum.auto()  # Only if the first replay was not verified.
-
-
 @dataclasses.dataclass(frozen=True, slots=True)
 class _ResumedState:
     """The state from which this attempt has started. The defaults describe a new run."""
@@ -74,7 +52,7 @@ class _ResumedState:
     # The command line, hardware and other factors at the time of the save, by `Condition` value.
     conditions: dict[str, str] = dataclasses.field(default_factory=dict)
     # Whether any rank has recorded a step after this state.
-    has_record: bool = False
+    has_trace: bool = False
 
 
 @dataclasses.dataclass(slots=True)
@@ -88,36 +66,13 @@ class _Notes:
     reported_difference: str | None = None
 
 
-@dataclasses.dataclass(slots=True)
-class _ComparedSteps:
-    """The state of one comparison. Each change of the phase creates a new instance."""
-
-    phase: _Phase
-    # This is None only in the phase `IDLE`.
-    last_step: int | None = None
-    # This is None only in the phases `IDLE` and `COMPARING`.
-    test: agent_channel.ResumeTest | None = None
-    # The digests from an earlier attempt's execution of the steps. It is empty in `RECORDING_TEST`.
-    original: Trace = dataclasses.field(default_factory=dict)
-    # This exists only during a test's second replay.
-    first_replay: Trace | None = None
-    # The digests of this attempt.
-    current: dict[int, StepDigests] = dataclasses.field(default_factory=dict)
-
-    def compare(self) -> Comparison:
-        """Compare the original steps with their first replay, and that with the second, if any."""
-        if self.first_replay is None:
-            return verdicts.compare(self.original, self.current)
-        return verdicts.compare(self.original, self.first_replay, self.current)
-
-
 class ResumeCheck:
     """Compares the steps that are repeated after a restart with the original steps.
 
     After a failure, only the steps for which digests happen to exist are compared. A *resume test*
     instead takes a snapshot, records each of the following steps, and restarts the ranks. If the
     replay differs, it restarts them once more, to find out whether the script is deterministic at
-    all. The agents keep the records between the attempts.
+    all. The agents keep the traces between the attempts.
 
     The calls have this order, in which ``start``, ``conclude`` and ``restart`` are collective::
 
@@ -162,7 +117,7 @@ class ResumeCheck:
         # verdict, so that a difference that is reported later also counts as a failure of the test.
         self._restarted_for: agent_channel.ResumeTest | None = None
         self._notes = _Notes()
-        self._steps = _ComparedSteps(_Phase.IDLE)
+        self._steps = ComparedSteps(Phase.IDLE)
         # Whether the latest verdict was "differs". Further reports would only repeat the warning.
         self._has_differed = False
 
@@ -179,14 +134,14 @@ class ResumeCheck:
     @property
     def awaits_verdict(self) -> bool:
         """Whether this attempt has resumed outside a test, and has no verdict yet."""
-        return self._steps.phase is _Phase.COMPARING
+        return self._steps.phase is Phase.COMPARING
 
     def ends_with_loop(self, step: int) -> bool:
         """Return whether :meth:`conclude` is due because a loop has ended after ``step``."""
         # A script can run several training loops in sequence. If the ranks have resumed at the very
         # end of one, the recorded steps belong to the next, so the comparison must remain open.
-        belongs_to_next_loop = self._resumed.has_record and step == self._resumed.step
-        return self._steps.phase is not _Phase.IDLE and not belongs_to_next_loop
+        belongs_to_next_loop = self._resumed.has_trace and step == self._resumed.step
+        return self._steps.phase is not Phase.IDLE and not belongs_to_next_loop
 
     def note_change(self, condition: Condition) -> None:
         """Record a condition that the user has changed since the state was saved."""
@@ -226,12 +181,12 @@ class ResumeCheck:
             step=saved.step,
             is_resized=saved.resized,
             conditions=saved.description.conditions,
-            has_record=last_recorded > saved.step,
+            has_trace=last_recorded > saved.step,
         )
-        # Without a record, the verdict follows the first step. By then, the data loops have skipped
+        # Without a trace, the verdict follows the first step. By then, the data loops have skipped
         # to their saved positions, and have reported any difference in the data order.
         last_step = max(int(last_recorded), saved.step + 1)
-        self._steps = _ComparedSteps(_Phase.COMPARING, last_step, original=original)
+        self._steps = ComparedSteps(Phase.COMPARING, last_step, original=original)
 
     def _continue_tests(self) -> None:
         """Agree on the plan of the tests, and replay the test that has caused this restart."""
@@ -239,17 +194,8 @@ class ResumeCheck:
         if test is None:
             return
 
-        traces = [
-            {step: StepDigests(*digests) for step, digests in trace.items()}
-            for trace in test.traces
-        ]
-        original = traces[0]
-        first_replay = traces[1] if len(traces) > 1 else None
-        phase = _Phase.FIRST_REPLAY if first_replay is None else _Phase.SECOND_REPLAY
+        self._steps = ComparedSteps.replay_of(test)
         self._restarted_for = test
-        self._steps = _ComparedSteps(
-            phase, last_step=max(original), test=test, original=original, first_replay=first_replay
-        )
 
     def step_completed(self, step: int, *, is_later_epoch: bool) -> None:
         """Advance the plan of the resume tests. All ranks must pass the same arguments.
@@ -264,7 +210,7 @@ class ResumeCheck:
 
     def is_test_due(self, step: int) -> bool:
         """Return whether the ranks should take the snapshot of a resume test."""
-        return self._steps.phase is _Phase.IDLE and self._schedule.plan.is_due(step)
+        return self._steps.phase is Phase.IDLE and self._schedule.plan.is_due(step)
 
     def start_test(self, step: int) -> None:
         """Start to record the steps of a resume test.
@@ -273,7 +219,7 @@ class ResumeCheck:
         restart always resumes from the latest snapshot.
         """
         test = self._schedule.create_test(step)
-        self._steps = _ComparedSteps(_Phase.RECORDING_TEST, step + TESTED_STEPS, test)
+        self._steps = ComparedSteps(Phase.RECORDING_TEST, step + TESTED_STEPS, test)
 
     def needs_digests(self, step: int) -> bool:
         """Return whether the comparison needs the digests of a step."""
@@ -303,7 +249,10 @@ class ResumeCheck:
         )
 
     def conclude(self) -> Conclusion:
-        """End the comparison and publish its verdict, unless a resume test needs a replay first.
+        """End the comparison and publish its verdict, unless a resume test is incomplete.
+
+        A test is incomplete if it needs a replay, or if it has recorded no step. A test that is
+        still recording has nothing to compare, but a rank may have called ``report_difference``.
 
         Raises:
             StateError: If the resume differs, and the job must stop for that reason.
@@ -317,19 +266,29 @@ class ResumeCheck:
             comparisons, deterministic_kernels=is_deterministic, resized=self._resumed.is_resized
         )
 
-        has_report = any(comparison.reported_difference is not None for comparison in comparisons)
-        if test is None or has_report:
+        has_reported_difference = any(
+            comparison.reported_difference is not None for comparison in comparisons
+        )
+        if test is None or has_reported_difference:
             # A reported difference needs no replay to confirm it. A test that it interrupts has
             # not completed, and remains in the plan.
             self._finish(verdict, comparisons)
             return Conclusion.CONTINUE
+        return self._conclude_test(test, verdict, comparisons)
 
+    def _conclude_test(
+        self,
+        test: agent_channel.ResumeTest,
+        verdict: verdicts.ExplainedVerdict,
+        comparisons: list[Comparison],
+    ) -> Conclusion:
+        """Postpone a test, request its next replay, or publish its final verdict."""
         if not self._steps.current:
             # The loop has ended directly after the test's snapshot, so no step was recorded. The
             # test remains in the plan, and the next loop starts it again.
-            self._steps = _ComparedSteps(_Phase.IDLE)
+            self._steps = ComparedSteps(Phase.IDLE)
             return Conclusion.CONTINUE
-        if self._needs_replay(verdict):
+        if self._steps.needs_replay(verdict):
             return Conclusion.NEEDS_REPLAY
 
         self._schedule.test_completed(test)
@@ -342,20 +301,11 @@ class ResumeCheck:
         Call this only after :meth:`conclude` has returned ``NEEDS_REPLAY``.
         """
         assert self._steps.test is not None
-        traces: list[Trace] = [self._steps.current]
-        if self._steps.phase is _Phase.FIRST_REPLAY:
-            traces = [self._steps.original, self._steps.current]
-        self._schedule.restart(self._steps.test, traces)
-
-    def _needs_replay(self, verdict: verdicts.ExplainedVerdict) -> bool:
-        """Return whether the running test must restart the ranks before its verdict is final."""
-        if self._steps.phase is _Phase.FIRST_REPLAY:
-            return verdict.outcome != "verified"
-        return self._steps.phase is _Phase.RECORDING_TEST
+        self._schedule.restart(self._steps.test, self._steps.traces_for_replay())
 
     def _finish(self, verdict: verdicts.ExplainedVerdict, comparisons: list[Comparison]) -> None:
         """Return to ``IDLE``, and then publish the verdict, which may raise ``StateError``."""
-        self._steps = _ComparedSteps(_Phase.IDLE)
+        self._steps = ComparedSteps(Phase.IDLE)
         self._notes.reported_difference = None
         self._has_differed = verdict.outcome == "differs"
         compared_steps = max(comparison.compared for comparison in comparisons)

@@ -196,7 +196,10 @@ class Incident:
 
 
 def _spans_between(marks: Sequence[Mark], start: float, end: float) -> list[PhaseSpan]:
-    """Divide the time from `start` to `end` at the marks, and omit the empty phases."""
+    """Divide the time from `start` to `end` at the marks, and omit the empty phases.
+
+    The first phase starts at `start`, regardless of the time of its mark.
+    """
     # The request for a graceful stop precedes the last step, for example, so the marks may be
     # out of order.
     times = [start]
@@ -228,6 +231,9 @@ def abandoned_seconds(
 
     A *period* lasts from the start of one incident to the start of the next. Its training time is
     assumed to be divided evenly among its steps.
+
+    For example, one period trains from step 0 to 100 in 50 s, and the next one to step 200 in 80 s.
+    A rollback to step 60 abandons 0.4 of the first and all of the second, which makes 100 s.
     """
     # The periods between incidents are visited latest first. `kept_step` is the lowest target of
     # any later rollback, so the steps of a period beyond it were abandoned.

@@ -99,12 +99,18 @@ def _apply_submission(timeline: Timeline, spec: JobSubmitted, at: float) -> Time
 
 
 def _ensure_open_incident(timeline: Timeline, at: float) -> Timeline:
-    """Open an incident for the gap after a run of either mode, unless one is open."""
-    # Only restart mode has attempts. Concluding an attempt amends the incident that has ended it.
+    """Open an incident for the gap after a run of either mode, unless one is open.
+
+    The timeline does not record the mode of that run, so its contents select the case:
+
+    * Restart mode has left an attempt. `disrupt` opens the incident that ends the attempt, if
+      necessary, and `conclude_attempt` corrects the start of that incident.
+    * Ring mode has no attempts, so `conclude_attempt` only clears `progress_at`. If the ring
+      disappeared while it was training, its latest incident has recovered, and a new one starts.
+    """
     if timeline.attempt is not None:
         timeline = restart_mode.disrupt(timeline, at)
     timeline = restart_mode.conclude_attempt(timeline)
-    # A ring that disappeared while it was training has no open incident yet.
     if timeline.incident.has_recovered:
         timeline = ring_mode.start_incident(timeline, at)
     return timeline
@@ -117,11 +123,12 @@ def _apply_run_end(timeline: Timeline, event: JobFinished, status: Status, at: f
     # A live node reports the exits of its ranks before the run ends. If the ranks still appear to
     # be running, their nodes must have disappeared without a report.
     has_open_attempt = attempt is not None and not attempt.disrupted
-    is_abandoned = not has_nodes or has_open_attempt
-    if is_abandoned and event.outcome == "stopped":
+    have_nodes_disappeared = not has_nodes or has_open_attempt
+    if have_nodes_disappeared and event.outcome == "stopped":
         # The nodes may have disappeared days before the run was stopped. The timeline ends at
         # their last event, so that those days do not count as time that the run has used.
         at = timeline.last_event_at
+    # The time after the last step is an incident too. Open it, unless it is already open.
     if status.mode != "ring":
         timeline = restart_mode.disrupt(timeline, at)
     elif not ring_mode.is_paused(timeline):
@@ -130,7 +137,16 @@ def _apply_run_end(timeline: Timeline, event: JobFinished, status: Status, at: f
 
 
 def _label_run_end(timeline: Timeline, event: JobFinished, status: Status, at: float) -> Timeline:
-    """Label the last incident. A stop that was not requested counts as a `preemption`."""
+    """Label the last incident according to the first matching case.
+
+    1. The run was stopped, and the incident's kind is not in `_KINDS_KEPT_ON_STOP`. It becomes a
+       `stop` if the stop was requested, and otherwise a `preemption`.
+    2. A numerical fault has ended the run. The incident becomes a `failure` without a node.
+    3. The run has failed, and no event has named a cause. The `failure` is attributed to the node
+       of the worker that caused it, if that is known.
+
+    In any other case, the incident keeps its label.
+    """
     kind = timeline.incident.kind
     if event.outcome == "stopped" and kind not in _KINDS_KEPT_ON_STOP:
         if status.stop_reason:

@@ -44,6 +44,7 @@ class ProbeOrder:
 
     def next(self, view: MemberList) -> str | None:
         """Return the next node to ping, or ``None`` if there are no other live nodes."""
+        # The rest of this round and one complete round visit every entry.
         for _ in range(view.entry_count() + self._remaining + 1):
             if self._remaining == 0 or self._size > view.entry_count():
                 self._start_round(view.entry_count())

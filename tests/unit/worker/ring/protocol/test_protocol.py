@@ -250,7 +250,7 @@ def test_interruption_is_adopted_unless_the_ring_has_trained_beyond_it(
 
 def test_interrupted_worker_fails_when_the_ring_has_continued() -> None:
     state = training_worker()
-    state.stepping.end_run_before(0, frozenset(), interrupted=True)
+    state.committer.end_run_before(0, frozenset(), interrupted=True)
     own = start_handshake(state, 3, "ab")
     other = msgspec.structs.replace(
         own, worker="b", last_result_step=3, total=10, interrupted=False
@@ -261,7 +261,7 @@ def test_interrupted_worker_fails_when_the_ring_has_continued() -> None:
 
 def test_interrupted_worker_fails_when_it_catches_up_with_a_later_step() -> None:
     state = training_worker()
-    state.stepping.end_run_before(0, frozenset(), interrupted=True)
+    state.committer.end_run_before(0, frozenset(), interrupted=True)
     commit = Committed(0, 3, (), StepDecision(()), chain=0, computed_again=0)
     state.handle(
         ev.CatchUpResultReceived(tasks.Result(commit=commit, buffer=None, shape=Shape(()))), 0
