@@ -157,6 +157,12 @@ def test_damaged_checkpoint_can_be_unpinned_and_deleted(root: Path) -> None:
     call_for_job("rm", "1")
 
 
+def test_pin_and_unpin_name_their_action_when_checkpoint_is_damaged(root: Path) -> None:
+    next(root.glob("saved/job/*-run-a-1/manifest.json")).write_text("{}")
+    assert "cannot protect" in call_for_job("pin", "1", code=2).stderr
+    assert "cannot unpin" in call_for_job("unpin", "1", code=2).stderr
+
+
 def test_lookup_ignores_unreadable_directory(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     # Permissions do not apply to root. A lookup that reads the directory finds a second job.
     (root / "saved" / "lost+found" / "step-00000002-run-a-2").mkdir(parents=True)

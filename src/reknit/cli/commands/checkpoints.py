@@ -390,7 +390,8 @@ def _set_pinned(reference: str, locate_job: JobLocator, *, pinned: bool) -> None
     # A checkpoint that was damaged after it was pinned must be unpinned before `rm` accepts it.
     removes_pin = listed.pinned and not pinned
     if listed.manifest is None and not removes_pin:
-        raise UsageError(f"cannot protect {listed.path} from deletion: {listed.problem}")
+        action = f"protect {listed.path} from deletion" if pinned else f"unpin {listed.path}"
+        raise UsageError(f"cannot {action}: {listed.problem}")
     if pinned:
         (listed.path / PIN).write_bytes(b"")
         # A running job may have deleted the checkpoint since it was listed.
