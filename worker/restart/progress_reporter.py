@@ -84,7 +84,7 @@ class ProgressReporter:
     observations. It runs ``_report`` every ``OBSERVATION_INTERVAL`` seconds, and ``_sample`` in
     between.
 
-    `StallTracker` determines whether the rank is stalled. It is *blocked* if it waits in a
+    `StallTracker` determines whether the rank is stalled. The rank is *blocked* if it waits in a
     collective while the agent is stopping it.
 
     Args:

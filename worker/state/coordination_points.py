@@ -30,8 +30,8 @@ from .verification.step_recorder import StepRecorder
 class CoordinationPoints:
     """Runs the coordination points of one rank.
 
-    ``Coordinator`` calls :meth:`start_training` once for each training. It calls :meth:`coordinate`
-    at each coordination point, with the all-reduced result of a ``MeasurementCollector``.
+    ``Coordinator`` calls :meth:`start_training` once for each training. ``boundaries.py`` calls
+    :meth:`coordinate` at each point, with the all-reduced result of a ``MeasurementCollector``.
 
     A *resume check* verifies that the steps which are repeated after a restart give the same
     results. A *resume test* (``--test-resume``) causes such a restart on purpose.

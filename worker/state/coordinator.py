@@ -1,7 +1,7 @@
-"""Takes snapshots and checkpoints at step boundaries, and continues from a saved state.
+"""Starts and ends the trainings of a ``reknit.State``, and continues them from a saved state.
 
-The ranks communicate only at a *coordination point*, which follows a step about once per second.
-This module decides where those points are, and ``coordination_points.py`` runs them.
+The *items* are the objects that the script has passed to ``State``. The ranks decide whether to
+save them at *coordination points*, which ``boundaries.py`` places between steps.
 
 After a restart, the *resume check* compares the digests (hashes) of the repeated steps with those
 that were recorded before. Its *verdict* reports to the user whether the resume was exact.
@@ -13,18 +13,20 @@ import enum
 import socket
 import sys
 from collections.abc import Callable
-from contextlib import AbstractContextManager, nullcontext, suppress
+from contextlib import AbstractContextManager, suppress
+from functools import partial
 
 from reknit.events import StepRanges, Workload
-from reknit.worker.process import agent_channel, rank_exit
-from reknit.worker.state.snapshots.parts import StepDigests
+from reknit.worker.process import rank_exit
 
-from . import prepared_schedulers, schedule
+from . import prepared_schedulers
 from .batch_watcher import BatchWatcher
+from .boundaries import EpochBoundaries, StepBoundaries
 from .ddp.ordered_reduction import OrderedHooks
 from .declared.items import Items
+from .exit_handler import before_exit
 from .live_state import Locate
-from .measurements import Measurements, ResizeWindow
+from .measurements import ResizeWindow
 from .options import Options
 from .rank_components import RankComponents
 from .saved import SavedState
@@ -46,7 +48,7 @@ class _Phase(enum.Enum):
 
 
 class Coordinator:
-    """Schedules the snapshots and checkpoints of a ``reknit.State``, and resumes from them.
+    """The interface through which the loops save and resume the trainings of one rank.
 
     It is used only under ``reknit run``. All ranks must call the constructor and the methods that
     are marked "Collective" in the same order. The other methods are rank-local.
@@ -59,16 +61,14 @@ class Coordinator:
 
     1. :meth:`start_training`, which returns the state to restore, and then :meth:`restored`.
        A Trainer may call :meth:`prepare_trainer` first.
-    2. :meth:`iteration_starts` and :meth:`step_completed` around each step. Between epochs,
-       :meth:`outer_iteration_completed`, :meth:`offer_resize` and :meth:`inner_loop_starts` can add
-       coordination points.
+    2. ``step_boundaries`` around each step, and ``epoch_boundaries`` between epochs.
     3. :meth:`loop_ended` to write the final checkpoint, or :meth:`hold_final_state` if the training
        ends without one. A Trainer calls :meth:`finish_saving` before :meth:`hold_final_state`.
     4. :meth:`end_training`.
 
     The outermost loop also calls :meth:`set_looping` when it opens and when it closes.
 
-    Several methods take ``locate`` and ``resumable``, which :meth:`step_completed` describes.
+    The argument ``locate`` is a function that returns the current position of the loops.
 
     A method that runs a coordination point does not return if the ranks stop or roll back there. If
     the script handles the agent's stop signal and continues, nothing more is saved.
@@ -83,27 +83,26 @@ class Coordinator:
         components = RankComponents(agent, is_trainer=is_trainer)
         self._components = components
         self._points = components.points
-        self._collector = components.collector
         self._results = components.results
         self._trainings = components.core.trainings
-        self._keep_best = components.core.keep_best
         self._milestones = components.core.milestones
         self._steps = components.core.steps
         self._attached = components.core.attached
         self._resume_check = components.checks.resume_check
-        self._step_recorder = components.checks.step_recorder
         self._stop_handshake = components.stopping.stop_handshake
         self._final_save = components.stopping.final_save
         self._hooks = hooks
         self._has_started = False
-        rank_exit.add_handler(self._before_exit)
+        rank_exit.add_handler(partial(before_exit, components))
 
         # The loops and Trainers drive these themselves, at points that only they can identify.
+        self.step_boundaries = StepBoundaries(components)
+        self.epoch_boundaries = EpochBoundaries(components)
         self.group = components.core.group
         self.optimizer_steps = components.core.optimizer_steps
         self.bucket_orders = components.bucket_orders
         self.batch_planner = components.storage.batch_planner
-        self.guard = components.checks.guard
+        self.guard = components.checks.guard  # Detects NaN and diverged replicas.
         self.epoch_restriction = components.stopping.epoch_restriction
 
     @property
@@ -135,7 +134,7 @@ class Coordinator:
 
     def set_resize_window(self, window: Callable[[], ResizeWindow]) -> None:
         """Register the function that returns when this rank's open loops allow a resize."""
-        self._collector.set_resize_window(window)
+        self._components.collector.set_resize_window(window)
 
     def start_training(self, items: Items, options: Options) -> SavedState | None:
         """Start the next training, and return the state to restore, if any.
@@ -223,7 +222,7 @@ class Coordinator:
     def restored(self) -> None:
         """Record that the loops have returned to their saved position.
 
-        Only the first call has an effect.
+        Only the first call outside a skipped training has an effect.
         """
         if not self._trainings.is_skipped:
             self._milestones.restored(self.step)
@@ -253,7 +252,7 @@ class Coordinator:
 
     def set_looping(self, *, looping: bool) -> None:
         """Notify the agent whether the script is in ``state.loop()``, where it can save."""
-        if looping and not self._stop_handshake.has_stopped:
+        if looping and self._phase is not _Phase.STOPPED:
             self._stop_handshake.enter_loop()
             return
         # Polling raises RuntimeError after a device failure. This code also runs while Python
@@ -284,147 +283,8 @@ class Coordinator:
         return self._milestones.workload is not None
 
     def set_workload(self, workload: Workload) -> None:
-        """Set the workload that this rank's milestones report."""
+        """Set the workload that this rank reports in its ``MilestoneReached`` events."""
         self._milestones.workload = workload
-
-    def offer_resize(self, locate: Locate, *, resumable: bool) -> None:
-        """Save and stop before an epoch's first batch if a resize is waiting for that point.
-
-        Collective.
-        """
-        if self._stop_handshake.has_stopped or not self.epoch_restriction.is_active:
-            return
-        # Preparing for a snapshot has side effects, so first check whether the resize can happen.
-        measured = self._collector.poll_and_measure(postpone=not resumable)
-        if schedule.allows_deferred_resize(measured):
-            self._coordinate(locate, resumable=resumable)
-
-    def inner_loop_starts(self, locate: Locate, *, resumable: bool) -> None:
-        """Run a coordination point before an epoch if a save is waiting for an optimizer step.
-
-        The optimizer may have stepped in or after the previous epoch's last batch, where no
-        snapshot is taken.
-
-        Collective.
-        """
-        if self._points.awaits_optimizer_step and not self._stop_handshake.has_stopped:
-            self._coordinate(locate, resumable=resumable)
-
-    def _coordinate(self, locate: Locate, *, resumable: bool) -> None:
-        """Run an additional coordination point between epochs. Collective."""
-        measured = self._collector.measure_at_boundary(resumable=resumable)
-        self._points.coordinate(locate, measured)
-
-    def discard_evaluation(self) -> None:
-        """Discard an unsaved value of the ``--keep-best`` metric, before the weights change."""
-        self._keep_best.discard()
-
-    def iteration_starts(self, item: object) -> None:
-        """Record the item that a loop is about to yield. The innermost loop yields the batch."""
-        step = self.step
-        self._step_recorder.end_idle_period(step)
-        self.optimizer_steps.observe(self._components.items, step)
-        is_first = self.optimizer_steps.is_first_accumulation(self._components.items, step)
-        self._steps.report_accumulation(is_first=is_first)
-        if not self._stop_handshake.has_stopped:
-            self._step_recorder.record_batch(step + 1, item)
-
-    def step_completed(
-        self, locate: Locate, *, irregular: bool, resumable: bool, is_later_epoch: bool
-    ) -> None:
-        """Record a step that the host has launched, and save the state if that is due.
-
-        Collective.
-
-        Args:
-            locate: Returns the current position of the loops.
-            irregular: Whether earlier steps do not predict the duration of this one, as at the
-                start of a loop. A coordination point then follows immediately.
-            resumable: Whether the script can resume from this position. If not, a snapshot is
-                postponed.
-            is_later_epoch: Whether the step's loop has run before, as far as the loops show that.
-        """
-        if self._stop_handshake.has_stopped:
-            return
-
-        step = self._advance_step(irregular=irregular)
-        # The resume check compares the digests, so they are recorded first.
-        digests = self._step_recorder.record_step(step)
-        self._verify_step(step, is_later_epoch=is_later_epoch)
-        # Saving is last, because the verification can schedule a resume test or restart the ranks.
-        self._coordinate_if_due(locate, step, digests, irregular=irregular, resumable=resumable)
-
-    def _advance_step(self, *, irregular: bool) -> int:
-        """Advance the step counter, and return the number of the launched step.
-
-        After an ``irregular`` step, this also waits until the device has completed the step.
-        """
-        self._final_save.record_step()
-        if irregular:
-            self._steps.use_device(self._components.items.device())
-        self._steps.advance()
-        step = self.step
-        self.guard.check_replayed_step(step)
-        if irregular:
-            self._steps.wait_for_device()
-        return step
-
-    def _verify_step(self, step: int, *, is_later_epoch: bool) -> None:
-        """Advance the resume check, and conclude it after its last step. Collective."""
-        self._resume_check.step_completed(step, is_later_epoch=is_later_epoch)
-        if step == self._resume_check.last_step:
-            self._points.conclude_resume_check()
-
-    def _coordinate_if_due(
-        self,
-        locate: Locate,
-        step: int,
-        digests: StepDigests | None,
-        *,
-        irregular: bool,
-        resumable: bool,
-    ) -> None:
-        """Run a coordination point if one must follow this step. Collective.
-
-        The ranks decide this without communicating, so each condition must be equal on all ranks.
-        Only ``evaluated`` depends on the script, and :meth:`_measure_after_step` checks it.
-        """
-        evaluated = resumable and self._keep_best.is_pending
-        confirms_digests = self._step_recorder.needs_confirmation(step)
-        is_scheduled = step >= self._points.next_step or self._resume_check.is_test_due(step)
-        if not (irregular or evaluated or confirms_digests or is_scheduled):
-            return
-
-        measured = self._measure_after_step(resumable=resumable, evaluated=evaluated)
-        # The all-reduce has proved that all ranks completed the step, so its digests are valid.
-        if confirms_digests and digests is not None:
-            self._step_recorder.store_confirmed(step, digests)
-        self._points.coordinate(locate, measured)
-
-    def _measure_after_step(self, *, resumable: bool, evaluated: bool) -> Measurements:
-        """Return the all-reduced measurements. Collective.
-
-        Raises:
-            UsageError: If only some ranks have logged the metric of ``--keep-best`` in this step.
-        """
-        delay_warning = self._keep_best.explaining_delay() if evaluated else nullcontext()
-        with delay_warning:
-            measured = self._collector.measure_at_boundary(resumable=resumable)
-        if resumable and measured.evaluated and not measured.evaluated_on_all:
-            raise self._keep_best.missing_on_some_ranks()
-        return measured
-
-    def outer_iteration_completed(self, locate: Locate, *, resumable: bool) -> None:
-        """Write a checkpoint after an epoch, if a rank has logged the metric of ``--keep-best``.
-
-        Collective.
-
-        The arguments are those of :meth:`step_completed`.
-        """
-        if self._stop_handshake.has_stopped or not resumable or not self._keep_best.metric:
-            return
-        if self.group.is_true_on_any(self._keep_best.is_pending):
-            self._coordinate(locate, resumable=True)
 
     def loop_ended(self, locate: Locate, *, resumable: bool) -> None:
         """Write and commit a checkpoint after an outermost ``state.loop()`` has finished.
@@ -446,37 +306,8 @@ class Coordinator:
 
         Collective.
         """
-        if self._stop_handshake.has_stopped:
+        if self._phase is _Phase.STOPPED:
             return
         if self._resume_check.awaits_verdict:
             self._points.conclude_resume_check()
         self._final_save.wait()
-
-    def _before_exit(self, exit_code: int) -> None:
-        """Wait for unfinished commits, and report what a successful script has left undone."""
-        if exit_code != 0:
-            self._components.storage.checkpoints.wait_before_exit(exit_code)
-            return
-
-        if not self._stop_handshake.has_stopped:
-            self.guard.end_replay()
-        self._report_unfinished_work()
-        self._components.storage.checkpoints.wait_before_exit(exit_code)
-        self._components.checks.losses.flush()
-
-    def _report_unfinished_work(self) -> None:
-        """Report unsaved steps to the user, and an omitted training to the agent."""
-        if self._final_save.has_new_steps:
-            self.group.report(
-                "the training loop was left early, so reknit's latest checkpoint may be older "
-                "than the final weights"
-            )
-        if self._trainings.is_skipped:
-            error = (
-                f"the script ended after training {self._trainings.number}, but the saved run had "
-                "started another one; after a restart, a script must start the same trainings, "
-                "including the finished ones; if it has omitted one, the files that it wrote "
-                "since the restart may contain the weights of another training"
-            )
-            with suppress(OSError):  # The agent may already have exited.
-                agent_channel.send(self._components.core.agent, agent_channel.ResultChanged(error))

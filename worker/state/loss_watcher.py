@@ -18,7 +18,8 @@ from reknit.events import LossSpike, LossSpikesChanged
 from reknit.worker.process import agent_channel
 from reknit.worker.process.metrics import recorder
 
-from .loss_history import Loss, LossHistory, observe, start_training
+from . import loss_history
+from .loss_history import Loss, LossHistory
 
 
 class LossWatcher:
@@ -28,7 +29,7 @@ class LossWatcher:
     ``good_step`` to roll back to. The detector sets it to the step of the last normal loss, and a
     report lowers it to the nearest step that has a checkpoint.
 
-    The ranks determine that rank at each coordination point, through :attr:`priority` and
+    The reporting rank is chosen at each coordination point, through :attr:`priority` and
     :meth:`select`. Each report runs on a background thread, because it lists the checkpoints, and
     waits for the previous report so that the agent receives them in order.
 
@@ -90,12 +91,12 @@ class LossWatcher:
     def observe(self, step: int, value: float) -> None:
         """Record a loss that the script has logged after ``step`` steps."""
         self._has_logged = True
-        self._history = observe(self._history, Loss(step, value))
+        self._history = loss_history.observe(self._history, Loss(step, value))
         self._report_changes()
 
     def start_training(self, step: int) -> None:
         """Forget the losses of the previous training."""
-        self._history = start_training(self._history, step)
+        self._history = loss_history.start_training(self._history, step)
 
     def restore(self, saved: LossHistory | None) -> None:
         """Continue with the history of a snapshot or checkpoint, or an empty one if it has none."""

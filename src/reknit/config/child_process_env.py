@@ -85,7 +85,7 @@ class RunContext(msgspec.Struct, frozen=True, kw_only=True):
     min_nodes: int = 1
     # Maximum number of nodes that train at the same time.
     max_nodes: int = 1
-    # Number of workers per node at the start of the run.
+    # The value of `--nproc-per-node` on the node that submitted the run.
     nproc_per_node: int = 0
     # Seconds between SIGTERM and SIGKILL during a drain.
     grace: float = 30.0
@@ -95,7 +95,7 @@ class RunContext(msgspec.Struct, frozen=True, kw_only=True):
     health_port: int = 0
     # Maximum number of worker restarts after failures, across the whole job.
     max_restarts: int = 0
-    # Seconds to wait for more workers once the minimum number has joined.
+    # Seconds to wait for more nodes and their workers once `min_nodes` nodes are ready.
     last_call: float = 3.0
     # Whether workers act on `job.chaos` fault injection requests.
     chaos: bool = False
@@ -105,7 +105,8 @@ class RunContext(msgspec.Struct, frozen=True, kw_only=True):
     slots: int = 0
     # Micro-batches per block of the gradient sum. 0 uses the value in the script.
     block_size: int = 0
-    # Seed for random numbers that the script does not seed itself. -1 derives it from the run ID.
+    # Seed for random numbers that the script does not seed itself. With -1, ring mode derives it
+    # from the run ID, and restart mode sets no seed.
     seed: int = -1
     # Whether the workers compare their weights at every step. The value is the same on all workers.
     verify_weights: bool = False
@@ -217,6 +218,7 @@ class RankOptions(msgspec.Struct, frozen=True, kw_only=True):
 class AgentContext(RunContext, frozen=True, kw_only=True):
     """The configuration that the launcher passes to a node's agent."""
 
+    # The number of workers that this node starts with. It may differ from `nproc_per_node`.
     nproc: int
     script: str
     args: tuple[str, ...] = ()
@@ -230,14 +232,15 @@ class AgentContext(RunContext, frozen=True, kw_only=True):
     # Seconds that an evicted but running worker has to rejoin before the agent kills and replaces
     # it.
     evict_grace: float = 10.0
-    # Ring mode: seconds without a broker and without a step; 0 means no limit.
+    # Ring mode: the node leaves after this many seconds without a broker and without a step. 0
+    # means no limit.
     join_timeout: float = 0.0
     # Replaces `grace` when the ranks stop because of a failure.
     failure_grace: float = 5.0
     # A shell command. Empty disables the check.
     health_check: str = ""
     health_check_timeout: float = 120.0
-    # Intra-op threads per worker. 0 uses OMP_NUM_THREADS, or 1 if that is unset.
+    # Intra-op threads per worker. 0 selects the default that `--threads` describes.
     threads: int = 0
     # The scheduler's ID for the run.
     identity: str = ""
@@ -254,7 +257,9 @@ class WorkerContext(RunContext, frozen=True, kw_only=True):
     """The configuration that an agent passes to one worker."""
 
     worker: str
+    # Identifies this process among all processes of the worker. It increases, but has gaps.
     incarnation: int
+    # The number of earlier processes that the agent has started for this worker.
     attempt: int = 0
     # The device index that the agent has leased to this process. Only ring mode uses it.
     device: int = 0
@@ -273,11 +278,6 @@ class WorkerContext(RunContext, frozen=True, kw_only=True):
     def alone(self) -> bool:
         """Whether the script runs standalone as a single worker, without a launcher."""
         return not self.endpoint.url
-
-    @property
-    def processes(self) -> int:
-        """The nominal world size: `--slots`, or the number of processes that torchrun starts."""
-        return self.slots or max(1, self.nproc_per_node) * max(1, self.max_nodes)
 
 
 class ServerContext(msgspec.Struct, frozen=True, kw_only=True):

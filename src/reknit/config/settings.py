@@ -129,7 +129,7 @@ def _exported_setting(default: Any, doc: str, *, modes: Modes, secret: bool = Fa
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class JobSettings:
-    """Settings of the whole job, which must be the same on every node."""
+    """Settings of the whole job, which must be the same on every node, except `nproc_per_node`."""
 
     job: JobName = _setting(
         "",
@@ -283,7 +283,7 @@ class JobSettings:
     )
     reduction: Literal["auto", "ring", "servers"] = _setting(
         "auto",
-        "Who adds the gradients in ring mode and with reknit.State. `ring` uses only the "
+        "Where gradients are added in ring mode and with reknit.State. `ring` uses only the "
         "workers, `servers` uses the job's reduction servers while any are left, and `auto` uses "
         "the servers if their measured bandwidth makes them faster. In ring mode, the result is "
         "the same. With reknit.State, `servers` replaces DDP's all-reduce, which changes "

@@ -1,4 +1,9 @@
-"""Events that concern a whole job, published by users and by services."""
+"""Events that concern a whole job, published by users and by services.
+
+A *term* is a numbered period in which one run may commit and delete the job's checkpoints. A run
+*claims* a term by creating a record in the checkpoint directory (see `job.run.terms`). In restart
+mode, an *attempt* is one launch of all ranks.
+"""
 
 from __future__ import annotations
 
@@ -33,6 +38,10 @@ class JobSubmitted(Event, frozen=True, tag="job.submitted"):
 
     The job's previous run must have finished.
 
+    With `resume`, the run starts from a checkpoint, which `resume_run`, `resume_size` and
+    `first_run` describe. Otherwise, it starts at step 0, with the weights of `init_from` if that is
+    set.
+
     Fields are filled automatically from the settings of the same name in `JobSettings` and
     `CheckpointSettings`.
     """
@@ -43,12 +52,15 @@ class JobSubmitted(Event, frozen=True, tag="job.submitted"):
     script: str
     # Command-line arguments of the script.
     args: tuple[str, ...] = ()
+
     # Micro-batches per step. 0 uses the number that the script specifies.
     slots: int = 0
     # Micro-batches per block of the gradient sum. 0 uses the value in the script.
     block_size: int = 0
-    # Seed for random numbers that the script does not seed itself. -1 derives it from the run ID.
+    # Seed for random numbers that the script does not seed itself. With -1, ring mode derives it
+    # from the run ID, and restart mode sets no seed.
     seed: int = -1
+
     # Minimum number of nodes. With fewer nodes, training does not start, or it pauses.
     min_nodes: int = 1
     # Maximum number of nodes that train at the same time.
@@ -62,6 +74,7 @@ class JobSubmitted(Event, frozen=True, tag="job.submitted"):
     # An HMAC of the job name, keyed with the job's secret. It is used to reject nodes that have a
     # different secret.
     secret_check: str = ""
+
     # Directory or object store URL under which checkpoints are stored.
     checkpoint_dir: str = ""
     # Steps between periodic checkpoints. 0 disables this schedule.
@@ -74,14 +87,15 @@ class JobSubmitted(Event, frozen=True, tag="job.submitted"):
     keep_every: float = 0.0
     # Metric whose best checkpoint is also retained, in the syntax of `--keep-best`.
     keep_best: str = ""
+
     # Whether the run uses restart mode or ring mode.
     mode: Mode = "ring"
     # Maximum number of worker restarts after failures, across the whole job.
     max_restarts: int = 100
-    # Fail the run if a failure persists. In restart mode, the count of failures is then reset
-    # whenever training makes progress.
+    # Fail the run if a failure repeats without progress. It is set unless `--max-restarts` is
+    # given. In restart mode, progress then also resets the count of restarts.
     stop_on_repeat: bool = True
-    # Seconds that workers wait for one of them before it is evicted. 0 means no limit in restart
+    # Seconds after which a worker that blocks its peers is evicted. 0 means no limit in restart
     # mode, and 120 seconds in ring mode.
     stuck_after: float = _DEFAULT_STUCK_AFTER
     # Restart mode: seconds for which a node may send no heartbeats, or a rank may be suspended,
@@ -89,8 +103,9 @@ class JobSubmitted(Event, frozen=True, tag="job.submitted"):
     unresponsive_timeout: float = 60.0
     # Seconds for which the run waits for missing nodes; 0 means no limit.
     join_timeout: float = JOIN_TIMEOUT
-    # Restart mode: seconds that ranks wait for one of them before an alert is raised.
+    # Restart mode: seconds after which a rank that blocks its peers causes an alert.
     hang_alert_after: float = 30.0
+
     # Restart mode: restart the ranks on purpose, to test that `reknit.State` resumes exactly.
     test_resume: bool = False
     # Restart mode: the step of a further resume test. 0 disables it.
@@ -103,10 +118,12 @@ class JobSubmitted(Event, frozen=True, tag="job.submitted"):
     allow_dataset_change: bool = False
     # Restart mode: fail the run if the ranks cannot detect hangs.
     require_hang_detection: bool = False
-    # Seconds to wait for more workers once the minimum number has joined.
+
+    # Seconds to wait for more nodes and their workers once `min_nodes` nodes are ready.
     last_call: float = 3.0
     # Restart mode: grow only after training for this multiple of the duration of recent resizes.
     grow_after: float = 4.0
+
     # Whether to resume from the latest checkpoint in the lineage of `resume_run`.
     resume: bool = False
     # The earlier run to resume. Empty selects the run that wrote the job's latest checkpoint.
@@ -119,8 +136,10 @@ class JobSubmitted(Event, frozen=True, tag="job.submitted"):
     init_from: str = ""
     # Hexadecimal hash of the initial weights.
     init_digest: str = ""
-    # Whether the user asked to start from scratch and ignore existing checkpoints.
+    # Whether the command has `--resume never`. If a scheduler requeues that command, `resume` can
+    # also be set, and takes precedence.
     fresh: bool = False
+
     # Whether all workers compare their weights before each step is committed.
     verify_weights: bool = False
     # The all-reduce transport, such as `tcp` or `nccl`.
@@ -133,6 +152,7 @@ class JobSubmitted(Event, frozen=True, tag="job.submitted"):
     # the worker. `relaxed` admits it, and the run is no longer bitwise reproducible. With
     # nondeterministic kernels, `strict` also admits a worker that differs only in its hardware.
     numerics: Literal["strict", "relaxed"] = "strict"
+
     # Whether workers act on `job.chaos` fault injection requests.
     chaos: bool = False
     # Whether the agents run the gossip protocol. It is `off` for single-node jobs.
@@ -141,6 +161,7 @@ class JobSubmitted(Event, frozen=True, tag="job.submitted"):
     predict_failures: Literal["suggest", "act"] = "suggest"
     # The autoscaling goal in the syntax of `--autoscale`, or empty if autoscaling is off.
     autoscale: str = ""
+
     # The term in which the run may write the job's checkpoints, or None if it claims none.
     term: int | None = None
     # Set if the run continues after the loss of its event log.
@@ -232,7 +253,7 @@ class RunRequested(Event, frozen=True, tag="job.requested"):
 
 
 class RunRemembered(Event, frozen=True, tag="job.remembered"):
-    """Everything that a launcher knows about its run. It registers this with each new event log."""
+    """A launcher's record of its run, which the launcher publishes to each new event log."""
 
     spec: JobSubmitted
     # The latest membership. In restart mode, the latest one that started ranks.

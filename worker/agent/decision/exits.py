@@ -274,8 +274,10 @@ def _retire(state: AgentState, record: WorkerRecord, trigger: Exited) -> AgentDe
     """Record the outcome of a worker that is not restarted.
 
     A nonzero exit code is ignored if the worker was stopped or was leaving. Otherwise, it becomes
-    the root cause, unless the agent is already failing. The typical case is a script that finishes
-    training and then raises an error while it saves the model.
+    the root cause, unless the agent is already failing. Drained and rejected workers count as
+    stopped, so this concerns a script that fails after training, as when it saves the model.
+
+    A rejected worker always gets the result "failed". Its rejection has already been reported.
     """
     was_stopped = bool(record.stop_reason) or record.participation.leaving
     has_failed = trigger.code != 0 and not was_stopped

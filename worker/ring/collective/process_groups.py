@@ -130,7 +130,7 @@ class NcclGroup:
 
 
 class GlooGroup:
-    """A process group for CPU tensors. It runs the code that NCCL uses on machines without GPUs."""
+    """A process group for CPU tensors. It lets tests run `GroupTransport` without GPUs."""
 
     def __init__(self, store: Store, rank: int, size: int, _device: torch.device) -> None:
         backend_class: Any = dist.ProcessGroupGloo

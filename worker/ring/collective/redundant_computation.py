@@ -10,9 +10,9 @@ decides whether the step is committed. A worker that has joined is *unverified* 
 slots has been compared.
 
 A joining worker performs its first checks while it catches up, so that they do not delay the ring.
-The member that has copied its state publishes the digests of one of its micro-batches (a
-*reference*) in these steps. If the joining worker reproduces them and misses no check before its
-first slot, the intervals count from the copy. Otherwise they count from its first slot.
+For each check within `REFERENCE_STEPS` of the state copy, the state source publishes the digests of
+one micro-batch (a *reference*). If the joining worker reproduces the references and misses no check
+before its first slot, the intervals count from the copy. Otherwise they count from its first slot.
 
 For example, the state is copied before step 100, so the steps 100, 101, 102, 104 and 108 get a
 reference. A worker that reproduces them and computes its first slot in step 110 is checked in that
@@ -40,7 +40,7 @@ worker joins.
 """
 AUDIT_INTERVAL = 150
 """The number of steps between regular checks, in which each worker recomputes one micro-batch of a
-peer.
+peer. This adds less than 1% of computation, even with one micro-batch per worker.
 """
 REFERENCE_STEPS = 8
 """The number of steps after a copy of the state in which checks that are due get a reference."""

@@ -12,8 +12,7 @@ For example, a buffer is [2, 2] before a step, and two equally large slots leave
     CustomMerge with "last"  [2, 8]
 
 An average is right for a statistic and wrong for a queue, and only the user knows which one a
-buffer is. A buffer with several elements that gets `MeanOfWriters` may therefore change only after
-``ring.merge(name, "mean")``, unless it belongs to one of torch's own layers.
+buffer is. Such a buffer therefore gets `MustNotChange` until the script calls ``ring.merge``.
 """
 
 from __future__ import annotations
@@ -37,8 +36,8 @@ _FP64_SUMMED_DTYPES = (torch.float64, torch.int64, torch.int32, torch.int16)
 """The dtypes that are summed in fp64."""
 _BYTE_DTYPES = (torch.bool, torch.uint8, torch.int8)
 """The dtypes of flags and masks, which are summed in fp32 if they are averaged at all."""
-_ROW_WISE_THRESHOLD = 1 << 16
-"""For module buffers with more elements than this, updates are counted per row to save memory."""
+_LARGE_BUFFER_ELEMENTS = 1 << 16
+"""Above this size, writers are counted per row and masks are not averaged, to save memory."""
 _MAX_EXACT_INTEGER = 2**50
 """The largest integer for which the fp64 mean of equal values is exact."""
 _MIN_DIVISOR = 1e-30
@@ -181,7 +180,6 @@ class FirstSlot(Strategy):
         return value
 
 
-@dataclasses.dataclass
 class MeanOfWriters(Strategy):
     """For each element, or each row of a large buffer, the mean over the slots that wrote it.
 
@@ -189,8 +187,6 @@ class MeanOfWriters(Strategy):
     """
 
     role = "placed"
-    # Whether it is an error if a micro-batch changes the buffer.
-    needs_declaration: bool
 
     def cells(self) -> list[Cell]:
         """Return one cell for the sum, and one that counts the writers."""
@@ -205,7 +201,7 @@ class MeanOfWriters(Strategy):
     @property
     def _counter_shape(self) -> tuple[int, ...]:
         shape = self.form.shape
-        if math.prod(shape) <= _ROW_WISE_THRESHOLD:
+        if math.prod(shape) <= _LARGE_BUFFER_ELEMENTS:
             return shape
         return (shape[0],) + (1,) * (len(shape) - 1)
 
@@ -223,9 +219,7 @@ class MeanOfWriters(Strategy):
         sums is the weighted mean over the slots that wrote an element.
         """
         total, writers = views
-        if changed and self.needs_declaration:
-            self._check_unchanged(current, previous)
-        if not changed or self.needs_declaration:
+        if not changed:
             total.zero_()
             writers.zero_()
             return
@@ -243,11 +237,6 @@ class MeanOfWriters(Strategy):
         total.copy_(torch.where(written, current, torch.zeros_like(current)))
         writers.copy_(written)
 
-    def _check_unchanged(self, current: torch.Tensor, previous: torch.Tensor | None) -> None:
-        """Raise unless the buffer only appears changed, because a NaN is unequal to itself."""
-        if previous is None or not _is_equal_with_nans(current, previous):
-            raise UndeclaredBufferError(self.name)
-
     def combine(self, reduced: Reduced) -> torch.Tensor:
         """Average the written elements. The remaining ones keep their previous value."""
         dtype = self.form.dtype
@@ -259,6 +248,25 @@ class MeanOfWriters(Strategy):
         if previous is None:
             return combined
         return torch.where(writers > 0, combined.to(dtype), previous)
+
+
+class MustNotChange(MeanOfWriters):
+    """Rejects any change of a buffer that needs a rule from ``ring.merge``, but has none."""
+
+    def write(
+        self,
+        views: Sequence[torch.Tensor],
+        current: torch.Tensor,
+        previous: torch.Tensor | None,
+        changed: bool,
+        /,
+    ) -> None:
+        """Record that the slot has written nothing, or raise `UndeclaredBufferError`."""
+        # `changed` is also true for a constant buffer with a NaN, which is unequal to itself.
+        if changed and (previous is None or not _is_equal_with_nans(current, previous)):
+            raise UndeclaredBufferError(self.name)
+        for view in views:
+            view.zero_()
 
 
 @dataclasses.dataclass
@@ -319,10 +327,16 @@ def choose_strategy(
 ) -> Strategy:
     """Return the strategy that combines a buffer's values.
 
-    A merge function takes precedence. Buffers of normalization layers and non-persistent buffers
-    are treated as a whole: floats are averaged, and counters are taken from slot 0. Large masks and
-    dtypes that cannot be summed are also taken from slot 0. Complex buffers get `Mean`, and all
-    remaining buffers get `MeanOfWriters`.
+    The first matching row applies. ``ring.merge(name, "mean")`` is a rule without a function.
+
+        The buffer has a merge function.                   CustomMerge
+        It is complex.                                     Mean
+        Its dtype cannot be summed.                        FirstSlot
+        It is in a norm layer, or is not persistent.       Mean for floats, otherwise FirstSlot
+        It is a large mask.                                FirstSlot
+        It has at most one element, or there is one slot.  MeanOfWriters
+        It is in a layer of torch, or has the "mean" rule. MeanOfWriters
+        None of these applies.                             MustNotChange
     """
     dtype, shape = form
     merge = tracked.merge_of(name)
@@ -334,11 +348,12 @@ def choose_strategy(
         return FirstSlot(name, form)
     if torch_internals.is_norm_layer(module) or transient:
         return Mean(name, form) if dtype.is_floating_point else FirstSlot(name, form)
-    if dtype in _BYTE_DTYPES and math.prod(shape) > _ROW_WISE_THRESHOLD:
+    if dtype in _BYTE_DTYPES and math.prod(shape) > _LARGE_BUFFER_ELEMENTS:
         return FirstSlot(name, form)
     is_ambiguous = slots > 1 and math.prod(form.shape) > 1
     is_declared = _is_torch_layer(module) or tracked.has_merge_rule(name)
-    return MeanOfWriters(name, form, needs_declaration=is_ambiguous and not is_declared)
+    may_change = is_declared or not is_ambiguous
+    return MeanOfWriters(name, form) if may_change else MustNotChange(name, form)
 
 
 def as_real(tensor: torch.Tensor) -> torch.Tensor:
@@ -359,8 +374,8 @@ def _is_torch_layer(module: torch.nn.Module) -> bool:
 def _written_elements(previous: torch.Tensor | None, current: torch.Tensor) -> torch.Tensor:
     """Return a mask of the elements that a slot has written, as inferred from their values.
 
-    Normally, these are the changed elements. If every nonzero element has changed, the buffer is
-    treated as a statistic that was rewritten entirely, so that its zeros also enter the mean:
+    Normally, these are the changed elements. If every nonzero element of ``current`` has changed,
+    the buffer is treated as an entirely rewritten statistic, so its zeros also enter the mean:
 
         previous   current    mask
         [1, 0, 2]  [3, 0, 2]  [1, 0, 0]

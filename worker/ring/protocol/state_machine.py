@@ -7,8 +7,8 @@ A driver calls it under one lock, and passes in the current time:
     protocol.next_operation(now)  # Get the ring thread's next operation. If None, wait for `Wake`.
     protocol.take_effects()       # Collect the side effects after each of the calls above.
 
-This module assembles the parts, and routes events and stages to them. Each part changes only its
-own attributes. docs/design/ring-protocol.md describes the parts, the stages and the invariants.
+This module assembles the parts, routes events and stages to them, and prioritizes their tasks. Each
+part changes only its own attributes. See docs/design/ring-protocol.md for the invariants.
 """
 
 from __future__ import annotations
@@ -17,7 +17,6 @@ from collections.abc import Callable
 from typing import Any
 
 from reknit._utils.errors import StaleGeneration
-from reknit.events import WorldChanged
 from reknit.worker.reduction.flat_layout import Shape
 from reknit.worker.ring.collective.step_agreement import StepRequests
 
@@ -36,6 +35,7 @@ from .divergence import DivergenceHandler
 from .finishing import Finishing
 from .handshake_exchange import HandshakeExchange
 from .handshaking import Handshaking
+from .idling import Idling
 from .joining import Joining
 from .leaving import Leaving
 from .membership import Membership
@@ -71,7 +71,26 @@ _QUIET_EVENTS = frozenset(
 
 
 class RingProtocol:
-    """Decides what one worker does next: compute, all-reduce, recover, sync or leave."""
+    """Decides what one worker does next: compute, all-reduce, recover, sync or leave.
+
+    The argument `total` is the number of steps in the run.
+
+    Attributes:
+        output: The pending effects, the fatal error, and the phase that heartbeats report.
+        membership: The received generations, and the current ring.
+        reporter: Publishes the spans and events of a recovery.
+        log: The step in progress, and the all-reduce results that are still needed.
+        weights: The digests with which the workers compare their weights.
+        audit: The schedule of redundant computation, which detects silent data corruption.
+        stages: The ring thread's current stage. `_route_stages` lists the part that runs each one.
+        joining: Obtains the training state for this worker.
+        catch_up: Tracks how this worker follows the ring's results before its admission.
+        source: Provides the training state to joining workers.
+        checkpoints: When a checkpoint is due, and which steps are saved.
+        leaving: Handles drains, stops and scripts that leave the loop.
+        divergence: Responds to a mismatch of the weights.
+        contribution: This worker's gradients, digests and part of the control message.
+    """
 
     def __init__(
         self,
@@ -194,6 +213,15 @@ class RingProtocol:
             stages=self.stages,
             joining=self.joining,
         )
+        self._idling = Idling(
+            self.output,
+            membership=self.membership,
+            stages=self.stages,
+            joining=self.joining,
+            catch_up=self.catch_up,
+            leaving=self.leaving,
+            recovery=self.recovery,
+        )
         self._handshaking = Handshaking(
             config,
             membership=self.membership,
@@ -294,7 +322,7 @@ class RingProtocol:
     def _route_stages(self) -> dict[RingStage, Callable[[], op.Operation | None]]:
         """Map each stage to a function that returns an operation, changes the stage, or waits."""
         return {
-            RingStage.IDLE: self._idle,
+            RingStage.IDLE: self._idling.next_operation,
             RingStage.JOINING: self.recovery.finish_catch_up,
             RingStage.CONNECTING: self.recovery.connect,
             RingStage.HANDSHAKE: self._handshake_exchange.exchange_reports,
@@ -361,55 +389,6 @@ class RingProtocol:
             ev.FinalDigestsReceived: self.finishing.on_final_digests_received,
             ev.GoodbyeSent: self.finishing.on_goodbye_sent,
         }
-
-    # ------------------------------------------------------------------------------- Outside a ring
-
-    def _idle(self) -> op.Operation | None:
-        """React to the latest membership: connect to its ring, catch up with it, or exit."""
-        membership = self.membership
-        world = self.membership.world
-        if membership.closed:
-            self.stages.enter(RingStage.STOPPED)
-            return None
-
-        operation = None
-        if world is not None and membership.outdated:
-            operation = self._react_to_generation(world)
-
-        is_waiting = operation is None and self.stages.current is RingStage.IDLE
-        if is_waiting and self.output.phase not in {"starting", "sync"}:
-            self.output.report_phase("wait")
-        return operation
-
-    def _react_to_generation(self, world: WorldChanged) -> op.StartCatchUp | None:
-        """Exit, start a recovery, or stay outside the ring of a generation."""
-        was_skipped = world.generation <= self.membership.last_skipped_generation
-        has_finished = not was_skipped and world.status == "finished"
-        if has_finished or self.leaving.may_exit(world):
-            self.leaving.exit(world.reason or "the run has ended")
-            self.stages.enter(RingStage.STOPPED)
-            return None
-        if was_skipped:
-            return None
-
-        is_member = self.membership.member_of(world) is not None
-        if is_member and world.status == "running":
-            self.recovery.start(world)
-            return None
-        return self._stay_outside(world)
-
-    def _stay_outside(self, world: WorldChanged) -> op.StartCatchUp | None:
-        """Record an eviction, or start to catch up if this worker is waiting for admission."""
-        if self.membership.skip_generation(world):
-            # Only the training thread registers the worker again, through a `Rejoin` task, so that
-            # a script that hangs is not admitted again.
-            self.joining.doubt_state()
-            self.output.wake()
-
-        is_member = self.membership.member_of(world) is not None
-        if is_member or self.membership.evicted or not world.members:
-            return None
-        return self.catch_up.start(world)
 
     # ---------------------------------------------------------------- Events for more than one part
 

@@ -2,8 +2,8 @@
 
 Each micro-batch has its own seed, so its metrics (called *scores*) are the same on any worker. The
 workers publish their scores to the event log, and each worker sums all scores in micro-batch order.
-If a worker fails, the other workers evaluate its micro-batches. A worker that replays the step
-reads the scores from the event log.
+A worker that has finished its share *steals* (also evaluates) the micro-batches of slow or failed
+peers. A worker that replays the step reads the scores from the event log.
 """
 
 from __future__ import annotations
@@ -190,7 +190,8 @@ class _Evaluation:
         """Score micro-batches until all of them are covered, and return each metric's mean."""
         limit = self._exchange.hang_timeout
         if limit is None or not self._after_last_step:
-            # The membership service detects a hang in the next step.
+            # Either hangs have no time limit, or the membership service detects them in the next
+            # step.
             return self._score_all(count, score)
 
         watchdog = HangWatchdog(limit, self._is_scored, self._on_hang)

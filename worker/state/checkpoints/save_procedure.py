@@ -211,9 +211,9 @@ class SaveProcedure:
         commit_locally(self.checkpoint_dir, self.lineage.draft_locally(self.pending, reports))
 
     def _poll(self, is_complete: Callable[[], bool]) -> bool:
-        """Wait for other writers.
+        """Return True once ``is_complete()`` holds, or False once no more reports are expected.
 
-        Return False if `is_complete` is still false after they have finished.
+        A final checkpoint (``retries_errors``) also observes the progress of the other writers.
         """
         interval = _MIN_POLL_INTERVAL
         listed_at = time.monotonic()

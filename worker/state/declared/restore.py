@@ -89,6 +89,9 @@ class Restorer:
     ) -> None:
         """Load the named items.
 
+        Pass either ``is_true_on_all`` for the final restore, or ``is_final=False`` for an earlier
+        one. Only an earlier restore may set ``ignore_errors``.
+
         An object may call torch's ``set_optimizer_state_dict``, which initializes the state of a
         new optimizer only if no gradients exist. This determines when gradients are restored:
 

@@ -169,7 +169,8 @@ class AccelerateIterator:
             2      3         2         batch 3
 
         With ``count=2``, the saved RNG state reproduces batch 3 directly. With ``count=1``, no
-        saved state directly precedes batch 2, so call 1 is repeated if possible.
+        saved state directly precedes batch 2, so call 1 is repeated. There are two exceptions:
+        worker processes do not use this RNG state, and a stateful loader is already past batch 1.
         """
         can_reload = not self._loader.num_workers and not self._loader.use_stateful_dataloader
         if count == 1 and can_reload:

@@ -213,7 +213,7 @@ class Loops:
 
         loop.iteration_start = self._capture_moment() if encloses_loops else None
         loop.inner_loop_ends = []
-        self.coordinator.iteration_starts(item)
+        self.coordinator.step_boundaries.iteration_starts(item)
         if self._guard.replay is not None:
             self._guard.record_batch(item, loop.order.digest.samples(loop.frame.started))
         return item
@@ -244,7 +244,7 @@ class Loops:
         else:
             # Without an enclosing `state.loop()`, each epoch is a further outermost loop.
             earlier_epochs = self.coordinator.num_earlier_trainings
-        self.coordinator.step_completed(
+        self.coordinator.step_boundaries.step_completed(
             self.drain_and_capture,
             irregular=irregular,
             resumable=resumable and self.can_save(),
@@ -268,7 +268,7 @@ class Loops:
                     "--resume never"
                 ),
             )
-        self.coordinator.discard_evaluation()
+        self.coordinator.step_boundaries.discard_evaluation()
         if not self.starter.is_resuming:
             self._guard.step_starts()
 

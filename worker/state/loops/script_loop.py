@@ -136,7 +136,7 @@ class ScriptLoop:
     def _complete_outer_iteration(self, loop: OpenLoop) -> None:
         """Let the ranks save after an iteration that had an inner loop, such as an epoch."""
         resumable = not loop.is_last_iteration and self._stack.can_reenter_enclosing_loops()
-        self._coordinator.outer_iteration_completed(
+        self._coordinator.epoch_boundaries.outer_iteration_completed(
             self._loops.drain_and_capture, resumable=resumable
         )
 
@@ -167,13 +167,15 @@ class ScriptLoop:
         """
         coordinator = self._coordinator
         if not self._starter.is_resuming:
-            coordinator.offer_resize(
+            coordinator.epoch_boundaries.offer_resize(
                 self._loops.drain_and_capture, resumable=self._loops.can_save()
             )
         if has_run_steps:
             # A save may have waited for an accumulation that ended with the previous epoch.
             resumable = self._can_resume_before_first_item(loop)
-            coordinator.inner_loop_starts(self._loops.drain_and_capture, resumable=resumable)
+            coordinator.epoch_boundaries.inner_loop_starts(
+                self._loops.drain_and_capture, resumable=resumable
+            )
 
     def _complete_step_iteration(
         self, loop: OpenLoop, *, is_irregular: bool, skips_step: bool

@@ -4,7 +4,7 @@ import pytest
 import torch
 
 from reknit._utils.errors import UnsupportedInRingMode
-from reknit.worker.ring.gradients.buffer_strategies import CustomMerge, Form, MeanOfWriters, Reduced
+from reknit.worker.ring.gradients.buffer_strategies import CustomMerge, Form, MustNotChange, Reduced
 from reknit.worker.ring.gradients.module_buffers import ModuleBuffers, _assign
 from reknit.worker.ring.replica.tracked import Tracked
 
@@ -31,7 +31,7 @@ def test_merge_rejects_integers_that_would_be_rounded() -> None:
 
 
 def test_constant_buffer_with_nan_needs_no_declaration() -> None:
-    strategy = MeanOfWriters("mask", Form(torch.float32, (2,)), needs_declaration=True)
+    strategy = MustNotChange("mask", Form(torch.float32, (2,)))
     views = strategy.view([torch.ones(2), torch.ones(2)])
     mask = torch.tensor([3.0, torch.nan])
     changed = not torch.equal(mask.clone(), mask)
