@@ -32,14 +32,14 @@ class Growth:
     # The seconds of backoff that remained when the previous attempt ended. A negative value is a
     # credit: after 100 s of training against a backoff of 60 s, it is -40. The initial credit is
     # unlimited, so the first growth has no backoff.
-    backoff: float = float("-inf")
+    carried_backoff: float = float("-inf")
     # The number of attempts that have rejected their size since the job last trained with a new
     # node.
     rejections: int = 0
     # The nodes that were admitted since the backoff last expired.
     new_nodes: frozenset[str] = frozenset()
-    # Whether one of `new_nodes` has left.
-    is_flapping: bool = False
+    # Whether one of `new_nodes` had left before the latest attempt started.
+    was_flapping: bool = False
     # The nodes that have been waiting since before the backoff started.
     stable_spares: frozenset[str] = frozenset()
     # The nodes that were waiting at the latest request to scale, restart or drain. They are

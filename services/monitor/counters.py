@@ -85,7 +85,7 @@ class Totals:
     saved_at: float | None = None
     saved_bytes: int = 0
 
-    def apply(self, event: Event, before: Status, after: Status, wall: float) -> Totals:  # noqa: PLR0911 - One case per event type.
+    def apply(self, event: Event, before: Status, after: Status, unix_time: float) -> Totals:  # noqa: PLR0911 - One case per event type.
         """Return the totals after one event, given the job status before and after it.
 
         Steps, membership changes, exits, alerts and failed saves count only if they are new to the
@@ -115,7 +115,7 @@ class Totals:
             case CheckpointCommitted():
                 saved = self.save_times.observe(event.seconds)
                 return dataclasses.replace(
-                    self, save_times=saved, saved_at=wall, saved_bytes=event.bytes
+                    self, save_times=saved, saved_at=unix_time, saved_bytes=event.bytes
                 )
             case CheckpointFailed() if after.saving.failures > before.saving.failures:
                 return dataclasses.replace(self, failed_saves=self.failed_saves + 1)

@@ -168,7 +168,8 @@ def _apply_speed_label(state: ShardsState, event: AgentJoined) -> ShardsState:
 def _record_registration(state: ShardsState, event: WorkerRegistered) -> ShardsState:
     """Record a worker's registration.
 
-    A restarted worker counts as unsynced, but one that only reconnected does not.
+    The worker's other incarnations no longer count as synced, except for a current member, which
+    only a membership change removes.
     """
     replaced = {
         (worker, incarnation)

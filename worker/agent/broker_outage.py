@@ -81,6 +81,7 @@ class DeathNotices:
             for death, since in self._died_at.items()
             if time.monotonic() - since >= NOTIFY_AFTER
         )
+        # This is empty if no member has died, or if too few nodes would remain to continue.
         bypassed = bypassed_members(world, deaths, self._context.min_nodes)
         survivors = []
         if bypassed:

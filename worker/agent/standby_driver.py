@@ -40,6 +40,7 @@ class StandbyDriver:
     A *standby* is an idle process that has already imported the script's packages, so that it can
     replace a worker quickly. The agent runs `maintain` as a background task. In restart mode, it
     also calls `record_imports` before it starts the ranks, and `prepare` before a planned resize.
+    The *role* of a standby consists of the environment variables and the CPUs of its future rank.
 
     Args:
         context: The agent's configuration.
@@ -73,7 +74,7 @@ class StandbyDriver:
         This runs as a separate task because a fork may wait for an import of torch, which must not
         delay the agent's periodic tick.
         """
-        total = self._context.memory_bytes or total_memory()
+        total_bytes = self._context.memory_bytes or total_memory()
 
         def free_bytes() -> int:
             if self._standbys.status == "ready":
@@ -83,7 +84,7 @@ class StandbyDriver:
 
         while get_state().phase == "running":
             self._standbys.keep_only(functools.partial(needs_standby, get_state()))
-            await self._standbys.maintain(free_bytes, total)
+            await self._standbys.maintain(free_bytes, total_bytes)
             self.dispatch_status()
             if not get_state().in_attempt and self._are_waiting_workers_outdated():
                 self._dispatch(Preloaded(time.monotonic()))
@@ -99,9 +100,9 @@ class StandbyDriver:
         spare node forks its workers before another node reports that the script imports torch. The
         reducer replaces those workers once a forkserver has imported torch.
         """
-        shared = self._standbys.shared_modules
-        is_outdated = any(process.shared != shared for process in self._workers.forked.values())
-        return is_outdated and self._forkserver.is_shared_ready(shared)
+        modules = self._standbys.shared_modules
+        is_outdated = any(process.shared != modules for process in self._workers.forked.values())
+        return is_outdated and self._forkserver.is_shared_ready(modules)
 
     def dispatch_status(self) -> None:
         """In restart mode, report to the reducer whether the standbys are ready."""
@@ -123,10 +124,10 @@ class StandbyDriver:
             return
         nodes = [member.node for member in world.members]
         workers = [member.worker for member in world.members if member.node == self._context.node]
-        # A node without its own record preloads the imports that the first and the last node have
-        # in common. That excludes modules that only rank 0 imports, such as a logging client.
-        publish = self._context.node in (nodes[0], nodes[-1])
+        # A node that has not run the script yet preloads the imports that both the first and the
+        # last node publish. That excludes modules that only rank 0 imports, such as a logger.
+        is_first_or_last = self._context.node in (nodes[0], nodes[-1])
         for worker, role in self._ranks.roles(nodes, workers).items():
             self._standbys.start_recording(
-                worker, role, self._workers.forked[worker].imports, publish=publish
+                worker, role, self._workers.forked[worker].imports, publish=is_first_or_last
             )

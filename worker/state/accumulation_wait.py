@@ -15,7 +15,7 @@ import math
 from .measurements import Measurements
 
 MIN_STEPS = 32
-"""A save may wait at least this many steps, even if no accumulation has been measured yet."""
+"""The lowest step limit of a wait, which applies even before an accumulation has been measured."""
 TIMEOUT = 120.0
 """Seconds after which a save no longer waits, unless the job may be resized."""
 
@@ -46,13 +46,13 @@ class AccumulationWait:
     The first of these limits ends the wait:
 
     * `_step_limit`, so that a script that never applies its gradients is still saved.
-    * ``TIMEOUT``, which bounds the unsaved work if steps are slow. `_needs_boundary` disables it.
+    * ``TIMEOUT``, which bounds the unsaved work if steps are slow, unless `_must_follow_update`.
     * The deadline of a pending stop, so that the save fits into the grace period.
     """
 
     def __init__(self) -> None:
         self._wait: _Wait | None = None
-        # The step at which a wait last expired.
+        # The step of the latest save that proceeded because its wait, or an earlier one, expired.
         self._expired_step: int | None = None
 
     @property
@@ -99,7 +99,7 @@ class AccumulationWait:
             return False
         # If updates have ceased, every stop would discard its steps, so the gradients are saved.
         has_recent_update = measured.step - measured.update_step < _step_limit(measured)
-        return has_recent_update and _needs_boundary(measured)
+        return has_recent_update and _must_follow_update(measured)
 
     def _start_or_continue(self, measured: Measurements) -> _Wait:
         """Return the current or a new wait, with a deadline if a stop is pending."""
@@ -115,7 +115,7 @@ class AccumulationWait:
             return True  # An earlier save has already waited for this accumulation.
 
         deadline = math.inf
-        if not _needs_boundary(measured):
+        if not _must_follow_update(measured):
             deadline = wait.start_time + TIMEOUT
         if wait.stop_deadline is not None:
             deadline = min(deadline, wait.stop_deadline)
@@ -156,7 +156,7 @@ def _step_limit(measured: Measurements) -> float:
     return max(MIN_STEPS, 2 * measured.update_interval)
 
 
-def _needs_boundary(measured: Measurements) -> bool:
+def _must_follow_update(measured: Measurements) -> bool:
     """Return whether a snapshot must directly follow an update, to be valid at any world size.
 
     That applies if the job may be resized and its accumulations are known to end.

@@ -309,5 +309,5 @@ class Coordinator:
         if self._phase is _Phase.STOPPED:
             return
         if self._resume_check.awaits_verdict:
-            self._points.conclude_resume_check()
+            self._components.resume_checks.conclude()
         self._final_save.wait()

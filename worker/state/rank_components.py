@@ -19,6 +19,8 @@ from .measurement_readers import AccumulationReader, CheckReader, Readers, Reque
 from .rank_layers import ChecksLayer, CoreLayer, StoppingLayer, StorageLayer
 from .result_saver import ResultSaver
 from .result_writer import ResultWriter
+from .resume_check_procedure import ResumeCheckProcedure
+from .save_executor import SaveExecutor
 from .snapshot_procedure import HeaderBuilder, SnapshotProcedure
 from .stop_sequence import StopSequence
 from .training_starter import TrainingStarter
@@ -39,6 +41,7 @@ class RankComponents:
         starter: Finds the saved state when a training starts.
         collector: All-reduces the ranks' measurements after a step, about once per second.
         points: Decides from those measurements whether the ranks save or stop.
+        resume_checks: Starts resume tests, and publishes whether a resume was exact.
         results: Checks and saves the state when a training ends.
     """
 
@@ -58,9 +61,15 @@ class RankComponents:
 
         self.starter = self._create_starter()
         procedure = self._create_snapshot_procedure()
+        self.resume_checks = ResumeCheckProcedure(
+            steps=self.core.steps,
+            resume_check=self.checks.resume_check,
+            snapshotter=self.storage.snapshotter,
+            final_save=self.stopping.final_save,
+        )
         self.points = self._create_points(procedure)
         self.collector = self._create_collector()
-        self.results = self._create_result_saver(procedure, self.points, self.collector)
+        self.results = self._create_result_saver(procedure, self.collector)
 
     def set_items(self, items: Items) -> None:
         """Continue with the items of another training. This is not collective.
@@ -124,18 +133,22 @@ class RankComponents:
             final_save=self.stopping.final_save,
             stop_handshake=self.stopping.stop_handshake,
         )
-        return CoordinationPoints(
+        executor = SaveExecutor(
             steps=self.core.steps,
             keep_best=self.core.keep_best,
+            live_state=self.checks.live_state,
+            snapshot_procedure=procedure,
+            resume_checks=self.resume_checks,
+            stop=stop,
+        )
+        return CoordinationPoints(
+            steps=self.core.steps,
             snapshotter=self.storage.snapshotter,
-            resume_check=self.checks.resume_check,
+            resume_checks=self.resume_checks,
             step_recorder=self.checks.step_recorder,
             guard=self.checks.guard,
-            live_state=self.checks.live_state,
             epoch_restriction=self.stopping.epoch_restriction,
-            final_save=self.stopping.final_save,
-            snapshot_procedure=procedure,
-            stop=stop,
+            executor=executor,
             get_servers=lambda: self.servers,
         )
 
@@ -153,7 +166,6 @@ class RankComponents:
     def _create_result_saver(
         self,
         procedure: SnapshotProcedure,
-        points: CoordinationPoints,
         collector: MeasurementCollector,
     ) -> ResultSaver:
         writer = ResultWriter(
@@ -174,7 +186,7 @@ class RankComponents:
             guard=self.checks.guard,
             live_state=self.checks.live_state,
             collector=collector,
-            conclude_resume_check_if_due=points.conclude_resume_check_at_end,
+            conclude_resume_check_if_due=self.resume_checks.conclude_at_end,
             writer=writer,
         )
 

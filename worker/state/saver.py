@@ -132,9 +132,9 @@ def _save_snapshot(
     if _is_already_saved(latest, checkpoints, group, attached, after_failure=after_failure):
         return
 
-    selected, written = _read_first_intact(_by_preference(headers), memory, group, context.node)
+    selected, parts = _read_first_intact(_by_preference(headers), memory, group, context.node)
     traces = _gather_snapshot_traces(selected, memory, group, context.node)
-    _write_files(selected, written, checkpoints, group, context, after_failure=after_failure)
+    _write_files(selected, parts, checkpoints, group, context, after_failure=after_failure)
     if not _commit_unless_superseded(selected, latest, checkpoints, memory, group):
         return
 
@@ -153,65 +153,6 @@ def _with_latest_rollback(attached: agent_channel.Attached, group: Group) -> age
     """Agree on the run's history, since some agents may not have received a rollback yet."""
     histories = group.all_gather(attached.history, History)
     return attached.with_history(max(histories, key=_rollback_generation))
-
-
-def _write_files(
-    header: Part,
-    parts: list[WrittenPart],
-    checkpoints: Checkpoints,
-    group: Group,
-    context: AgentContext,
-    *,
-    after_failure: bool,
-) -> None:
-    """Write this node's parts to storage, without committing them. This is collective."""
-    saver_id = group.broadcast(secrets.randbits(_SAVER_ID_BITS), int, source=0)
-    evaluation = None
-    if header.evaluation is not None:
-        evaluation = {metric_of(context.keep_best): header.evaluation}
-    checkpoints.start(parts, saver=saver_id, after_failure=after_failure, evaluation=evaluation)
-    if not checkpoints.wait_for_writes(seconds=None):
-        raise CheckpointError(f"{context.checkpoint_dir} is unresponsive")
-
-
-def _by_preference(headers: list[Part]) -> list[Part]:
-    """Return the snapshots from the latest to the earliest, but those after a loop's end last."""
-    return sorted(headers, key=lambda part: (not part.loop_ended, part.snapshot), reverse=True)
-
-
-def _commit_unless_superseded(
-    selected: Part, latest: Part, checkpoints: Checkpoints, memory: InheritedSnapshots, group: Group
-) -> bool:
-    """Commit the written files, or return False if the ranks have saved a later step meanwhile.
-
-    This is collective. Running ranks may reuse the memory of the snapshot. If they did so before
-    the check, the files may mix two states, and must not be committed. If they do so afterward, the
-    files are already complete.
-
-    ``selected`` is the snapshot that was written. It may be older than ``latest`` on purpose, so
-    only a checkpoint that is newer than ``latest`` counts as progress of the ranks.
-
-    Raises:
-        CheckpointError: If the checkpoint is still needed, but its snapshot was overwritten or the
-            commit has failed.
-    """
-    is_unchanged = group.is_true_on_all(memory.is_unchanged(selected.snapshot))
-    if is_superseded(latest, checkpoints.finder.find_latest_position()):
-        return False  # A resume uses the last commit, so this one would undo the ranks' progress.
-    if not is_unchanged:
-        raise CheckpointError(f"the ranks have overwritten the snapshot of step {selected.step}")
-    if not checkpoints.commit_and_wait():
-        raise CheckpointError(f"the checkpoint of step {selected.step} was not written")
-    return True
-
-
-def _gather_snapshot_traces(
-    part: Part, memory: InheritedSnapshots, group: Group, node: str
-) -> list[Trace]:
-    """Collect the digests of the steps that followed a snapshot, to verify a later resume."""
-    copies = complete_snapshots(memory.copies)[part.snapshot]
-    local = {copy.part.rank: memory.read_digests(copy) for copy in copies if copy.node == node}
-    return gather_traces(group, local, part.world_size)
 
 
 def _rollback_generation(history: History) -> int:
@@ -244,6 +185,11 @@ def _is_already_saved(
     return group.is_true_on_any(has_completed and is_announced)
 
 
+def _by_preference(headers: list[Part]) -> list[Part]:
+    """Return the snapshots from the latest to the earliest, but those after a loop's end last."""
+    return sorted(headers, key=lambda part: (not part.loop_ended, part.snapshot), reverse=True)
+
+
 def _read_first_intact(
     headers: list[Part], memory: InheritedSnapshots, group: Group, node: str
 ) -> tuple[Part, list[WrittenPart]]:
@@ -251,24 +197,24 @@ def _read_first_intact(
 
     This is collective. All savers skip a snapshot if any of them finds a damaged part.
     """
-    for part in headers:
-        source = memory.source(part.snapshot)
+    for header in headers:
+        source = memory.source(header.snapshot)
         writers = assign_writers(
-            copy for copy in memory.copies if copy.part.snapshot == part.snapshot
+            copy for copy in memory.copies if copy.part.snapshot == header.snapshot
         )
-        assigned = [header for header in source.parts if writers[header.rank] == node]
-        written: list[WrittenPart] = []
+        assigned = [part for part in source.parts if writers[part.rank] == node]
+        intact_parts: list[WrittenPart] = []
         problem = None
         try:
             with ThreadPoolExecutor() as threads:
-                written = list(threads.map(functools.partial(_read_intact, source), assigned))
+                intact_parts = list(threads.map(functools.partial(_read_intact, source), assigned))
         except CheckpointError as error:
             problem = str(error)
 
         problem = group.first(problem, str)
         if problem is None:
-            return part, written
-        group.report(f"warning: skipped the snapshot of step {part.step}: {problem}")
+            return header, intact_parts
+        group.report(f"warning: skipped the snapshot of step {header.step}: {problem}")
     raise CheckpointError("all snapshots are damaged")
 
 
@@ -291,3 +237,57 @@ def _read_intact(source: PartSource, part: Part) -> WrittenPart:
     read = functools.partial(source.read, part.rank, 0, part.size)
     data = first_intact(source, f"the part of rank {part.rank}", read, is_intact)
     return WrittenPart(part, description, data)
+
+
+def _gather_snapshot_traces(
+    header: Part, memory: InheritedSnapshots, group: Group, node: str
+) -> list[Trace]:
+    """Collect the digests of the steps that followed a snapshot, to verify a later resume."""
+    copies = complete_snapshots(memory.copies)[header.snapshot]
+    local = {copy.part.rank: memory.read_digests(copy) for copy in copies if copy.node == node}
+    return gather_traces(group, local, header.world_size)
+
+
+def _write_files(
+    header: Part,
+    parts: list[WrittenPart],
+    checkpoints: Checkpoints,
+    group: Group,
+    context: AgentContext,
+    *,
+    after_failure: bool,
+) -> None:
+    """Write this node's parts to storage, without committing them. This is collective."""
+    saver_id = group.broadcast(secrets.randbits(_SAVER_ID_BITS), int, source=0)
+    evaluation = None
+    if header.evaluation is not None:
+        evaluation = {metric_of(context.keep_best): header.evaluation}
+    checkpoints.start(parts, saver=saver_id, after_failure=after_failure, evaluation=evaluation)
+    if not checkpoints.wait_for_writes(seconds=None):
+        raise CheckpointError(f"{context.checkpoint_dir} is unresponsive")
+
+
+def _commit_unless_superseded(
+    selected: Part, latest: Part, checkpoints: Checkpoints, memory: InheritedSnapshots, group: Group
+) -> bool:
+    """Commit the written files, or return False if the ranks have saved a later step meanwhile.
+
+    This is collective. Running ranks may reuse the memory of the snapshot. If they did so before
+    the check, the files may mix two states, and must not be committed. If they do so afterward, the
+    files are already complete.
+
+    ``selected`` is the snapshot that was written. It may be older than ``latest`` on purpose, so
+    only a checkpoint that is newer than ``latest`` counts as progress of the ranks.
+
+    Raises:
+        CheckpointError: If the checkpoint is still needed, but its snapshot was overwritten or the
+            commit has failed.
+    """
+    is_unchanged = group.is_true_on_all(memory.is_unchanged(selected.snapshot))
+    if is_superseded(latest, checkpoints.finder.find_latest_position()):
+        return False  # A resume uses the last commit, so this one would undo the ranks' progress.
+    if not is_unchanged:
+        raise CheckpointError(f"the ranks have overwritten the snapshot of step {selected.step}")
+    if not checkpoints.commit_and_wait():
+        raise CheckpointError(f"the checkpoint of step {selected.step} was not written")
+    return True

@@ -3,16 +3,13 @@
 `growth_deferral` uses the result to decide when the job restarts in order to use more nodes. All
 functions are pure, and all times are on the broker's clock. See docs/design/resizing.md.
 
-**Backoff.** Each second that a resize costs adds ``--grow-after`` seconds to a *backoff*, which
-only training reduces. For example, with ``--grow-after 10``::
+An *attempt* is one launch of all ranks, and its *setup* lasts until they train. This module updates
+the state of three rules:
 
-      0 s  The ranks stop in order to admit a node.
-      5 s  The new ranks start, so the downtime is 5 s.
-     20 s  They report a step, so the setup is 15 s. The backoff is 10 * (5 + 15) = 200 s.
-    220 s  The backoff has expired, and the job may grow again.
-    300 s  A node is lost. The backoff is -80 s, a credit toward the cost of this resize.
+**Backoff.** After a resize, the job must train for a time before it grows. `growth_backoff`
+computes that time. Training beyond it earns a *credit*, which a restart that admits nodes discards.
 
-A restart that admits nodes discards any credit.
+**Arrivals.** Nodes that join within `arrival_window` of each other should share one restart.
 
 **Flapping.** An admitted node is *new* until the backoff expires. If a new node leaves, the job is
 *flapping* until the backoff expires, and its restarts admit only these waiting nodes:
@@ -44,16 +41,10 @@ from reknit.services.membership.attempts import Attempt
 from reknit.services.membership.growth_state import Arrivals, Growth
 from reknit.services.membership.state import LogState
 
-# The highest cost in seconds that counts. It exceeds the default timeouts of torch's collectives.
-MAX_COST = 3600.0
-# A script with `reknit.State` reduces the backoff only after it has reported its first step. Until
-# then, the longest setup that counts is assumed. A missing report thus cannot block growth
-# forever.
-_FIRST_STEP_TIMEOUT = MAX_COST
+from .growth_backoff import backoff_end, count_rejections, next_cost_factor, total_backoff
+
 # Limits the seconds for which a job with slow restarts waits for one more node.
 MAX_ARRIVAL_WINDOW = 30.0
-# Limits `Growth.cost_factor` to 2**12 = 4096, at which a cost of one second exceeds `MAX_COST`.
-_MAX_DOUBLINGS = 12
 
 
 class _EndedAttempt(NamedTuple):
@@ -126,7 +117,7 @@ def _with_event(log_state: LogState, attempt: Attempt, event: Event, at: float) 
                 # expired. Their exits may then show that they have trained for only 190 s, so that
                 # 10 s of backoff remain. If the job still counted as flapping, the next attempt
                 # would omit the very nodes for which the ranks have stopped.
-                growth = replace(growth, is_flapping=False)
+                growth = replace(growth, was_flapping=False)
         case JobScaled(is_manual=True) | JobRestartRequested(run=log_state.run):
             growth = replace(growth, requested=_spares(log_state, attempt))
         case DrainRequested(replace=False) if event.is_manual or event.alert:
@@ -172,23 +163,21 @@ def _restarted(log_state: LogState, previous: Attempt, attempt: Attempt) -> Grow
     admitted = attempt.nodes - survivors
     has_changed_nodes = bool(admitted) or survivors != previous.nodes
 
-    backoff = max(0.0, ended.remaining_backoff) if admitted else ended.remaining_backoff
+    carried_backoff = max(0.0, ended.remaining_backoff) if admitted else ended.remaining_backoff
     is_in_backoff = ended.remaining_backoff > 0
     stable_spares = growth.stable_spares if is_in_backoff else _spares(log_state, attempt)
-    # Ranks can reject a size temporarily, and the rejection may expire with the next step. Doubling
-    # the cost keeps the job from retrying the same growth at a constant rate.
-    cost_factor = 1 if previous.rejection is None else 2**growth.rejections
+    # The omitted fields describe the events of one attempt, so they return to their defaults.
     return Growth(
         setup_seconds=ended.setup_seconds,
-        backoff=backoff,
-        rejections=_count_rejections(growth, previous),
+        carried_backoff=carried_backoff,
+        rejections=count_rejections(growth, previous),
         new_nodes=(ended.new_nodes & attempt.nodes) | admitted,
         stable_spares=stable_spares,
-        is_flapping=ended.is_flapping,
+        was_flapping=ended.is_flapping,
         requested=growth.requested - attempt.nodes,
         follows_resize=has_changed_nodes or previous.rejection is not None,
         downtime=_downtime(growth, attempt, survivors),
-        cost_factor=cost_factor,
+        cost_factor=next_cost_factor(growth, previous),
     )
 
 
@@ -201,16 +190,6 @@ def _downtime(growth: Growth, attempt: Attempt, survivors: Collection[str]) -> f
     if growth.has_waited or not survivors:
         return 0.0
     return max(0.0, attempt.started_at - growth.stopped_at)
-
-
-def _count_rejections(growth: Growth, previous: Attempt) -> int:
-    """Count the attempts whose ranks have rejected their world size since the job last grew."""
-    if previous.rejection is not None:
-        return min(growth.rejections + 1, _MAX_DOUBLINGS)
-    has_trained_with_new_node = bool(growth.new_nodes) and growth.has_stepped
-    if has_trained_with_new_node:
-        return 0
-    return growth.rejections
 
 
 def _survivors(log_state: LogState, attempt: Attempt) -> set[str]:
@@ -243,7 +222,7 @@ def _summarize_ended(log_state: LogState, attempt: Attempt) -> _EndedAttempt:
 def _has_lost_new_node(log_state: LogState, attempt: Attempt) -> bool:
     """Return whether a new node has left, in this attempt or earlier in the same backoff."""
     growth = log_state.growth
-    return growth.is_flapping or not growth.new_nodes <= _survivors(log_state, attempt)
+    return growth.was_flapping or not growth.new_nodes <= _survivors(log_state, attempt)
 
 
 def _estimate_setup(log_state: LogState, attempt: Attempt, duration: float) -> float:
@@ -265,19 +244,6 @@ def _estimate_setup(log_state: LogState, attempt: Attempt, duration: float) -> f
     return growth.setup_seconds
 
 
-def total_backoff(log_state: LogState, growth: Growth) -> float:
-    """Return the seconds that the latest attempt must train before growth; possibly negative.
-
-    `growth.backoff` is the remainder from earlier attempts. This function adds the backoff for the
-    resize that has started the latest attempt.
-    """
-    cost = growth.downtime + growth.setup_seconds if growth.follows_resize else 0.0
-    return min(
-        growth.backoff + log_state.settings.grow_after * cost * growth.cost_factor,
-        log_state.settings.grow_after * MAX_COST,
-    )
-
-
 def arrival_window(log_state: LogState) -> float:
     """Return the seconds to wait for one more node.
 
@@ -286,21 +252,6 @@ def arrival_window(log_state: LogState) -> float:
     """
     restart_seconds = log_state.growth.setup_seconds if log_state.settings.grow_after else 0.0
     return max(log_state.settings.last_call, min(restart_seconds, MAX_ARRIVAL_WINDOW))
-
-
-def awaits_first_step(log_state: LogState) -> bool:
-    """Return whether the latest attempt is expected to report a first step, but has not yet."""
-    return log_state.attempts.uses_state and not log_state.growth.has_stepped
-
-
-def backoff_end(log_state: LogState, attempt: Attempt) -> float:
-    """Return the time from which a running attempt may restart in order to grow."""
-    growth = log_state.growth
-    backoff = total_backoff(log_state, growth)
-    if backoff <= 0:
-        return attempt.started_at
-    setup_seconds = _FIRST_STEP_TIMEOUT if awaits_first_step(log_state) else growth.setup_seconds
-    return attempt.started_at + setup_seconds + backoff
 
 
 def withheld_nodes(log_state: LogState) -> set[str]:

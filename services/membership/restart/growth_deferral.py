@@ -1,7 +1,7 @@
 """Decides whether a job in restart mode postpones a restart that would admit waiting nodes.
 
-Growth is deferred until the backoff of earlier resizes has expired (see `growth`), and while more
-nodes keep arriving. All functions are pure, and all times are on the broker's clock.
+Growth is deferred until the backoff of earlier resizes has expired (see `growth_backoff`), and
+while more nodes keep arriving. All functions are pure, and all times are on the broker's clock.
 """
 
 from __future__ import annotations
@@ -16,7 +16,8 @@ from reknit.services.membership.attempts import Attempt
 from reknit.services.membership.quarantine import CLOCK_TOLERANCE
 from reknit.services.membership.state import LogState
 
-from .growth import arrival_window, awaits_first_step, backoff_end, total_backoff
+from .growth import arrival_window
+from .growth_backoff import awaits_first_step, backoff_end, total_backoff
 
 # A series of arrivals postpones growth for at most this many windows.
 ARRIVAL_WINDOWS = 3

@@ -8,7 +8,7 @@ from reknit.services.membership.local_state import LocalObservations
 from reknit.services.membership.remediation import due_alerts, request_for
 from reknit.services.membership.state import LogState
 
-from . import growth, world_sizes
+from . import growth_backoff, world_sizes
 from .availability import available_nodes
 
 
@@ -46,7 +46,7 @@ def _is_safe(
         if int(alert.target) <= len(attempt.members):
             return True
         # New nodes would be idle until the end of the backoff.
-        return broker_time >= growth.backoff_end(log_state, attempt)
+        return broker_time >= growth_backoff.backoff_end(log_state, attempt)
     if alert.remedy == "replace":
         return any(member.worker == alert.target for member in attempt.members)
 

@@ -1,4 +1,11 @@
-"""Decides on each tick what to publish and which workers to probe for a job in ring mode."""
+"""Decides on each tick what to publish and which workers to probe for a job in ring mode.
+
+The failure detector's `Verdict` lists a worker as *dead* if the evidence suffices to evict it, and
+as *suspect* if there is less evidence. A worker is *gone* if it is dead, has finished or has left.
+
+A joining worker can be rejected at two points. `refusals` has the workers whose registration was
+incompatible. *Mismatched* workers have a different dataset than the majority when training starts.
+"""
 
 from __future__ import annotations
 

@@ -49,7 +49,7 @@ _HEADERS = {
     "Cache-Control": "no-cache",
 }
 MAX_STREAMS = 16  # Maximum number of jobs whose latest snapshot is cached.
-_LIVE = {"Cache-Control": "no-store", "X-Accel-Buffering": "no"}
+_UNCACHED = {"Cache-Control": "no-store", "X-Accel-Buffering": "no"}
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -153,7 +153,7 @@ class _Handlers:
             stream = JobStream(lambda: self._snapshot(job), self._states)
             self._streams[job] = stream
         return StreamingResponse(
-            messages(stream, self._jobs.clock), media_type="text/event-stream", headers=_LIVE
+            messages(stream, self._jobs.clock), media_type="text/event-stream", headers=_UNCACHED
         )
 
     async def charts(self, request: Request) -> Response:
@@ -167,7 +167,7 @@ class _Handlers:
                 400, "the parameters 'since', 'until' and 'most' must be numbers"
             ) from None
         return JSONResponse(
-            curves(self._view(request).history, since, until, max_points), headers=_LIVE
+            curves(self._view(request).history, since, until, max_points), headers=_UNCACHED
         )
 
     async def change(self, request: Request) -> Response:
@@ -175,23 +175,23 @@ class _Handlers:
         try:
             generation = int(request.query_params.get("generation", ""))
         except ValueError:
-            return JSONResponse([], headers=_LIVE)
-        return JSONResponse(spans(history, generation), headers=_LIVE)
+            return JSONResponse([], headers=_UNCACHED)
+        return JSONResponse(spans(history, generation), headers=_UNCACHED)
 
     async def report(self, request: Request) -> Response:
         view = self._view(request)
         if view.is_abridged:
             return JSONResponse(
-                {"error": "the monitor is still reading the job's history"}, 503, headers=_LIVE
+                {"error": "the monitor is still reading the job's history"}, 503, headers=_UNCACHED
             )
         return JSONResponse(
             view.report() | {"state": state_of(view.status, has_heartbeats=self._jobs.live)},
-            headers=_LIVE,
+            headers=_UNCACHED,
         )
 
     async def runs(self, request: Request) -> Response:
         view = self._view(request)
-        return JSONResponse(runs(view.history, view.status), headers=_LIVE)
+        return JSONResponse(runs(view.history, view.status), headers=_UNCACHED)
 
     # --------------------------------------------------------- Routes that require the access token
 
@@ -201,7 +201,7 @@ class _Handlers:
         if worker not in view.status.workers or self._jobs.output is None:
             raise HTTPException(404, "worker not found")
         return Response(
-            await self._jobs.output(view, worker), media_type="text/plain", headers=_LIVE
+            await self._jobs.output(view, worker), media_type="text/plain", headers=_UNCACHED
         )
 
     async def ask(self, request: Request) -> Response:

@@ -35,6 +35,7 @@ from .follow import LogSubscription
 
 # Extra seconds to wait beyond a call's own timeout before the bus thread is considered hung.
 _TIMEOUT_MARGIN = 5.0
+_CLOSE_TIMEOUT = 5.0
 _log = log.get("bus")
 T = TypeVar("T")
 
@@ -185,7 +186,7 @@ class BusThread:
         stored = False
         try:
             stored = self._wait(bus.flush(flush_seconds), flush_seconds)
-            self._wait(bus.close(), 5.0)
+            self._wait(bus.close(), _CLOSE_TIMEOUT)
         except ControlPlaneUnreachable as error:
             _log.warning("failed to close the broker connection gracefully", reason=str(error))
         self._stop_thread()

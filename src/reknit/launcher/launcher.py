@@ -19,6 +19,7 @@ import functools
 import os
 import signal
 import time
+from collections.abc import Callable
 
 import msgspec
 import psutil
@@ -36,20 +37,14 @@ from reknit.config.home import JobDirectory, NodeRun, ProcessId
 from reknit.config.settings import usable_cores
 from reknit.deploy import process_supervisor, reduction_servers
 from reknit.deploy.control_plane import ControlPlane
-from reknit.deploy.pings import ACTIVE_RUN, run_service
 from reknit.events import (
-    CheckpointFailed,
     DrainRequested,
     Event,
-    JobFinished,
-    JobStopRequested,
     JobSubmitted,
-    RunEndRequested,
     RunRefused,
     subscriptions,
 )
 from reknit.job.run.exit_code import NodeEnd, NodeOutcome, exit_code
-from reknit.job.run.terms import SUPERSEDED, LeaseState
 from reknit.job.status.status import Status
 from reknit.telemetry import environment
 
@@ -68,6 +63,7 @@ from .preemption import PreemptionWatcher
 from .preflight import check_transport, oversubscription_warning
 from .run_display import RunDisplay
 from .run_file import RunFileWriter
+from .run_presence import RunPresence
 from .run_spec import LaunchSpec, new_run_id
 from .stop_causes import StopCauses
 from .stop_signals import SignalAction, action_for, handled_signals
@@ -77,7 +73,6 @@ from .summary import (
     RunSummary,
     summarize_outcome,
 )
-from .term_lease import RunView, TermLease
 
 LAUNCHER = "launcher"
 # Seconds that the remaining processes may take to exit after the agent.
@@ -157,8 +152,7 @@ class Launcher:
         self._joined_spec = launch.spec
         # Whether this launcher has submitted or joined a run. Its agent joins later, which sets
         # `_observer.has_joined`.
-        self.has_joined_run = False
-        self._lease: TermLease | None = None
+        self.has_entered_run = False
         # Holds the file lock that reserves the node's name.
         self._node_name_lock = contextlib.ExitStack()
 
@@ -174,6 +168,14 @@ class Launcher:
             self._stop_causes,
             # The agent takes its timeout from the joined run.
             on_broker_timeout=lambda: self._give_up_on_broker(self._joined_spec.join_timeout),
+        )
+        self._presence = RunPresence(
+            launch.job,
+            self._observer,
+            self._stop_causes,
+            current_run=lambda: self._joined_spec.run,
+            is_leaving=lambda: self._is_leaving,
+            notify=self._notify,
         )
         self._log_recovery = LogRecovery(
             launch.job,
@@ -242,10 +244,6 @@ class Launcher:
     def _is_leaving(self) -> bool:
         return self._stop_causes.requested.is_set() or self._observer.run_finished.is_set()
 
-    def _is_connected_to_run(self, bus: Bus) -> bool:
-        """Return whether the bus is connected to the event log that has opened this node's run."""
-        return bus.connected and bus.event_log_id == self._observer.event_log
-
     async def _request_or_join_run(self, bus: Bus) -> JoinedRun:
         """Wait until the membership service has opened a run for this node."""
         submission = Submission(
@@ -271,30 +269,31 @@ class Launcher:
         return joined_run
 
     async def _execute_run(self, bus: Bus, joined_run: JoinedRun) -> _RunResult:
-        """Claim the run's term, follow its events, and run the agent until its final exit."""
+        """Claim the run's term, follow its events, and run the agent until its final exit.
+
+        The claim precedes the agent, so that a run that has lost its term starts no workers. The
+        helpers start only once, and also serve any later run. A run is *displaced* in two cases:
+
+        * Its lease is already *superseded* at the claim, because a competing run holds the term.
+        * The membership service *withdraws* it in favor of a competing run, before it has trained.
+        """
         # A joining node uses the run's transport.
         if self._joined_spec.transport != self._launch.spec.transport:
             await check_transport(self._joined_spec.transport, self._node)
-        is_first_run = not self.has_joined_run
-        self.has_joined_run = True
+        is_first_run = not self.has_entered_run
+        self.has_entered_run = True
         self._record_processes()
-        await self._register_handlers(bus, is_first_run=is_first_run)
+        await self._presence.register_handlers(bus, self._node)
 
-        lease = self._start_lease(bus)
-        self._lease = lease
-        recover_log = functools.partial(self._log_recovery.on_new_log, bus)
-        bus.add_new_log_callback(recover_log)
-        if bus.event_log_id != joined_run.event_log:
-            # The event log was replaced before the callback above was installed.
-            recover_log()
-
+        lease = self._presence.start_lease(bus, self._launch, self._node, self._broker.key)
+        recover_log = self._watch_for_new_log(bus, joined_run)
         subscription = await self._follow_events(bus)
         await lease.wait_for_claim()
         if is_first_run:
             await self._start_helpers(bus)
         has_lost_claim = lease.is_superseded
         if has_lost_claim:
-            # The lease requests the end of a superseded run through `_request_end`.
+            # `RunPresence` requests the end of a superseded run.
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self._observer.run_finished.wait(), FINISH_EVENT_TIMEOUT)
         else:
@@ -310,12 +309,14 @@ class Launcher:
         await lease.release()
         return _RunResult.DISPLACED
 
-    async def _register_handlers(self, bus: Bus, *, is_first_run: bool) -> None:
-        """Reply to pings for this run, and update the lease when the connection is lost."""
-        await bus.serve(run_service(self._launch.job), self._node, self._reply_with_run)
-        if is_first_run:  # These registrations also apply to any later run.
-            await bus.serve(run_service(self._launch.job), ACTIVE_RUN, self._reply_with_run)
-            bus.add_connection_lost_callback(self._renew_lease)
+    def _watch_for_new_log(self, bus: Bus, joined_run: JoinedRun) -> Callable[[], None]:
+        """Recover the run whenever its event log is replaced, and return the installed callback."""
+        recover_log = functools.partial(self._log_recovery.on_new_log, bus)
+        bus.add_new_log_callback(recover_log)
+        if bus.event_log_id != joined_run.event_log:
+            # The event log was replaced before the callback above was installed.
+            recover_log()
+        return recover_log
 
     async def _follow_events(self, bus: Bus) -> LogSubscription:
         """Replay the job's stored events, and subscribe to the later ones."""
@@ -329,19 +330,6 @@ class Launcher:
         )
         self._observer.finish_replay(is_abridged=subscription.is_abridged)
         return subscription
-
-    def _start_lease(self, bus: Bus) -> TermLease:
-        def observe() -> RunView:
-            return RunView(self._observer.spec, self._observer.event_log, self._lease_state(bus))
-
-        return TermLease(
-            self._launch,
-            self._node,
-            self._broker.key,
-            observe=observe,
-            on_superseded=lambda: self._request_end(bus),
-            notify=self._notify,
-        )
 
     async def _start_helpers(self, bus: Bus) -> None:
         """Start the processes and tasks that accompany the agent."""
@@ -372,31 +360,10 @@ class Launcher:
         if isinstance(event, RunRefused) and event.run == self._joined_spec.run:
             self._stop_causes.fail(event.reason)
 
-        lease_events = (JobSubmitted, JobFinished, JobStopRequested, CheckpointFailed)
-        if self._observer.is_live and isinstance(event, lease_events):
-            self._renew_lease()
+        self._presence.on_event(event)
 
     def _display_event(self, event: Event, before: Status) -> None:
         self._display.on_event(event, before)
-
-    def _renew_lease(self) -> None:
-        if self._lease is not None:
-            self._lease.renew_now()
-
-    def _lease_state(self, bus: Bus) -> LeaseState:
-        if self._is_leaving or self._observer.status.stop_reason:
-            return "stopping"
-        if self._is_connected_to_run(bus):
-            return "running"
-        return "disconnected"
-
-    def _request_end(self, bus: Bus) -> None:
-        """Request the end of a superseded run, from the event log that controlled its term."""
-        if self._is_connected_to_run(bus) and not self._observer.run_finished.is_set():
-            request = RunEndRequested(
-                run=self._joined_spec.run, outcome="failed", reason=SUPERSEDED, superseded=True
-            )
-            bus.post(self._launch.job, request, id=f"superseded/{request.run}")
 
     async def _start_reduction_servers(self) -> None:
         for number in range(self._launch.node_settings.reduction_servers):
@@ -409,13 +376,6 @@ class Launcher:
                 secret=self._launch.secret,
             )
             await self._supervisor.start(program, reduction_servers.has_drained)
-
-    async def _reply_with_run(self, _request: bytes) -> bytes:
-        """Reply to a ping with the run's ID, or with no data if this node will not continue it."""
-        is_abandoning = bool(self._stop_causes.signals) and self._observer.status.mode != "ring"
-        if is_abandoning or self._observer.status.finished is not None:
-            return b""
-        return self._joined_spec.run.encode()
 
     async def _run_agent(self, bus: Bus) -> None:
         """Start this node's agent, unless a stop was requested, and wait for its final exit."""
@@ -460,7 +420,7 @@ class Launcher:
 
     def _needs_broker(self) -> bool:
         """Return whether this node must exit if the broker stays unreachable."""
-        if self._lease is not None and self._lease.is_superseded:
+        if self._presence.lease is not None and self._presence.lease.is_superseded:
             return True
         # An external broker may be restarted, and a ring can train without a broker.
         can_outlast_outage = self._broker.is_external or self._joined_spec.mode == "ring"
@@ -489,7 +449,7 @@ class Launcher:
     async def _leave(self, bus: Bus) -> None:
         """Forward the first stop signal to the agent."""
         self._display.mark_leaving()
-        self._renew_lease()
+        self._presence.renew_lease()
         # An agent that is still starting has no ranks, and ignores some of the other signals.
         number = self._stop_causes.signals[0] if self._observer.has_joined else signal.SIGTERM
         self._supervisor.signal(AGENT, number)
@@ -511,9 +471,9 @@ class Launcher:
         outcome, reason = await departure.determine_outcome(code, has_run_agent=has_run_agent)
         self._agent_exit_code = code
 
-        assert self._lease is not None
+        assert self._presence.lease is not None
         if outcome == "completed":
-            await self._lease.record_completion()
+            await self._presence.lease.record_completion()
         await update_status_from_storage(self._observer, self._screen)
         status = self._observer.status
         if outcome == "failed" and self._stop_causes.fatal_error and status.finished is None:
@@ -562,12 +522,12 @@ class Launcher:
                 await bus.close()
         grace = 0.0 if self._stop_causes.is_forced else _SERVICE_GRACE
         await self._supervisor.stop(grace)
-        if self._lease is not None:
-            await self._lease.release()
+        if self._presence.lease is not None:
+            await self._presence.lease.release()
         self._plane.stop()
 
         state_files.writer.submit(self._node_name_lock.close)
-        if self.has_joined_run:
+        if self.has_entered_run:
             self._run_file.remove(self._node, self._outcome_text)
         state_files.writer.flush(state_files.FLUSH_TIMEOUT)
         for pid in process_supervisor.kill_descendants():
@@ -601,7 +561,7 @@ class Launcher:
         if self._stop_causes.is_forced:
             self._warn("killing all processes on this node")
             self._supervisor.kill()
-        if not self.has_joined_run or self._stop_causes.is_forced:
+        if not self.has_entered_run or self._stop_causes.is_forced:
             assert self._main_task is not None
             self._main_task.cancel()
 
@@ -627,7 +587,7 @@ class Launcher:
 
     def _record_processes(self) -> None:
         """Record this node's processes in the job's run.json."""
-        if not self.has_joined_run:
+        if not self.has_entered_run:
             return
         run = NodeRun(
             node=self._node,

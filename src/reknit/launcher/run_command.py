@@ -75,8 +75,8 @@ def run_node(settings: Settings, script_name: str, args: tuple[str, ...]) -> int
             screen.close()
             # If no run started, `reknit status` must not find a job. Another node may share the
             # directory, though.
-            has_joined_run = launcher is not None and launcher.has_joined_run
-            if is_new_job and not has_joined_run and not directory.is_broker_locked:
+            has_entered_run = launcher is not None and launcher.has_entered_run
+            if is_new_job and not has_entered_run and not directory.is_broker_locked:
                 shutil.rmtree(directory.path, ignore_errors=True)
 
 

@@ -45,7 +45,7 @@ def test_launcher_only_warns_when_run_file_cannot_be_written(
     directory.run_file.mkdir()
     with closing(Screen()) as screen:
         launcher = create_launcher(tmp_path, directory, screen)
-        launcher.has_joined_run = True
+        launcher.has_entered_run = True
         launcher._record_processes()
         state_files.writer.flush()
     assert f"failed to write {directory.run_file}" in capsys.readouterr().err

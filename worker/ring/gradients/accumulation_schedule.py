@@ -78,7 +78,7 @@ class NoiseEstimate:
 
 
 def parse_schedule(accumulate: Any) -> dict[int, int]:
-    """Convert the ``accumulate`` argument to a map from a starting index to the rounds per step.
+    """Convert the ``accumulate`` argument to a map from a starting round to the rounds per step.
 
     The map is empty if the optimizer steps after every round.
 
@@ -115,7 +115,7 @@ def _is_integer(value: object) -> bool:
 
 
 def rounds_at(schedule: Mapping[int, int], first: int) -> int:
-    """Return the number of rounds of the optimizer step that starts at index ``first``."""
+    """Return the number of rounds of the optimizer step that starts at round ``first``."""
     for start in sorted(schedule, reverse=True):
         if start <= first:
             return schedule[start]

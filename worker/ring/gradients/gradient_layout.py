@@ -92,7 +92,7 @@ class GradientLayout:
     def host_views(self, buffer: Buffer) -> HostViews:
         """Return views of a flat buffer in host memory.
 
-        They are cached, because each one takes microseconds.
+        They are cached, because each step would otherwise create a view for every parameter.
         """
         if id(buffer) in self._host_views:
             return self._host_views[id(buffer)]

@@ -27,7 +27,7 @@ class TrainedParameters:
     def __init__(self, tracked: Tracked) -> None:
         self._tracked = tracked
         self._structure_version = tracked.rescan_modules()
-        self.trainable = tracked.trainable()
+        self.trainable = tracked.trained_or_frozen()
         # For each trainable parameter, whether it had a gradient in the latest slot that had any.
         self._had_gradient: list[bool] = []
         # For each trainable parameter, whether the layout contains it.
@@ -36,7 +36,7 @@ class TrainedParameters:
     def rescan(self) -> None:
         """Read the trainable parameters from the modules again. Call `set_layout` afterward."""
         self._structure_version = self._tracked.rescan_modules()
-        self.trainable = self._tracked.trainable()
+        self.trainable = self._tracked.trained_or_frozen()
 
     def set_layout(self, parameter_ids: set[int]) -> None:
         """Record the parameters that a new layout contains."""
@@ -53,7 +53,7 @@ class TrainedParameters:
         has_new_structure = version != self._structure_version
         if has_new_structure:
             self._structure_version = version
-            self.trainable = self._tracked.trainable()
+            self.trainable = self._tracked.trained_or_frozen()
 
         has_gradient = [p.grad is not None for _, p in self.trainable]
         # A slot without any gradient was skipped by the script, for example with `continue`. It

@@ -235,10 +235,10 @@ class Tracked:
         ]
 
     def trained(self) -> list[tuple[str, torch.nn.Parameter]]:
-        """Return (name, parameter) for the trainable parameters that now require a gradient."""
-        return [(name, p) for name, p in self.trainable() if p.requires_grad]
+        """Return (name, parameter) for those of `trained_or_frozen` that require a gradient."""
+        return [(name, p) for name, p in self.trained_or_frozen() if p.requires_grad]
 
-    def trainable(self) -> list[tuple[str, torch.nn.Parameter]]:
+    def trained_or_frozen(self) -> list[tuple[str, torch.nn.Parameter]]:
         """Return (name, parameter) for all parameters, even frozen ones, except averaged copies.
 
         ``torch.optim.swa_utils.AveragedModel`` copies parameters with their ``requires_grad``, but

@@ -2,7 +2,12 @@
 
 The *owners* of a step are the workers that have slots in it. A *chain* is the rolling hash of all
 results so far. A *ticket* is the sequence number of the last frame that reads a buffer on a link.
-The buffer must not be reused until the link has finished with that frame.
+
+A result's buffer must not return to the driver's pool while a link may still read it:
+
+* A committed result passes to the driver with its ticket.
+* The buffer of an all-reduce that has not committed returns in `_close_links`.
+* A buffer that was received with corrupt data never returns, and is garbage collected.
 """
 
 from __future__ import annotations
@@ -37,15 +42,8 @@ from .driver import Network, RingDriver
 from .joining.catch_up_client import CatchUpClient
 from .joining.result_reader import RollingHash
 from .joining.state_transfer import StateFetcher
+from .ledger_wait import store_ledger
 from .peer_servers import PeerServers
-
-LEDGER_TIMEOUT = 120.0
-"""Seconds to wait at the end of a run for the broker to store the last sample ledger records."""
-_OFFLINE_GRACE_FRACTION = 0.1
-"""The fraction of its grace period that a leaving worker waits for an unreachable broker before it
-saves.
-"""
-_LEDGER_POLL_INTERVAL = 0.25
 
 _route = functools.lru_cache(maxsize=16)(all_reduce.route)
 
@@ -69,11 +67,13 @@ def _have_all_owners_computed(owners: tuple[Range, ...], *, used_slots: int) -> 
 class RingThread(Network):
     """Performs the ring protocol's network operations, and owns the connections to peers.
 
-    The thread takes one operation at a time from the driver, performs it without the driver's lock,
-    and sends the reply as an event. `StartCatchUp`, `FetchState` and `DrainLinks` have no reply.
+    The thread takes one operation at a time from the driver, and sends the reply as an event.
+    `StartCatchUp`, `FetchState` and `DrainLinks` have no reply. It never holds the driver's lock
+    while it waits for a peer.
 
     To avoid a thread switch, the driver can *lend* an all-reduce to the training thread, which runs
-    it after computing its slots. The ring thread sleeps meanwhile, so operations never overlap.
+    it after computing its slots. The ring thread sleeps meanwhile, so operations never overlap,
+    and the fields that they change need no lock.
 
     The driver's methods and its buffer pool do their own locking. The driver holds its lock when it
     calls `can_lend`, `stream_result`, `restart_catch_up` and `_observe`, and may hold it when it
@@ -130,7 +130,7 @@ class RingThread(Network):
         self._thread.start()
 
     def on_world(self, world: WorldChanged, trace: str = "") -> None:
-        """Pass a membership change to the protocol and to the file server."""
+        """Pass a membership change to the protocol and to the servers that answer peers."""
         self._servers.on_world(world)
         self._driver.handle_event(ev.MembershipChanged(world, trace))
 
@@ -243,12 +243,8 @@ class RingThread(Network):
                 self.catch_up_client.follow(members, generation, next_step)
             case op.FinishCatchUp():
                 return self._finish_catch_up(operation)
-            case op.Connect(world, incarnation, bypassed):
-                cpu_priority.restore()
-                self.catch_up_server.set_world(world)
-                self._close_links()
-                self.links.link(world.members, incarnation, world.generation, bypassed)
-                return ev.Connected()
+            case op.Connect():
+                return self._connect(operation)
             case op.Handshake(rank, size, report):
                 items = self._all_gather(rank, size, msgpack_codec.encode(report))
                 return ev.ReportsReceived(
@@ -266,7 +262,7 @@ class RingThread(Network):
             case op.DrainLinks():
                 self.links.drain()
             case op.StoreLedger():
-                self._store_ledger()
+                store_ledger(self._driver)
                 return ev.LedgerWaitEnded()
             case op.GatherFinalDigests(rank, size, weights, state):
                 items = self._all_gather(rank, size, [weights, state])
@@ -283,6 +279,15 @@ class RingThread(Network):
             case _:
                 assert_never(operation)
         return None
+
+    def _connect(self, operation: op.Connect) -> ev.Connected:
+        """Replace the links of the previous ring with links to the new neighbors."""
+        world = operation.world
+        cpu_priority.restore()  # The other members now wait for this worker.
+        self.catch_up_server.set_world(world)
+        self._close_links()
+        self.links.link(world.members, operation.incarnation, world.generation, operation.bypassed)
+        return ev.Connected()
 
     def _finish_catch_up(self, operation: op.FinishCatchUp) -> ev.CatchUpFinished:
         cpu_priority.restore()  # The other members now wait for this worker.
@@ -400,27 +405,6 @@ class RingThread(Network):
             reason = f"diverged: the result of step {operation.step} was corrupted in transit"
             raise LinkBroken("previous", reason, diverged=True)
         return ev.ResultReceived(Result(buffer, committed, shape, following, ticket))
-
-    def _store_ledger(self) -> None:
-        """Publish the remaining records, and wait until they are stored or the wait times out."""
-        driver = self._driver
-        start = time.monotonic()
-        with driver.lock:  # No notification may be lost between a check and the wait.
-            driver.ledger.flush()
-            while not driver.ledger.empty:
-                if time.monotonic() - start >= self._ledger_timeout():
-                    return
-                if driver.interrupted():
-                    raise MembershipChangedError(
-                        "the membership changed while the ledger was being stored"
-                    )
-                driver.wait(_LEDGER_POLL_INTERVAL)
-
-    def _ledger_timeout(self) -> float:
-        driver = self._driver
-        if driver.state.leave_reason is not None and driver.sink.offline:
-            return min(LEDGER_TIMEOUT, _OFFLINE_GRACE_FRACTION * driver.context.grace)
-        return LEDGER_TIMEOUT
 
     def _link_failed(self, error: LinkBroken) -> ev.LinkFailed:
         following = self.links.following

@@ -140,7 +140,7 @@ class SlotLifecycle:
         # `_flat.drop_gradients` would miss a parameter that the script has unfrozen during this
         # micro-batch, because the flat buffer's layout is only updated afterward.
         if step.has_skipped_slot():
-            for _, parameter in self._tracked.trainable():
+            for _, parameter in self._tracked.trained_or_frozen():
                 parameter.grad = None
 
     def _is_processed(self, step: Step) -> bool:
@@ -150,7 +150,7 @@ class SlotLifecycle:
         # This is faster than `trainable`, which visits all modules.
         if any(self._flat.has_gradients()):
             return True
-        return any(parameter.grad is not None for _, parameter in self._tracked.trainable())
+        return any(parameter.grad is not None for _, parameter in self._tracked.trained_or_frozen())
 
 
 def unprocessed_slot_error(step_index: int) -> UsageError:

@@ -367,7 +367,9 @@ def _digests(tensors: Mapping[str, torch.Tensor], unchanged: Mapping[str, int]) 
     of the values are therefore comparable only if the digests of their layouts are equal.
     """
     world_size = dist.get_world_size() if dist.is_initialized() else 1
-    names = [name for name in tensors if name in unchanged and _is_fully_initialized(tensors[name])]
+    names = [
+        name for name in tensors if name in unchanged and _is_unpartitioned_parameter(tensors[name])
+    ]
     layout = world_size, [(name, tensors[name].device.type) for name in names]
     values = [unchanged[name] for name in names]
     layout_digest = xxhash.xxh3_64_hexdigest(repr(layout).encode())
@@ -375,7 +377,7 @@ def _digests(tensors: Mapping[str, torch.Tensor], unchanged: Mapping[str, int]) 
     return layout_digest, values_digest
 
 
-def _is_fully_initialized(tensor: torch.Tensor) -> bool:
+def _is_unpartitioned_parameter(tensor: torch.Tensor) -> bool:
     # Buffers, and the padding of DeepSpeed's partitions, may contain uninitialized memory.
     return isinstance(tensor, nn.Parameter) and not _deepspeed_compat.is_partitioned(tensor)
 

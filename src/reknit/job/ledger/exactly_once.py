@@ -78,10 +78,8 @@ def prove(history: StepHistory | None, max_counted: int = MAX_COUNTED) -> Proof:
     schedule = history.schedule
     spans = _proven_spans(history)
     steps = sum(span.end - span.first for span in spans)
-    total_steps = 0
+    total_steps = 0 if schedule is None or schedule.open_ended else schedule.steps
     if schedule is not None:
-        if not schedule.open_ended:
-            total_steps = schedule.steps
         epochs = _verify_epochs(history, schedule, max_counted)
         problems += [
             f"epoch {proof.epoch + 1}: the order repeats a sample"
@@ -96,11 +94,7 @@ def prove(history: StepHistory | None, max_counted: int = MAX_COUNTED) -> Proof:
     if history.script_loaded_steps:
         notes.append(_describe_loaded_steps(history.script_loaded_steps))
 
-    untruncated_problem_count = None
-    if len(problems) > MAX_PROBLEMS:
-        untruncated_problem_count = len(problems)
-        problems = [*problems[:MAX_PROBLEMS], f"and {len(problems) - MAX_PROBLEMS} more"]
-
+    untruncated_problem_count = len(problems) if len(problems) > MAX_PROBLEMS else None
     outcome = history.finished.outcome if history.finished else ""
     return Proof(
         run=history.run,
@@ -116,11 +110,17 @@ def prove(history: StepHistory | None, max_counted: int = MAX_COUNTED) -> Proof:
         computed_again=history.counts.computed_again,
         compared=history.counts.compared,
         duplicates=history.steps.duplicates,
-        problems=tuple(problems),
+        problems=_truncate(problems),
         untruncated_problem_count=untruncated_problem_count,
         missing="; ".join(notes),
         claim=_claim(schedule, epochs, history),
     )
+
+
+def _truncate(problems: list[str]) -> tuple[str, ...]:
+    if len(problems) <= MAX_PROBLEMS:
+        return tuple(problems)
+    return (*problems[:MAX_PROBLEMS], f"and {len(problems) - MAX_PROBLEMS} more")
 
 
 def _describe_loaded_steps(count: int) -> str:

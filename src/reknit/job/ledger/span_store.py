@@ -126,9 +126,9 @@ class SpanStore:
         # Cut the overlap wherever a span starts, ends or starts to differ. For example, an old span
         # [0, 10) and a new span [8, 12) become [0, 8), [8, 10) and [10, 12). Only the middle range
         # has two reports, between which `_resolve` chooses.
-        start = bisect.bisect_right(self.spans, new.first, key=lambda span: span.end)
-        end = bisect.bisect_left(self.spans, new.end, key=lambda span: span.first)
-        overlapping = self.spans[start:end]
+        start_index = bisect.bisect_right(self.spans, new.first, key=lambda span: span.end)
+        end_index = bisect.bisect_left(self.spans, new.end, key=lambda span: span.first)
+        overlapping = self.spans[start_index:end_index]
         resolved = []
         has_accepted_steps = False
         cuts = {new.first, new.end}
@@ -148,7 +148,7 @@ class SpanStore:
                 is_accepted = new.first <= first < new.end
             resolved.append(span)
             has_accepted_steps |= is_accepted
-        self.spans[start:end] = resolved
+        self.spans[start_index:end_index] = resolved
         return has_accepted_steps
 
     def _request_rebuild_if_needed(self, old: StepSpan, new: StepSpan) -> None:
@@ -161,7 +161,8 @@ class SpanStore:
         A ring is *later* if it has a higher generation, or has bypassed more failed members within
         the same generation.
 
-        * The same workers and results: the record was published twice, and `old` is kept.
+        * The same workers and results: the record was published twice. `old` is kept with the
+          lower of the two generations, so that the order of arrival does not affect a rollback.
         * Equal hashes from different workers and rings: the steps were recomputed after a
           membership change, and the report of the later ring is kept.
         * Anything else is a contradiction. The report of the later ring, or else `old`, is kept.
@@ -169,14 +170,14 @@ class SpanStore:
         Returns the chosen report, and whether `new` is accepted as a valid recomputation. A
         conflicting report is never accepted, even if it is kept.
         """
-        same = first_difference(old, new) == old.end
-        if same and old.owners_index == new.owners_index:
+        no_hash_differs = first_difference(old, new) == old.end
+        if no_hash_differs and old.owners_index == new.owners_index:
             self.duplicates += old.end - old.first
             return dataclasses.replace(old, generation=min(old.generation, new.generation)), False
 
         is_newer = new.ring_version > old.ring_version
         latest = new if is_newer else old
-        has_equal_hashes = same and bool(old.chains) and bool(new.chains)
+        has_equal_hashes = no_hash_differs and bool(old.chains) and bool(new.chains)
         is_same_ring = old.ring_version == new.ring_version
         if has_equal_hashes and not is_same_ring:
             return latest, is_newer

@@ -17,7 +17,10 @@ For example, a crash of one rank causes these events::
     WorldChanged       starts the next attempt
     MilestoneReached   ends the incident once the lost steps have been repeated
 
-The two stages can overlap, because rank 0 may reach a milestone after another rank has failed.
+These events also divide the incident into *phases*, which are typically `stopping`,
+`waiting_for_nodes`, `setup`, `restoring` and `setup` again.
+
+Rank 0 may reach a milestone after another rank has failed and opened the next incident.
 `_recovery_index` therefore locates the incident that the milestones amend::
 
     before `disrupt`   [..., recovery]
@@ -93,13 +96,12 @@ def apply_event(timeline: Timeline, event: Event, status: Status, at: float) -> 
         return _apply_pause(timeline, event, at)
     if timeline.attempt is None:
         return timeline
-    return _apply_to_attempt(timeline, timeline.attempt, event, status, at)
+    return _apply_to_attempt(timeline, event, status, at)
 
 
-def _apply_to_attempt(
-    timeline: Timeline, attempt: TimelineAttempt, event: Event, status: Status, at: float
-) -> Timeline:
+def _apply_to_attempt(timeline: Timeline, event: Event, status: Status, at: float) -> Timeline:
     """Apply an event of the latest attempt. Events of earlier attempts are ignored."""
+    attempt = _attempt(timeline)
     match event:
         case WorkerLeaving() if (event.worker, event.incarnation) in attempt.running:
             node = status.workers[event.worker].node if event.worker in status.workers else ""
@@ -107,20 +109,22 @@ def _apply_to_attempt(
         case WorkerExited() if (event.worker, event.incarnation) in attempt.running:
             timeline = _apply_rank_exit(disrupt(timeline, at), event, at)
         case LastStepReported(run=status.run, generation=attempt.generation):
-            timeline = _apply_last_step(disrupt(timeline, at), attempt, event, at)
+            timeline = _apply_last_step(disrupt(timeline, at), event, at)
         # This event has no generation. A rank outside the attempt cannot have caused its end.
         case WorkerFailed(is_root_cause=True) if event.rank < len(attempt.nodes):
-            timeline = _apply_root_cause(disrupt(timeline, at), event, attempt, at)
+            timeline = _apply_root_cause(disrupt(timeline, at), event, at)
         case MilestoneReached(run=status.run, generation=attempt.generation):
-            timeline = _apply_milestone(timeline, attempt, event, at)
+            timeline = _apply_milestone(timeline, event, at)
         case ResumeChecked(run=status.run, generation=attempt.generation):
             timeline = timeline.amend(
-                _recovery_index(attempt), verdict=event.verdict, compared_steps=event.compared_steps
+                _recovery_index(timeline),
+                verdict=event.verdict,
+                compared_steps=event.compared_steps,
             )
         case NumericalFaultReported(run=status.run, generation=attempt.generation):
-            timeline = _apply_numerical_fault(timeline, attempt, event, at)
+            timeline = _apply_numerical_fault(timeline, event, at)
         case HistoryChanged(run=status.run, generation=attempt.generation):
-            timeline = _apply_history_change(timeline, attempt, event, at)
+            timeline = _apply_history_change(timeline, event, at)
         case CheckpointCommitted() if attempt.has_recovered:
             # The attempt was still training when this checkpoint started.
             timeline = dataclasses.replace(timeline, progress_at=at - event.seconds)
@@ -164,9 +168,15 @@ def _relabel(timeline: Timeline, evidence: _Evidence, kind: Kind, **details: Any
     return timeline.amend(kind=kind, **details)
 
 
-def _recovery_index(attempt: TimelineAttempt) -> int:
-    """Return the index of the incident from which an attempt recovers."""
-    return _PREVIOUS if attempt.disrupted else _LATEST
+def _attempt(timeline: Timeline) -> TimelineAttempt:
+    """Return the latest attempt. Call this again after `disrupt`, which replaces the attempt."""
+    assert timeline.attempt is not None
+    return timeline.attempt
+
+
+def _recovery_index(timeline: Timeline) -> int:
+    """Return the index of the incident from which the latest attempt recovers."""
+    return _PREVIOUS if _attempt(timeline).disrupted else _LATEST
 
 
 def _start_attempt(timeline: Timeline, world: WorldChanged, at: float) -> Timeline:
@@ -209,10 +219,9 @@ def _label_as_planned(timeline: Timeline, cause: str, node: str) -> Timeline:
 
 def _apply_rank_exit(timeline: Timeline, event: WorkerExited, at: float) -> Timeline:
     """Record the exit of a rank. The last exit ends the phase `stopping` of a restart."""
-    assert timeline.attempt is not None
-    attempt = dataclasses.replace(
-        timeline.attempt, running=timeline.attempt.running - {(event.worker, event.incarnation)}
-    )
+    attempt = _attempt(timeline)
+    running = attempt.running - {(event.worker, event.incarnation)}
+    attempt = dataclasses.replace(attempt, running=running)
     timeline = dataclasses.replace(timeline, attempt=attempt)
     if not event.expected:
         # `worker.failed` will name the root cause.
@@ -226,36 +235,36 @@ def _apply_rank_exit(timeline: Timeline, event: WorkerExited, at: float) -> Time
     return timeline
 
 
-def _apply_last_step(
-    timeline: Timeline, attempt: TimelineAttempt, event: LastStepReported, reported_at: float
-) -> Timeline:
+def _apply_last_step(timeline: Timeline, event: LastStepReported, reported_at: float) -> Timeline:
     """Record when training stopped, and derive the normal step time from the ended attempt."""
     step = event.step or 0
     reported_step = timeline.incident.last_step
     is_outdated = reported_step is not None and step <= reported_step
     if event.idle_seconds is None or is_outdated:
         return timeline
+    attempt = _attempt(timeline)
+    # These are the seconds for which saves blocked the attempt before its last step ended.
+    total_saving = event.saving_before
     saving_since_recovery = 0.0
     if attempt.saving_in_recovery is not None:
         # The event's total includes the saves during the recovery, which its incident has counted.
-        saving_since_recovery = max(0.0, event.saving_before - attempt.saving_in_recovery)
+        saving_since_recovery = max(0.0, total_saving - attempt.saving_in_recovery)
     timeline = timeline.amend(
         start=reported_at - event.idle_seconds,
         last_step=event.step,
         saving_before=saving_since_recovery,
         saving_after=event.saving_after,
     )
-    return _estimate_step_time(timeline, attempt, step, total_saving=event.saving_before)
+    return _estimate_step_time(timeline, step, total_saving=total_saving)
 
 
-def _estimate_step_time(
-    timeline: Timeline, attempt: TimelineAttempt, step: int, *, total_saving: float
-) -> Timeline:
+def _estimate_step_time(timeline: Timeline, step: int, *, total_saving: float) -> Timeline:
     """Record the mean step time of an attempt that has ended after `step` steps.
 
     If step 11 ended at 100 s, step 31 ended at 145 s, and saving took 5 s, the result is
     (145 - 100 - 5) / (31 - 11) = 2 s.
     """
+    attempt = _attempt(timeline)
     recovery = timeline.incidents[_PREVIOUS]
     if attempt.first_step is None or recovery.first_step_at is None or step <= attempt.first_step:
         return timeline
@@ -267,10 +276,9 @@ def _estimate_step_time(
     return dataclasses.replace(timeline, step_seconds=step_seconds)
 
 
-def _apply_root_cause(
-    timeline: Timeline, event: WorkerFailed, attempt: TimelineAttempt, at: float
-) -> Timeline:
+def _apply_root_cause(timeline: Timeline, event: WorkerFailed, at: float) -> Timeline:
     """Label the open incident as a hang, a lost node or a failure, and name its node."""
+    attempt = _attempt(timeline)
     node = "" if event.unattributed else attempt.nodes[event.rank]
     if event.cause is FailureCause.HANG:
         return _relabel(timeline, _Evidence.ROOT_CAUSE, "hang", cause=event.error, node=node)
@@ -282,22 +290,20 @@ def _apply_root_cause(
 
 
 def _apply_numerical_fault(
-    timeline: Timeline, attempt: TimelineAttempt, report: NumericalFaultReported, at: float
+    timeline: Timeline, report: NumericalFaultReported, at: float
 ) -> Timeline:
     """Start the incident of a rollback, or add the result of its replay."""
     details = {"cause": describe_report(report), "node": report.fault.node or ""}
     if report.ends_attempt:
         return _relabel(disrupt(timeline, at), _Evidence.NUMERICAL_FAULT, "rollback", **details)
 
-    index = _recovery_index(attempt)
+    index = _recovery_index(timeline)
     if report.outcome != "ignored" and timeline.incidents[index].kind == "rollback":
         return timeline.amend(index, **details)
     return timeline
 
 
-def _apply_history_change(
-    timeline: Timeline, attempt: TimelineAttempt, event: HistoryChanged, at: float
-) -> Timeline:
+def _apply_history_change(timeline: Timeline, event: HistoryChanged, at: float) -> Timeline:
     """Show an operator's rollback, without hiding a failure or a stop that has preceded it.
 
     An attempt applies the rollback while it restores its state, so the event describes its
@@ -312,30 +318,29 @@ def _apply_history_change(
         return timeline
     cause = f"an operator rolled back from step {event.previous_step} to step {step}"
     abandoned = range(step, event.previous_step)
-    index = _recovery_index(attempt)
+    index = _recovery_index(timeline)
     if _overrides(_Evidence.OPERATOR_ROLLBACK, timeline.incidents[index]):
         return timeline.amend(
             index, kind="rollback", cause=cause, node="", abandoned_steps=abandoned
         )
 
-    start = min(at, timeline.incident.start) if attempt.disrupted else at
+    start = min(at, timeline.incident.start) if _attempt(timeline).disrupted else at
     rollback = Incident("rollback", start, start, cause=cause, abandoned_steps=abandoned)
     incidents = list(timeline.incidents)
-    position = _LATEST if attempt.disrupted else len(incidents)
-    incidents.insert(position, rollback.enter("restoring", start))
+    recovery_position = len(incidents) + index  # `index` is negative.
+    incidents.insert(recovery_position + 1, rollback.enter("restoring", start))
     return dataclasses.replace(timeline, incidents=tuple(incidents))
 
 
-def _apply_milestone(
-    timeline: Timeline, attempt: TimelineAttempt, event: MilestoneReached, at: float
-) -> Timeline:
+def _apply_milestone(timeline: Timeline, event: MilestoneReached, at: float) -> Timeline:
     """Advance the recovery of an attempt.
 
     A milestone names the part that has just ended, so `setup` starts the phase `restoring`, and
     `restore` returns to the rest of the script's setup. The recovery ends after the repeated steps,
     or with the first step if there are none.
     """
-    incident = timeline.incidents[_recovery_index(attempt)]
+    attempt = _attempt(timeline)
+    incident = timeline.incidents[_recovery_index(timeline)]
     match event.milestone:
         case "setup":
             # The script uses `State`, so undo any `recovered_at` that `_start_attempt` has assumed.
@@ -353,7 +358,7 @@ def _apply_milestone(
         incident = dataclasses.replace(incident, recovered_at=at)
         # This also makes `attempt.has_recovered` true.
         attempt = dataclasses.replace(attempt, saving_in_recovery=event.saving_seconds)
-    timeline = timeline.with_incident(incident, _recovery_index(attempt))
+    timeline = timeline.with_incident(incident, _recovery_index(timeline))
     return dataclasses.replace(timeline, attempt=attempt, counts_steps=True, progress_at=at)
 
 
