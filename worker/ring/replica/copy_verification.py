@@ -68,7 +68,7 @@ class CopyVerifier:
     def detect_changes(self, step: int) -> None:
         """Record whether the script has modified the state since `begin_step`."""
         before = self._versions_at_copy
-        if before is None or not before.parameters:
+        if before is None:
             return
         current = self._tensor_versions()
         if current == before:
