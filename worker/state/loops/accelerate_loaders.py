@@ -8,6 +8,7 @@ already, with the generator states of an earlier moment.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from itertools import islice
 from typing import Any, Self, TypedDict
 
 import msgspec
@@ -146,6 +147,11 @@ class AccelerateIterator:
         # The global RNG states at the start of the latest `next()`. It remains None if the loader
         # has worker processes, which use their own generators.
         self._before_fetch: RandomState | None = None
+        # A stateful loader resumes after batch 1 without loading it again, so the first `next()`
+        # captures the RNG states between batches 1 and 2 instead.
+        self._captures_after_first_batch = (
+            loader.use_stateful_dataloader and not loader.num_workers and not is_dispatched(loader)
+        )
 
     def __iter__(self) -> Self:
         """Return this iterator."""
@@ -157,7 +163,15 @@ class AccelerateIterator:
             self._before_fetch = random_state.capture(device=None)
         if self._has_started:
             return next(self._batches)
+        if self._captures_after_first_batch:
+            return self._start(open_source=self._open_and_capture_after_first_batch)
         return self._start(open_source=lambda: self._open_source(0))
+
+    def _open_and_capture_after_first_batch(self) -> Iterator[Any]:
+        batches = self._open_source(0)
+        yield from islice(batches, 1)
+        self._before_fetch = random_state.capture(device=None)
+        yield from batches
 
     def skip(self, count: int) -> None:
         """Advance past ``count`` batches, and load only the one that had been prefetched.
@@ -170,7 +184,7 @@ class AccelerateIterator:
 
         With ``count=2``, the saved RNG state reproduces batch 3 directly. With ``count=1``, no
         saved state directly precedes batch 2, so call 1 is repeated. There are two exceptions:
-        worker processes do not use this RNG state, and a stateful loader is already past batch 1.
+        worker processes do not use this RNG state, and a stateful loader captures it after batch 1.
         """
         can_reload = not self._loader.num_workers and not self._loader.use_stateful_dataloader
         if count == 1 and can_reload:
@@ -183,7 +197,9 @@ class AccelerateIterator:
 
         The last call prefetches the next batch to train on, so it runs with the saved RNG states.
         """
-        if count:
+        if count == 1 and self._captures_after_first_batch:
+            next(self, None)  # This call starts with batch 1, which precedes the saved RNG states.
+        elif count:
             skipping.discard(self, count - 1, report)
             self._restore_generators()
             next(self, None)

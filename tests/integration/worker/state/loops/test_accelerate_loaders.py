@@ -1,0 +1,44 @@
+"""Tests of resuming a loader that Accelerate has prepared."""
+
+from typing import Any
+
+import pytest
+import torch
+from torch.utils.data import Dataset
+
+from reknit.worker.state.loops.accelerate_loaders import AccelerateIterator
+
+
+class RandomSamples(Dataset[float]):
+    def __len__(self) -> int:
+        return 4
+
+    def __getitem__(self, index: int) -> float:
+        return index + torch.rand(()).item()
+
+
+def stateful_loader() -> Any:
+    data_loader = pytest.importorskip("accelerate.data_loader")
+    return data_loader.DataLoaderShard(RandomSamples(), use_stateful_dataloader=True)
+
+
+@pytest.mark.parametrize("consumed", [1, 2])
+def test_stateful_loader_reproduces_prefetched_batch(consumed: int) -> None:
+    torch.manual_seed(0)
+    loader = stateful_loader()
+    source = loader.base_dataloader
+    original = AccelerateIterator(loader, lambda _: iter(source), saved=None)
+    for _ in range(consumed):
+        next(original)
+    position = loader.state_dict()
+    saved = original.state_dict()
+    expected = next(original)
+
+    torch.manual_seed(0)
+    new_loader = stateful_loader()
+    new_source = new_loader.base_dataloader
+    new_source.load_state_dict(position)
+    resumed = AccelerateIterator(new_loader, lambda _: iter(new_source), saved)
+    resumed.skip(consumed)
+
+    assert torch.equal(next(resumed), expected)
