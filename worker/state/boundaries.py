@@ -98,7 +98,7 @@ class StepBoundaries:
         """Advance the resume check, and conclude it after its last step. Collective."""
         self._resume_check.step_completed(step, is_later_epoch=is_later_epoch)
         if step == self._resume_check.last_step:
-            self._points.conclude_resume_check()
+            self._components.resume_checks.conclude()
 
     def _coordinate_if_due(
         self,
