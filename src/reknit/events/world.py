@@ -77,8 +77,8 @@ class WorldChanged(Event, frozen=True, tag="world.changed"):
     worked_seconds: float = 0.0
     # Restart mode: the number of failures since the run last made progress.
     restarts_without_progress: int = 0
-    # Restart mode: the sequence numbers of the `node.ready` events of the remaining spares. A
-    # replay that skips old events must still read them.
+    # Restart mode: the sequence numbers of the `node.ready` events of the nodes that were spares
+    # when the previous attempt started. A replay that skips old events must still read them.
     spare_announcements: tuple[int, ...] = ()
 
 

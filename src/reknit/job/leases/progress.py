@@ -40,7 +40,6 @@ def describe_resumed(before: Leases, now: Leases) -> str:
         if entry["done"] and entry["lease"] not in before.current_leases
     ]
     if opened:
-        # In this hint, "never" is the value of the option `--resume`.
         return f"{'; '.join(opened)}; to process all shards again, add --resume never"
     return ""
 

@@ -66,7 +66,7 @@ def describe_report(report: NumericalFaultReported) -> str:
 
 def checks_after(checks: NumericalChecks, report: NumericalFaultReported) -> NumericalChecks:
     """Return the checks that the next attempt must run after a report."""
-    if report.outcome == "detected" or report.is_recurring_non_finite:
+    if report.ends_attempt:
         return replace(checks, replay=report.fault)
     if report.outcome == "transient":
         return replace(checks, replay=None)
