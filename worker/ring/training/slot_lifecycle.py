@@ -147,7 +147,7 @@ class SlotLifecycle:
         """Return True if the micro-batch had a backward pass, was skipped or is empty."""
         if step.has_skipped_slot() or not self._batches.size or step.backward_called:
             return True
-        # This is faster than `trainable`, which visits all modules.
+        # This is faster than `trained_or_frozen`, which visits all modules.
         if any(self._flat.has_gradients()):
             return True
         return any(parameter.grad is not None for _, parameter in self._tracked.trained_or_frozen())
