@@ -6,8 +6,6 @@ an outage, and all timeouts restart with the next heartbeat. During the first `M
 of an outage, disconnects and failed probes are ignored too (see `is_cut_off`).
 
 A `key` identifies a sender of heartbeats. It is a worker's ID, or the `node_key` of an agent.
-
-A `key` identifies a sender of heartbeats. It is a worker's ID, or `node_key(node)` for an agent.
 """
 
 from __future__ import annotations
@@ -24,7 +22,6 @@ from .state import LogState
 OUTAGE_INTERVALS = 3
 # Seconds without any heartbeat after which disconnects and failed probes count as evidence again,
 # because all nodes may really have failed.
-# Without this limit, the real loss of all nodes would look like a partition forever.
 MAX_CUT_OFF_SECONDS = 60.0
 
 COMPUTING_PHASES = ("compute", "user", "evaluate")

@@ -173,9 +173,8 @@ def reconcile(
     # A superseded variant must be cleared before its successor is raised under the same key.
     publications = (Publication(event, alert_id(status.job, event)) for event in cleared + raised)
     new, in_flight = not_yet_requested(publications, pending.in_flight, now)
-    return PendingAlerts(
-        found_since, active_timers, _with_raised(raised_at, new, now), in_flight
-    ), new
+    raised_at = _with_raised(raised_at, new, now)
+    return PendingAlerts(found_since, active_timers, raised_at, in_flight), new
 
 
 def _advance_hold_timers(
