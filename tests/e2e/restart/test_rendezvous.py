@@ -231,7 +231,12 @@ def test_other_nodes_learn_the_name_and_whether_to_resume_from_the_host(
     handler = signal.getsignal(signal.SIGTERM)
     try:
         role = locate(
-            at, job_id="", choose_name=pytest.fail, secret="s", home=Home(sandbox.home), host=""
+            at,
+            job_id="",
+            choose_name=pytest.fail,
+            secret="s",
+            home=Home(sandbox.home),
+            local_address="",
         )
     finally:
         signal.signal(signal.SIGTERM, handler)

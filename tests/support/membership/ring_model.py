@@ -389,8 +389,8 @@ class Workers(FakeCluster):
     def _release_if_idle(
         self, process: Process, settled: StepDecision, owners: Any, short: Callable[[Any], bool]
     ) -> None:
-        """Report a leaving worker as idle once it has no slots, like the end of
-        `Engine._commit`.
+        """Report a leaving worker as idle once it has no slots, like
+        `Leaving.on_step_committed`.
         """
         me, busy = process.name, {r.worker for r in settled.owners}
         if not process.leaving or process.leaving == "idle" or settled.stop or process.stopping:
