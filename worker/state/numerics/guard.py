@@ -233,11 +233,10 @@ class NumericalGuard:
         # A failed collective leaves arbitrary values, which must not be reported as a fault.
         self._confirm_reads()
         tensor: str | None = self._group.first(local_suspect, str)
-        is_finite = tensor is None
         if self.replay is not None:
             # This updates the evidence that `with_origin` gathers.
-            self.replay.step_completed(step, is_state_good=is_finite)
-        if not is_finite:
+            self.replay.step_completed(step, is_state_good=tensor is None)
+        if tensor is not None:
             fault = NumericalFault("non-finite", step, self.good_step, tensor)
             if self.replay is not None:
                 fault = self.replay.with_origin(
