@@ -25,10 +25,12 @@ _VALUE = re.compile(r"[A-Za-z0-9_.:/-]+")
 def parse(source: str | Iterable[str] | Mapping[str, object]) -> dict[str, str]:
     """Parse `KEY=VALUE` labels from a comma-separated string, a list of those, or a mapping."""
     if isinstance(source, Mapping):
-        source = [f"{key}={value}" for key, value in source.items()]
-    texts = [source] if isinstance(source, str) else list(source)
+        parts = [f"{key}={value}" for key, value in source.items()]
+    else:
+        texts = [source] if isinstance(source, str) else source
+        parts = ",".join(texts).split(",")
     labels: dict[str, str] = {}
-    for part in map(str.strip, ",".join(texts).split(",")):
+    for part in map(str.strip, parts):
         if not part:
             continue
         key, _, value = part.partition("=")
@@ -44,7 +46,8 @@ def parse(source: str | Iterable[str] | Mapping[str, object]) -> dict[str, str]:
 
     if SPEED in labels and speed_of(labels) is None:
         raise UsageError(
-            f"invalid label speed={labels[SPEED]}: expected a positive number",
+            f"invalid label speed={labels[SPEED]}: expected a positive number "
+            f"between {_MIN_SPEED:f} and {_MAX_SPEED:.0f}",
             hint=(
                 "use --label speed=0.5 for a node whose workers are half as fast as those on "
                 "unlabeled nodes"

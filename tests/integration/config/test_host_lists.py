@@ -112,6 +112,16 @@ def test_labels_are_parsed_and_formatted() -> None:
     assert labels.text_of({"zone": "b", "rack": "r7"}) == "rack=r7,zone=b"
 
 
+def test_comma_in_mapping_value_is_rejected() -> None:
+    with pytest.raises(UsageError, match="invalid label"):
+        labels.parse({"rack": "a,zone=b"})
+
+
+def test_speed_label_error_states_valid_range() -> None:
+    with pytest.raises(UsageError, match=r"between 0\.000001 and 1000000"):
+        labels.parse("speed=1e7")
+
+
 def test_speed_label_is_parsed() -> None:
     assert labels.speed_of(labels.parse("speed=0.5,rack=r7")) == 0.5
     assert labels.speed_of({"rack": "r7"}) is None
