@@ -72,7 +72,8 @@ def slowness(view: View, now: float) -> dict[str, float]:
 
 def _straggler(view: View, now: float) -> Iterable[Finding]:
     """Report workers that compute much more slowly than the others."""
-    for worker, time in _compute_times(view, now).items():
+    times = _compute_times(view, now)
+    for worker, time in times.items():
         limit = CLEAR_AT if view.is_raised(AlertType.STRAGGLER, worker) else RAISE_AT
         if not time.exceeds(limit):
             continue
@@ -81,9 +82,12 @@ def _straggler(view: View, now: float) -> Iterable[Finding]:
         comparison = f"{time.slowness:.1f} times as long"
         if speed != 1:
             comparison += f" as expected for speed={speed:g}"
+        peer_time = f"{time.expected * speed * 1e3:.0f} ms"
+        if any(_declared_speed(view, peer) != 1 for peer in times if peer != worker):
+            peer_time += " when normalized to speed=1"
         reason = (
             f"{worker} on {node} takes {time.actual * 1e3:.0f} ms per micro-batch, and the "
-            f"other workers take {time.expected * speed * 1e3:.0f} ms ({comparison})"
+            f"other workers take {peer_time} ({comparison})"
         )
         hint = (
             f"check what else runs on {node}; the worker is assigned fewer micro-batches in the "

@@ -240,6 +240,14 @@ def test_straggler_is_identified_by_compute_time() -> None:
     assert job.alert_log()[-1] == ("straggler", "w2-0", "cleared")
 
 
+def test_straggler_alert_identifies_normalized_time() -> None:
+    job = MonitoredJob("w1-0", "w2-0")
+    labels = {"speed": "0.2"}
+    job.publish(AgentJoined(node="w2", run="r1", host="w2", pid=1, nproc=1, labels=labels))
+    job.advance(30, compute_seconds={"w1-0": 0.25, "w2-0": 0.25})
+    assert "take 50 ms when normalized to speed=1" in job.alert("straggler").reason
+
+
 def test_straggler_threshold_accounts_for_speed_label() -> None:
     job = MonitoredJob("w1-0", "w2-0", "w3-0")
     labels = {"speed": "0.2"}
