@@ -120,6 +120,7 @@ class Lease:
         # Results and finished shards are stored here only without a launcher.
         self._local_results: dict[int, bytes] = {}
         self._local_finished_shards: set[int] = set()
+        self._local_failed_shards: dict[int, str] = {}
         self._has_finished_local_pass = False
 
     def __len__(self) -> int:
@@ -242,19 +243,15 @@ class Lease:
                 if len(reasons) < self._tries:
                     waiting.append(shard.number)
                     continue
+                self._local_failed_shards[shard.number] = shard.failure
             elif (result := _serialize_result(shard)) is not None:
                 self._local_results[shard.number] = result
             self._local_finished_shards.add(shard.number)
 
-        failed = {
-            number: reasons[-1]
-            for number, reasons in failures.items()
-            if len(reasons) >= self._tries
-        }
         raise_if_failed(
             self.name,
-            failed,
-            len(failed),
+            self._local_failed_shards,
+            len(self._local_failed_shards),
             "catch ShardsFailed to continue without the failed shards",
         )
         self._has_finished_local_pass = True

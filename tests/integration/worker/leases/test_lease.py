@@ -93,6 +93,13 @@ def test_priority_changes_lease_order_but_not_result_order(anywhere: str) -> Non
     assert work.results() == [3, 1, 4, 1, 5]
 
 
+def test_repeated_pass_reports_failed_shards_without_launcher() -> None:
+    work = reknit.lease("l", [1], tries=1)
+    for _ in range(2):
+        with pytest.raises(ShardsFailed, match="shard 0: odd"):
+            work_on(work, lambda shard: shard.fail("odd"))
+
+
 def test_failed_shard_is_retried_last_and_then_reported(anywhere: str) -> None:
     seen, work = [], reknit.lease("l", range(4), tries=2)
 
