@@ -230,6 +230,11 @@ class OpenLoop:
         return None if self.total is None else self.total - self.frame.started
 
     @property
+    def iteration_has_inner_loop(self) -> bool:
+        """Whether the current iteration has reached an inner loop, and is therefore not a step."""
+        return bool(self.inner_loop_ends)
+
+    @property
     def is_last_iteration(self) -> bool:
         """Whether the current iteration is known to be the last one."""
         return self.total == self.frame.started

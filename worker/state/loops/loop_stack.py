@@ -20,15 +20,29 @@ class LoopStack:
 
     Attributes:
         loops: A live, read-only view of the open loops, outermost first.
-        has_raised: Whether a ``ScriptLoop`` has raised an exception since the latest iteration
-            started. The enclosing generators see only ``GeneratorExit``, and need this to
-            distinguish the error from ``break``.
     """
 
     def __init__(self) -> None:
         self._loops: list[OpenLoop] = []
         self.loops: Sequence[OpenLoop] = self._loops
-        self.has_raised = False
+        self._has_loop_error = False
+
+    @property
+    def has_loop_error(self) -> bool:
+        """Whether a loop itself, as opposed to its body, has raised an exception.
+
+        Enclosing loops receive only ``GeneratorExit``, and use this to distinguish that error from
+        ``break``. It outlives the failed loop, until any ``ScriptLoop`` starts an iteration.
+        """
+        return self._has_loop_error
+
+    def record_loop_error(self) -> None:
+        """Record that a loop has raised an exception, for example from its loader."""
+        self._has_loop_error = True
+
+    def clear_loop_error(self) -> None:
+        """Forget the error when a new iteration starts."""
+        self._has_loop_error = False
 
     @property
     def next_ordinal(self) -> int:

@@ -3,12 +3,18 @@
 A point is *resumable* if a restarted script could continue from it. That always requires that the
 enclosing loops can be reentered. Each point has a further condition::
 
-    point                        purpose                  not resumable
-    before the first item        a deferred resize        unless `Loops.can_save`
-    before the first item        a postponed save         in a stream with `state_dict()`
-    after a step                 regular saves            after the last of several iterations,
-                                                          or unless `Loops.can_save`
-    after an outer iteration     `--keep-best`            after the last iteration
+    point                      purpose             resumable if
+    before the first item      a deferred resize   the iterable can be saved (`Loops.can_save`)
+    before the first item      a postponed save    the iterable is anything but a stateful stream
+    after a step               regular saves       the iterable can be saved, and either a later
+                                                   step will run or the loop's length is 1
+    after an outer iteration   `--keep-best`       a later iteration remains
+
+If ``--skip-steps`` covers all remaining steps, no later step will run, so the current step is
+treated as the last one. A loop of unknown length is assumed to continue.
+
+When the outermost loop finishes, ``save_end`` writes a checkpoint collectively. When the script
+leaves it early, ``hold_end`` only copies this rank's state, to be saved if another training starts.
 
 A loop's *frame* is its saved position, and its *ordinal* is the number of loops that preceded it in
 the same iteration of the enclosing loop.
@@ -71,22 +77,24 @@ class ScriptLoop:
                 # A loop that was left before the restart has run no iteration that could repeat.
                 self._loops.save_end(loop, needs_last_iteration=not loop.frame.was_left)
         except GeneratorExit:
-            # The script has left the loop early. After an error, its state is not copied, because
-            # that would wait for the prefetched batches of a loader that has failed or timed out.
-            if is_outermost and not self._stack.has_raised:
+            # Both `break` and an exception in the loop body arrive here as `GeneratorExit`, maybe
+            # on one rank only. `hold_end` is safe in both cases: it runs no collective, writes no
+            # checkpoint, and defers a failure to copy. It is omitted after an error of an inner
+            # loop itself, because it would wait for the batches of a loader that may have failed.
+            if is_outermost and not self._stack.has_loop_error:
                 self._loops.hold_end(loop, on_all_ranks=False)
             raise
         except Exception:
-            self._stack.has_raised = True
+            self._stack.record_loop_error()
             raise
         finally:
             self._loops.leave(loop)
 
     def _iterate(self, loop: OpenLoop, depth: int) -> Iterator[Any]:
         """Yield the items, and report each iteration as a step unless it had an inner loop."""
-        iterations = self._record_loop_start(loop)
+        skip_history = self._record_loop_start(loop)
         if not loop.frame.started:
-            self._coordinate_before_first_item(loop, has_run_steps=iterations["has_steps"])
+            self._coordinate_before_first_item(loop, has_run_steps=skip_history["has_steps"])
 
         # Earlier steps do not predict the duration of the first one, which may start the loader.
         is_irregular = True
@@ -96,26 +104,17 @@ class ScriptLoop:
             if item is END:
                 break
 
-            self._loops.start_step()
-            self._stack.has_raised = False
-            # A step in `--skip-steps` consumes its item and is counted, but its body does not run.
-            skips_step = False
-            if not self._starter.is_resuming:
-                skips_step = self._loops.skipped_steps.try_skip(
-                    iterations, loop.iterable, loop.frame.started
-                )
+            self._start_iteration()
+            skips_step = self._try_skip_step(loop, skip_history)
             if not skips_step:
                 yield item
+            self._return_from_body(loop, depth)
 
-            self._check_still_open(loop)
-            self._stack.drop_abandoned(depth)
-            self._starter.check_resume_has_ended()
-
-            if loop.inner_loop_ends:
+            if loop.iteration_has_inner_loop:
                 self._complete_outer_iteration(loop)
                 steps_in_a_row = 0
             else:
-                self._loops.skipped_steps.step_ends(iterations)
+                self._loops.skipped_steps.step_ends(skip_history)
                 self._complete_step_iteration(
                     loop, is_irregular=is_irregular, skips_step=skips_step
                 )
@@ -123,6 +122,27 @@ class ScriptLoop:
             # The duration of a skipped step must not determine the next coordination point.
             is_irregular = skips_step
 
+        self._starter.check_resume_has_ended()
+
+    def _start_iteration(self) -> None:
+        """Prepare for the body. The script has handled any earlier error, since it continues."""
+        self._loops.start_step()
+        self._stack.clear_loop_error()
+
+    def _try_skip_step(self, loop: OpenLoop, skip_history: Iterations) -> bool:
+        """Return whether ``--skip-steps`` omits this body. A skipped step is still counted."""
+        if self._starter.is_resuming:
+            return False
+        return self._loops.skipped_steps.try_skip(skip_history, loop.iterable, loop.frame.started)
+
+    def _return_from_body(self, loop: OpenLoop, depth: int) -> None:
+        """Make ``loop`` the innermost loop again, and check that the script has used it correctly.
+
+        This must precede the completion of the iteration, which may save the open loops.
+        """
+        # This check must be first: if `loop` is closed, `depth` may belong to a different loop.
+        self._check_still_open(loop)
+        self._stack.drop_abandoned(depth)
         self._starter.check_resume_has_ended()
 
     def _check_still_open(self, loop: OpenLoop) -> None:
@@ -151,14 +171,14 @@ class ScriptLoop:
             coordinator.batches.loop_starts(
                 coordinator.step, is_inside_epoch=loop.frame.is_inside_epoch
             )
-        iterations = self._loops.skipped_steps.enter_loop(
+        skip_history = self._loops.skipped_steps.enter_loop(
             [outer.frame.ordinal for outer in self._stack.loops]
         )
 
         has_resumed_midway = bool(loop.frame.started)
-        if has_resumed_midway and iterations["has_steps"] and not iterations["has_inner_loop"]:
+        if has_resumed_midway and skip_history["has_steps"] and not skip_history["has_inner_loop"]:
             self._loops.skipped_steps.warn_if_none_runs(loop.remaining)
-        return iterations
+        return skip_history
 
     def _coordinate_before_first_item(self, loop: OpenLoop, *, has_run_steps: bool) -> None:
         """Carry out a resize or a save that has waited for the next epoch. This is collective.
