@@ -215,6 +215,15 @@ class AccelerateIterator:
             exhausted=self._has_started and self._loader.end_of_dataloader,
         )
 
+    def release(self) -> None:
+        """Drop the source, so that its workers can stop. The iterator is unusable afterwards.
+
+        Both attributes can refer back to this iterator. Those reference cycles would keep the
+        source alive until the next garbage collection.
+        """
+        del self._open_source
+        del self._batches
+
     def _placeholder_and_rest(self, count: int) -> Iterator[Any]:
         """Yield None in place of the last consumed batch, and then the batches after ``count``.
 

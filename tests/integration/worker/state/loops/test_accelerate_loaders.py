@@ -1,9 +1,12 @@
 """Tests of resuming a loader that Accelerate has prepared."""
 
+import weakref
+from collections.abc import Iterator
 from typing import Any
 
 import pytest
 import torch
+from accelerate.data_loader import DataLoaderShard
 from torch.utils.data import Dataset
 
 from reknit.worker.state.loops.accelerate_loaders import AccelerateIterator
@@ -42,3 +45,18 @@ def test_stateful_loader_reproduces_prefetched_batch(consumed: int) -> None:
     resumed.skip(consumed)
 
     assert torch.equal(next(resumed), expected)
+
+
+def test_release_frees_source_without_garbage_collection() -> None:
+    def batches() -> Iterator[int]:
+        yield from range(8)
+
+    sources = [batches()]
+    source = weakref.ref(sources[0])
+    iterator = AccelerateIterator(DataLoaderShard(range(8)), lambda _: sources.pop(), saved=None)
+    iterator.skip(2)
+    assert source() is not None
+
+    iterator.release()
+
+    assert source() is None
