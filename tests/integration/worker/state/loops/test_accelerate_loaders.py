@@ -6,7 +6,6 @@ from typing import Any
 
 import pytest
 import torch
-from accelerate.data_loader import DataLoaderShard
 from torch.utils.data import Dataset
 
 from reknit.worker.state.loops.accelerate_loaders import AccelerateIterator
@@ -51,9 +50,10 @@ def test_release_frees_source_without_garbage_collection() -> None:
     def batches() -> Iterator[int]:
         yield from range(8)
 
+    loader = pytest.importorskip("accelerate.data_loader").DataLoaderShard(range(8))
     sources = [batches()]
     source = weakref.ref(sources[0])
-    iterator = AccelerateIterator(DataLoaderShard(range(8)), lambda _: sources.pop(), saved=None)
+    iterator = AccelerateIterator(loader, lambda _: sources.pop(), saved=None)
     iterator.skip(2)
     assert source() is not None
 
