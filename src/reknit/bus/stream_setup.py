@@ -148,8 +148,11 @@ class StreamSetup:
             if refused.code in (NAME_IN_USE, SUBJECTS_IN_USE):
                 return
             # No error matters if a concurrent client has created the log in the meantime.
-            if await self.find() is None:
-                raise
+            if await self.find() is not None:
+                return
+            if refused.code == NO_PEERS:  # The missing brokers may still be starting.
+                raise StreamUnavailable(str(refused)) from refused
+            raise
 
     async def _create_largest(
         self, config: dict[str, Any], byte_limits: Sequence[int | None]
