@@ -60,6 +60,21 @@ def endpoint(broker: Broker) -> Endpoint:
     return broker.endpoint
 
 
+@pytest.fixture
+def single_rank_group() -> Iterator[None]:
+    """Initialize a default gloo process group that outlives the test's DDP models.
+
+    If DDP's reducer holds the last reference to the group, it joins gloo's threads without
+    releasing the GIL. That deadlocks if one of those threads still needs the GIL.
+    """
+    import torch.distributed as dist
+
+    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+    yield
+    gc.collect()
+    dist.destroy_process_group()
+
+
 def pytest_configure(config: pytest.Config) -> None:
     if not hasattr(config, "workerinput"):  # The workers of pytest-xdist inherit the mark.
         config.add_cleanup(sweeper.start().communicate)

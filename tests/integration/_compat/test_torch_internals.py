@@ -71,24 +71,21 @@ def test_dynamo_module_exists() -> None:
 
 
 @pytest.mark.parametrize("reduce_dtype", [None, torch.float64])
+@pytest.mark.usefixtures("single_rank_group")
 def test_unreduced_gradients_are_found_until_fsdp_reduces_them(
     reduce_dtype: torch.dtype | None,
 ) -> None:
-    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
-    try:
-        model = nn.Sequential(nn.Linear(2, 2))
-        policy = fsdp.MixedPrecisionPolicy(param_dtype=torch.float32, reduce_dtype=reduce_dtype)
-        for module in (model[0], model):
-            fsdp.fully_shard(
-                module, mesh=dist.device_mesh.init_device_mesh("cpu", (1,)), mp_policy=policy
-            )
-        assert not torch_internals.has_unreduced_gradients(model)
-        for sync in (False, True):
-            model.set_requires_gradient_sync(sync)
-            model(torch.ones(1, 2)).sum().backward()
-            assert torch_internals.has_unreduced_gradients(model) == (not sync)
-    finally:
-        dist.destroy_process_group()
+    model = nn.Sequential(nn.Linear(2, 2))
+    policy = fsdp.MixedPrecisionPolicy(param_dtype=torch.float32, reduce_dtype=reduce_dtype)
+    for module in (model[0], model):
+        fsdp.fully_shard(
+            module, mesh=dist.device_mesh.init_device_mesh("cpu", (1,)), mp_policy=policy
+        )
+    assert not torch_internals.has_unreduced_gradients(model)
+    for sync in (False, True):
+        model.set_requires_gradient_sync(sync)
+        model(torch.ones(1, 2)).sum().backward()
+        assert torch_internals.has_unreduced_gradients(model) == (not sync)
 
 
 def test_tensor_functions() -> None:
@@ -138,16 +135,13 @@ def test_data_loading_functions() -> None:
     assert iterator._shutdown  # type: ignore[attr-defined]
 
 
+@pytest.mark.usefixtures("single_rank_group")
 def test_process_group_functions() -> None:
-    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
-    try:
-        assert torch_internals.default_group_timeout() is not None
-        assert flight_recorder.pending_collectives() == []
-        (group,) = torch_internals.process_group_settings()
-        assert (group.is_default, group.ranks, group.unobservable_backends) == (True, (0,), ())
-        assert set(group.timeouts) == {dist.default_pg_timeout.total_seconds()}
-    finally:
-        dist.destroy_process_group()
+    assert torch_internals.default_group_timeout() is not None
+    assert flight_recorder.pending_collectives() == []
+    (group,) = torch_internals.process_group_settings()
+    assert (group.is_default, group.ranks, group.unobservable_backends) == (True, (0,), ())
+    assert set(group.timeouts) == {dist.default_pg_timeout.total_seconds()}
 
 
 def test_group_timeout_is_read_through_debug_wrapper(request: pytest.FixtureRequest) -> None:

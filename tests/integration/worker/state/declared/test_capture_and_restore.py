@@ -7,7 +7,7 @@ import random
 import subprocess
 import sys
 import weakref
-from collections.abc import Collection, Iterator
+from collections.abc import Collection
 from pathlib import Path
 from typing import Any
 
@@ -110,23 +110,19 @@ def test_flattened_optimizer_is_restored_together_with_gradients(
     )
 
 
+@pytest.mark.usefixtures("single_rank_group")
 def test_flattened_optimizer_is_saved_before_a_sharded_model_that_was_just_evaluated() -> None:
-    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
-    try:
-        model = nn.Linear(2, 2)
-        fully_shard(model, mesh=dist.device_mesh.init_device_mesh("cpu", (1,)))
-        optimizer = Flattened(model)
-        model(torch.ones(1, 2)).sum().backward()
-        optimizer.inner.step()
-        with torch.no_grad():
-            model(torch.ones(1, 2))
-        values = {"optimizer": optimizer, "model": model}
-        assert any(
-            "exp_avg" in stored.path
-            for stored in capture(Items(values), values).description.tensors
-        )
-    finally:
-        dist.destroy_process_group()
+    model = nn.Linear(2, 2)
+    fully_shard(model, mesh=dist.device_mesh.init_device_mesh("cpu", (1,)))
+    optimizer = Flattened(model)
+    model(torch.ones(1, 2)).sum().backward()
+    optimizer.inner.step()
+    with torch.no_grad():
+        model(torch.ones(1, 2))
+    values = {"optimizer": optimizer, "model": model}
+    assert any(
+        "exp_avg" in stored.path for stored in capture(Items(values), values).description.tensors
+    )
 
 
 def test_tensors_in_containers_are_restored_in_any_order_of_the_keywords() -> None:
@@ -137,6 +133,7 @@ def test_tensors_in_containers_are_restored_in_any_order_of_the_keywords() -> No
     assert (first.item(), second.item()) == (1.0, 2.0)
 
 
+@pytest.mark.usefixtures("single_rank_group")
 def test_gradients_remain_bucket_views_through_a_rebuild_and_a_restore() -> None:
     def assert_in_one_bucket(model: nn.Module) -> None:
         assert [parameter.grad.tolist() for parameter in model.parameters()] == [
@@ -145,34 +142,27 @@ def test_gradients_remain_bucket_views_through_a_rebuild_and_a_restore() -> None
         ]
         assert len({parameter.grad.untyped_storage() for parameter in model.parameters()}) == 1
 
-    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
-    try:
-        source, target = (
-            nn.parallel.DistributedDataParallel(nn.Linear(2, 1), gradient_as_bucket_view=True)
-            for _ in range(2)
-        )
-        source(torch.tensor([2.0, 3.0])).backward()
-        for _ in range(2):  # DDP rebuilds its buckets only the first time.
-            bucket_views.rebuild(source)
-            assert_in_one_bucket(source)
-        assert bucket_views.set_order(target, "1 0")
-        transfer({"model": source}, {"model": target})
-        assert_in_one_bucket(target)
-    finally:
-        dist.destroy_process_group()
+    source, target = (
+        nn.parallel.DistributedDataParallel(nn.Linear(2, 1), gradient_as_bucket_view=True)
+        for _ in range(2)
+    )
+    source(torch.tensor([2.0, 3.0])).backward()
+    for _ in range(2):  # DDP rebuilds its buckets only the first time.
+        bucket_views.rebuild(source)
+        assert_in_one_bucket(source)
+    assert bucket_views.set_order(target, "1 0")
+    transfer({"model": source}, {"model": target})
+    assert_in_one_bucket(target)
 
 
+@pytest.mark.usefixtures("single_rank_group")
 def test_gradients_survive_a_failed_bucket_rebuild(monkeypatch: pytest.MonkeyPatch) -> None:
-    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
-    try:
-        model = nn.parallel.DistributedDataParallel(nn.Linear(2, 1), gradient_as_bucket_view=True)
-        model(torch.tensor([2.0, 3.0])).backward()
-        monkeypatch.delattr("reknit._compat.torch_internals.rebuild_buckets")
-        with pytest.raises(AttributeError):
-            bucket_views.rebuild(model)
-        assert model.module.weight.grad.tolist() == [[2.0, 3.0]]
-    finally:
-        dist.destroy_process_group()
+    model = nn.parallel.DistributedDataParallel(nn.Linear(2, 1), gradient_as_bucket_view=True)
+    model(torch.tensor([2.0, 3.0])).backward()
+    monkeypatch.delattr("reknit._compat.torch_internals.rebuild_buckets")
+    with pytest.raises(AttributeError):
+        bucket_views.rebuild(model)
+    assert model.module.weight.grad.tolist() == [[2.0, 3.0]]
 
 
 def test_zero_grad_frees_saved_and_restored_gradients_without_garbage_collection() -> None:
@@ -199,34 +189,28 @@ def test_state_does_not_keep_replaced_tensors_alive() -> None:
 
 
 @pytest.mark.filterwarnings("ignore:FSDP is switching", "ignore::FutureWarning")
+@pytest.mark.usefixtures("single_rank_group")
 def test_fsdp1_is_rejected_wherever_it_is_declared() -> None:
-    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
-    try:
-        outer = nn.Sequential(nn.Linear(2, 2))
-        declared_earlier = reknit.State(model=outer)
-        outer[0] = wrapped = FullyShardedDataParallel(outer[0], device_id=torch.device("cpu"))
-        for item in (wrapped, outer, wrapped.module, torch.optim.SGD(wrapped.parameters())):
-            with pytest.raises(UsageError, match="FSDP1"):
-                reknit.State(item=item)
+    outer = nn.Sequential(nn.Linear(2, 2))
+    declared_earlier = reknit.State(model=outer)
+    outer[0] = wrapped = FullyShardedDataParallel(outer[0], device_id=torch.device("cpu"))
+    for item in (wrapped, outer, wrapped.module, torch.optim.SGD(wrapped.parameters())):
         with pytest.raises(UsageError, match="FSDP1"):
-            reknit.State().model = wrapped
-        with pytest.raises(UsageError, match="FSDP1"):
-            iter(declared_earlier.loop(range(1)))
-    finally:
-        dist.destroy_process_group()
+            reknit.State(item=item)
+    with pytest.raises(UsageError, match="FSDP1"):
+        reknit.State().model = wrapped
+    with pytest.raises(UsageError, match="FSDP1"):
+        iter(declared_earlier.loop(range(1)))
 
 
 @pytest.fixture
-def as_on_accelerator(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+def as_on_accelerator(single_rank_group: None, monkeypatch: pytest.MonkeyPatch) -> None:
     """Provide a process group, and restore CPU tensors in the same way as those of an
     accelerator.
     """
     monkeypatch.setattr(
         RestoreMemory, "accelerator_indices", lambda _, encoded: tensor_indices(encoded)
     )
-    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
-    yield
-    dist.destroy_process_group()
 
 
 @pytest.fixture
@@ -498,6 +482,7 @@ def test_optimizer_state_that_is_not_a_dict_is_restored() -> None:
     assert torch.equal(target["optimizer"].state[target["model"].weight], momentum)
 
 
+@pytest.mark.usefixtures("single_rank_group")
 def test_zero_redundancy_optimizer_keeps_dtype_and_memory_format_of_its_state() -> None:
     def create() -> dict[str, Any]:
         model = nn.Conv2d(2, 2, 2, dtype=torch.bfloat16)
@@ -505,14 +490,10 @@ def test_zero_redundancy_optimizer_keeps_dtype_and_memory_format_of_its_state() 
         optimizer = ZeroRedundancyOptimizer(model.parameters(), torch.optim.SGD, lr=0.1)
         return {"model": model, "optimizer": optimizer}
 
-    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
-    try:
-        source, target = create(), create()
-        momentum = torch.rand_like(source["model"].weight, dtype=torch.float32)
-        source["optimizer"].optim.state[source["model"].weight]["momentum_buffer"] = momentum
-        transfer(source, target)
-    finally:
-        dist.destroy_process_group()
+    source, target = create(), create()
+    momentum = torch.rand_like(source["model"].weight, dtype=torch.float32)
+    source["optimizer"].optim.state[source["model"].weight]["momentum_buffer"] = momentum
+    transfer(source, target)
     restored = target["optimizer"].optim.state[target["model"].weight]["momentum_buffer"]
     torch.testing.assert_close(restored, momentum, rtol=0, atol=0, check_stride=True)
 

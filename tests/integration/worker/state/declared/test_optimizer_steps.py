@@ -154,18 +154,15 @@ def test_wrapper_without_hooks_is_ignored() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("single_rank_group")
 def test_sharded_gradients_that_are_cleared_in_place_are_followed() -> None:
     fsdp = pytest.importorskip("torch.distributed.fsdp")
-    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
-    try:
-        model = fsdp.fully_shard(
-            nn.Sequential(nn.Linear(2, 2), nn.Tanh()), mesh=dist.init_device_mesh("cpu", (1,))
-        )
-        optimizer = torch.optim.Adam(model.parameters())
-        body = accumulating(model, optimizer, clears_first=False, set_to_none=False)
-        assert boundaries(body, optimizer) == [3, 6]
-    finally:
-        dist.destroy_process_group()
+    model = fsdp.fully_shard(
+        nn.Sequential(nn.Linear(2, 2), nn.Tanh()), mesh=dist.init_device_mesh("cpu", (1,))
+    )
+    optimizer = torch.optim.Adam(model.parameters())
+    body = accumulating(model, optimizer, clears_first=False, set_to_none=False)
+    assert boundaries(body, optimizer) == [3, 6]
 
 
 @pytest.mark.slow
