@@ -243,3 +243,8 @@ class OpenLoop:
     def active_loader_iterator(self) -> LoaderIterator | None:
         """The ``loader_iterator`` until the loop has ended. Its workers are idle after that."""
         return None if self.frame.ended else self.loader_iterator
+
+    def release_source(self) -> None:
+        """Let the workers of a prepared loader exit. Call this once, after leaving the loop."""
+        if self.accelerate_iterator is not None:
+            self.accelerate_iterator.release()

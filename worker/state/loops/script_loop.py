@@ -89,8 +89,7 @@ class ScriptLoop:
             raise
         finally:
             self._loops.leave(loop)
-            if loop.accelerate_iterator is not None:
-                loop.accelerate_iterator.release()
+            loop.release_source()
 
     def _iterate(self, loop: OpenLoop, depth: int) -> Iterator[Any]:
         """Yield the items, and report each iteration as a step unless it had an inner loop."""

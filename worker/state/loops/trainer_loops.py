@@ -195,6 +195,7 @@ class TrainerLoops:
         """End the epoch, without fetching another batch."""
         if self._batches is not None:
             self._loops.leave(self._batches)
+            self._batches.release_source()
             self._batches = None
 
     def finish(self, *, has_uncounted_step: bool = False) -> None:
