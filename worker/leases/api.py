@@ -387,10 +387,20 @@ def _digest(source: Any, order: Sequence[int]) -> str:
     digest = xxhash.xxh3_64()
     if is_comparable:
         for item in source:
-            digest.update(f"{item!r}\n".encode(errors="surrogatepass"))
+            digest.update(f"{_canonical_text(item)}\n".encode(errors="surrogatepass"))
     if has_custom_order:
         digest.update(repr(order).encode())
     return digest.hexdigest()
+
+
+def _canonical_text(item: Any) -> str:
+    """Describe a plain item regardless of the order of its keys, which can vary among processes."""
+    if type(item) is dict:
+        pairs = sorted(map(_canonical_text, item.items()))
+        return "{" + ", ".join(pairs) + "}"
+    if type(item) in (list, tuple):
+        return "[" + ", ".join(map(_canonical_text, item)) + "]"
+    return repr(item)
 
 
 def _has_array_items(source: Any) -> bool:

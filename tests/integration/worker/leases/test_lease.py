@@ -144,6 +144,14 @@ def test_invalid_source_is_rejected_with_hint(source: Any, why: str) -> None:
     assert caught.value.hint
 
 
+def test_digest_ignores_the_order_of_keys() -> None:
+    first, same, other = (
+        lease_api._digest([("file", options)], range(1))
+        for options in ({"a": 1, 2: 3}, {2: 3, "a": 1}, {"a": 3, 2: 1})
+    )
+    assert first == same != other
+
+
 def test_digest_depends_on_shard_order_for_opaque_items() -> None:
     """Otherwise the same shard index would refer to different items on different workers."""
     items = [object(), object()]
