@@ -110,7 +110,7 @@ class LeaseClient:
         requested_at = time.monotonic()
         with self._condition:
             while self._session.leave_reason is None:
-                number = self._queue.begin(time.monotonic())
+                number = self._queue.start(time.monotonic())
                 if number is not None:
                     return number
                 if self._final_grant is not None:

@@ -43,7 +43,7 @@ class ShardProgress(msgspec.Struct, frozen=True):
 class ShardQueue:
     """Queues this worker's leased shards, and decides when to request, release and report them.
 
-    A shard waits after :meth:`add`, is current after :meth:`begin`, and is done or failed after
+    A shard waits after :meth:`add`, is current after :meth:`start`, and is done or failed after
     :meth:`finish`. :meth:`report` removes the finished shards, so its result must be published. The
     caller provides the locking.
     """
@@ -69,7 +69,7 @@ class ShardQueue:
         """Allow a new request for shards, because the previous request may have been lost."""
         self._request_pending = False
 
-    def begin(self, now: float) -> int | None:
+    def start(self, now: float) -> int | None:
         """Start the next shard and return its number, or None if the queue is empty."""
         if not self._waiting:
             return None

@@ -59,13 +59,13 @@ class _Frame(NamedTuple):
 class ServerConnection:
     """An authenticated connection to one reduction server.
 
-    Three threads use it. The thread of the all-reduce calls :meth:`begin` and :meth:`upload`, which
+    Three threads use it. The thread of the all-reduce calls :meth:`start` and :meth:`upload`, which
     only queue frames. A sender thread writes these frames. The pool's thread receives the sums in
     :meth:`run`, and is the only writer of ``received``, ``draining`` and ``closed``.
 
     The threads rely on the order of their writes instead of a common lock:
 
-    * :meth:`begin` records the destinations before it queues the round, so each sum finds its own.
+    * :meth:`start` records the destinations before it queues the round, so each sum finds its own.
     * ``received`` is incremented only after the sum is in its destination.
     * :meth:`wait_for_sums` sets its target before it reads ``received``, so no wakeup is lost.
 
@@ -99,7 +99,7 @@ class ServerConnection:
         self._window_advanced = threading.Condition()
         self._has_window = not tcp.has_high_latency(sock)
 
-    def begin(self, round_spec: Round, into: Sequence[memoryview]) -> int:
+    def start(self, round_spec: Round, into: Sequence[memoryview]) -> int:
         """Start a round, and return the number of sums that precede it.
 
         `into` has one view for the sum of each chunk. If this worker is not a receiver of the

@@ -77,7 +77,7 @@ class WorkerGroup:
 class ServerTransfer:
     """The chunks of one buffer on their way through the reduction servers.
 
-    `OfferAgreement` creates the transfer, and calls `begin` for each server. The caller then
+    `OfferAgreement` creates the transfer, and calls `start` for each server. The caller then
     calls `upload` for each chunk in order and, if `role.downloads` is set, `wait` for each chunk.
 
     Attributes:
@@ -106,7 +106,7 @@ class ServerTransfer:
         """Return the chunks that are assigned to the given servers."""
         return [chunk for chunk, server in self._servers.items() if server in servers]
 
-    def begin(
+    def start(
         self,
         connection: ServerConnection,
         round_spec: Round,
@@ -120,7 +120,7 @@ class ServerTransfer:
         else:  # The connection needs one view for each chunk, even if it receives no data.
             into = [result[:0].data for _ in chunks]
 
-        preceding_sums = connection.begin(round_spec, into)
+        preceding_sums = connection.start(round_spec, into)
         for index, chunk in enumerate(chunks):
             self._positions[chunk] = _ChunkPosition(
                 connection, index, preceding_sums + index, window
@@ -199,7 +199,7 @@ class OfferAgreement:
                 probe=probe,
             )
             window = plan.window(max(chunk.nbytes for chunk in server_chunks), measured.get(server))
-            transfer.begin(self.connections[server], round_spec, server_chunks, result, window)
+            transfer.start(self.connections[server], round_spec, server_chunks, result, window)
         return transfer
 
     def _participants(

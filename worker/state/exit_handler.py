@@ -33,7 +33,7 @@ def _report_unfinished_work(components: RankComponents) -> None:
     if trainings.is_skipped:
         error = (
             f"the script ended after training {trainings.number}, but the saved run had "
-            "started another one; after a restart, a script must start the same trainings, "
+            "started a later one; after a restart, a script must start the same trainings, "
             "including the finished ones; if it has omitted one, the files that it wrote "
             "since the restart may contain the weights of another training"
         )

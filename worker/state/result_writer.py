@@ -69,7 +69,7 @@ class ResultWriter:
         If the storage stalls or fails, this returns before the commit, and the write continues in
         the background.
 
-        ``evaluation`` has the metric of ``--keep-best`` by name, or is empty if none was logged.
+        ``evaluation`` maps the ``--keep-best`` metric to its value, or is empty without a value.
         """
         # This is first, so that the agent does not start to save an older snapshot meanwhile.
         self._final_save.start(measured, checkpoint_step=self._snapshotter.last_checkpoint.step)

@@ -53,7 +53,7 @@ class OverlapHarness:
         self.early_chunks: list[int] = []
         self.cut = self.flat.shape.chunks()
 
-    def begin(self) -> None:
+    def start(self) -> None:
         """Start the next step and its all-reduce."""
         self.step += 1
         with self.shared.lock:
@@ -69,7 +69,7 @@ class OverlapHarness:
         """Compute one slot and return the submitted buffer."""
         torch.manual_seed(1000 * self.step + slot)
         self.flat.begin_slot()
-        self.overlap.begin(self.step, slot, full=full, last=True)
+        self.overlap.start(self.step, slot, full=full, last=True)
         script(self.model, self.step)
         self.early_chunks.append(self.ready_chunks())
         if self.flat.update_layout():

@@ -65,7 +65,7 @@ def plain(name: str) -> dict[str, Any]:
         for slot in range(schedule.slots):
             ids = schedule.slot_samples(t, slot)
             if len(ids):
-                sums.begin()
+                sums.start()
                 seed_all(slot_seed(SEED, t, slot))
                 step.slot_loss, step.slot_metrics = None, {}
                 c.inner(step, default_collate([c.dataset[int(i)] for i in ids]))
@@ -91,7 +91,7 @@ class _Sums:
         self.loss = [0.0, 0.0]
         self.metrics: dict[str, list[float]] = {}
 
-    def begin(self) -> None:
+    def start(self) -> None:
         for p in self.parameters:
             p.grad = None
         for (m, n), old in zip(self.places, self.then, strict=True):

@@ -22,7 +22,7 @@ A process passes through these phases in order, but can skip some:
 * `waiting`: It will be forked at `fork_at`.
 * `forking`: The fork was requested.
 * `alive`: It is running.
-* `ending`: It was asked to exit, and is killed at `deadline`.
+* `ending`: Its exit was requested, and it is killed at `deadline`.
 * `killed`: It was sent SIGKILL, and is abandoned if it does not exit.
 
 After the exit, the worker is `waiting` for its next process, or `empty` if none is scheduled.

@@ -179,7 +179,7 @@ class Batches(abc.ABC):
     depend on its step and slot, but not on the worker. If a worker dies while it computes slot 3 of
     step 10, another worker's ``fetch(10, 3)`` thus gives the same augmentations and dropout masks.
 
-    In each step, the training thread calls `begin`, then `fetch` for each of its slots, and after
+    In each step, the training thread calls `start`, then `fetch` for each of its slots, and after
     the all-reduce `advance_after_commit` and `seed_after_micro_batches`. Other threads may call
     only the methods that are marked as thread-safe.
 
@@ -323,7 +323,7 @@ class Batches(abc.ABC):
 
     # -------------------------------------------------------------------------------------- Seeding
 
-    def begin(self, step: int) -> None:
+    def start(self, step: int) -> None:
         """Seed the RNGs for the code that runs before the first micro-batch of ``step``."""
         self.seeder.seed_data_and_state(slot_seed(self.schedule.seed, step, _BEFORE_FIRST_SLOT))
 

@@ -123,7 +123,7 @@ class _CustomSamplerBatches(LoaderBatches):
         If the sampler yields keys that are not integers, their positions in the epoch are returned
         instead.
 
-        The result is empty if the slot is unused or the epoch's order is not cached. `begin` draws
+        The result is empty if the slot is unused or the epoch's order is not cached. `start` draws
         the order for the training thread. This method must not do so, because the ring thread calls
         it to describe a divergence, and a sampler uses the global RNGs.
         """
@@ -147,10 +147,10 @@ class _CustomSamplerBatches(LoaderBatches):
         start = sum(map(len, epoch_order.batches[: first + slot]))
         return tuple(range(start, start + len(batch)))
 
-    def begin(self, step: int) -> None:
+    def start(self, step: int) -> None:
         """Run the sampler if ``step`` starts a new epoch, and seed the RNGs for the step."""
         self._draw_epoch_of(step)
-        super().begin(step)
+        super().start(step)
 
     def _draw_epoch_of(self, step: int) -> EpochOrder:
         return self._sampler_order.draw(self.schedule.epoch_of(step))

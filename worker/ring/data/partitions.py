@@ -93,27 +93,27 @@ class PartitionReader:
 
     def samples(
         self,
-        begin: int,
+        start: int,
         end: int,
         resume_point: ResumePoint | None = None,
         *,
         keep_from: int | None = None,
     ) -> list[Any]:
-        """Return the samples at positions ``[begin, end)``, or fewer if the partition ends.
+        """Return the samples at positions ``[start, end)``, or fewer if the partition ends.
 
         Args:
-            begin: The first position.
+            start: The first position.
             end: The position after the last one.
             resume_point: The nearest saved position from which the partition can be reopened, if
                 that is necessary.
             keep_from: Samples from this position on stay buffered for later requests. Defaults to
-                ``begin``.
+                ``start``.
         """
         if keep_from is None:
-            keep_from = begin
-        if resume_point is not None and (self._resume_differs or resume_point.position > begin):
+            keep_from = start
+        if resume_point is not None and (self._resume_differs or resume_point.position > start):
             resume_point = None  # It is unreliable, or lies beyond the first requested sample.
-        if self._must_reopen(begin, resume_point):
+        if self._must_reopen(start, resume_point):
             self._open(resume_point)
 
         while self._buffer and self._buffer[0].position < keep_from:
@@ -125,7 +125,7 @@ class PartitionReader:
         while self._next_position < end and self._read():
             if self._buffer[0].position < keep_from:
                 self._buffer.popleft()
-        return self._buffered(begin, end)
+        return self._buffered(start, end)
 
     def resume_point_at(self, position: int, sample_count: int) -> ResumePoint | None:
         """Return the state at a buffered position, or None if reading cannot resume from there."""
@@ -137,13 +137,13 @@ class PartitionReader:
             return None
         return ResumePoint(position, state, sample_count, digest)
 
-    def _buffered(self, begin: int, end: int) -> list[Any]:
-        return [sample.value for sample in self._buffer if begin <= sample.position < end]
+    def _buffered(self, start: int, end: int) -> list[Any]:
+        return [sample.value for sample in self._buffer if start <= sample.position < end]
 
-    def _must_reopen(self, begin: int, resume_point: ResumePoint | None) -> bool:
-        """Return whether ``begin`` precedes the buffer, or a resume can skip unread samples."""
+    def _must_reopen(self, start: int, resume_point: ResumePoint | None) -> bool:
+        """Return whether ``start`` precedes the buffer, or a resume can skip unread samples."""
         first_available = self._buffer[0].position if self._buffer else self._next_position
-        if self._iterator is None or begin < first_available:
+        if self._iterator is None or start < first_available:
             return True
         can_skip_ahead = resume_point is not None and resume_point.position > self._next_position
         return can_skip_ahead and self.length is None

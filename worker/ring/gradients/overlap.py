@@ -72,7 +72,7 @@ class BackwardOverlap:
 
     A *slot* is one micro-batch of a step. Each slot passes through these calls:
 
-    1. `begin` creates a `_SlotCopy` if the slot's gradients should be copied.
+    1. `start` creates a `_SlotCopy` if the slot's gradients should be copied.
     2. Autograd runs the hooks, which count their calls and fill any `_SlotCopy`.
     3. `end` verifies the copies, and passes their buffer to the caller.
     4. `submitted` follows once the ring thread has the complete sum.
@@ -109,7 +109,7 @@ class BackwardOverlap:
         self.overlapped_slots = 0
         self._enabled = enabled
         self._copy: _SlotCopy | None = None
-        # The step in which the script has abandoned a slot that was being sent. See `begin`.
+        # The step in which the script has abandoned a slot that was being sent. See `start`.
         self._abandoned_step: int | None = None
         self._hooks: list[torch.utils.hooks.RemovableHandle] = []
         self._reset()
@@ -132,7 +132,7 @@ class BackwardOverlap:
         """False if overlap is disabled, or has proved incompatible with this model or script."""
         return self._enabled
 
-    def begin(self, step: int, slot: int, *, full: bool, last: bool) -> None:
+    def start(self, step: int, slot: int, *, full: bool, last: bool) -> None:
         """Prepare to overlap the all-reduce with a micro-batch.
 
         Args:
@@ -163,7 +163,7 @@ class BackwardOverlap:
         buffer = self._sums.allocate(self._driver.state.slot_shape)
         if verified:
             slot_sum = self._sums.as_slot_sum(range(slot, slot + 1), buffer)
-            if not self._partial_slot.begin(step, slot_sum):
+            if not self._partial_slot.start(step, slot_sum):
                 self._sums.release(buffer)  # A recovery has changed this worker's slots.
                 return
         self._copy = _SlotCopy(

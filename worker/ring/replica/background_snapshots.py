@@ -56,7 +56,7 @@ class BackgroundSnapshots:
     writer, and allocates the files on a background thread. It has at most one pending snapshot,
     which passes through three calls on the training thread:
 
-    1. `begin` starts the copy into the older of the two files.
+    1. `start` starts the copy into the older of the two files.
     2. `wait` blocks until the copy is complete.
     3. `seal_async` starts a thread that verifies the copy and *seals* it, which makes it valid.
 
@@ -64,7 +64,7 @@ class BackgroundSnapshots:
 
         cause                             existing snapshots   further snapshots
         `invalidate`                      discarded            yes
-        `StateError` in `begin`           kept                 no (`Role.STOPPED`)
+        `StateError` in `start`           kept                 no (`Role.STOPPED`)
         an error on a background thread   freed                no (`Role.DISABLED`)
 
     Args:
@@ -93,7 +93,7 @@ class BackgroundSnapshots:
         # The monotonic time of the next snapshot. `_seal` sets it before it clears `_pending`.
         self._next_due_at = 0.0
 
-    def begin(self, step: int, last: Committed) -> None:
+    def start(self, step: int, last: Committed) -> None:
         """Start a snapshot of the state before ``step`` if one is due.
 
         ``last`` is the preceding step.
@@ -109,7 +109,7 @@ class BackgroundSnapshots:
 
             started_at = time.monotonic()
             cpu_start = time.thread_time()
-            copy = self._snapshotter.begin(
+            copy = self._snapshotter.start(
                 step,
                 chain=last.chain,
                 generation=last.generation,

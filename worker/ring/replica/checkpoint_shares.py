@@ -64,7 +64,7 @@ class ShareBuilder:
         self._evaluations = {step: {metric_of(self._driver.context.keep_best): value}}
 
     def evaluation_at(self, step: int) -> dict[str, float] | None:
-        """Return the latest metric by name, if it describes the state before ``step``."""
+        """Return the latest ``{name: value}``, if it describes the state before ``step``."""
         return self._evaluations.get(step)
 
     def forget_evaluation(self) -> None:
@@ -73,7 +73,7 @@ class ShareBuilder:
 
     def copy(self, committed: Committed, writers: Sequence[str]) -> Future[Snapshot]:
         """Start to copy and hash this worker's share of the state after ``committed``."""
-        return self._snapshotter.begin(
+        return self._snapshotter.start(
             committed.step + 1,
             chain=committed.chain,
             generation=committed.generation,

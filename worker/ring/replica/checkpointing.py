@@ -223,7 +223,7 @@ class Checkpointer:
     def start_snapshot(self, step: int, previous: Committed) -> None:
         """Start an in-memory snapshot before ``step``, if one is due and no checkpoint is."""
         if step != self.checkpoint_step:
-            self.memory.begin(step, previous)
+            self.memory.start(step, previous)
 
     def delete_snapshots(self) -> None:
         """Delete this node's in-memory snapshots."""

@@ -41,7 +41,7 @@ class PeerCopies:
         self._driver.handle_event(ev.CopyStarted(step))
         try:
             script = self._export_script()
-            future = self._snapshotter.begin(
+            future = self._snapshotter.start(
                 step, chain=chain, generation=generation, for_joining_workers=True
             )
         except StateError as error:  # Every other worker would fail in the same way.

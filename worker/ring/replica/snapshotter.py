@@ -2,13 +2,13 @@
 
 Example::
 
-    future = snapshotter.begin(step, chain=chain, generation=generation)  # After a step.
+    future = snapshotter.start(step, chain=chain, generation=generation)  # After a step.
     ...  # Forward and backward.
     snapshotter.wait()  # Before the optimizer step.
     snapshot = future.result()  # On any thread.
 
 Parameters and optimizer state are copied on a background thread. Buffers and user objects are
-copied immediately in `begin`, because the forward pass modifies them.
+copied immediately in `start`, because the forward pass modifies them.
 
 A snapshot for a checkpoint holds only the byte range that this worker writes. If the state is small
 enough, its memory is faulted in ahead of time (`prepare`) and reused, because a copy into new pages
@@ -146,7 +146,7 @@ class _SnapshotPool:
 class Snapshotter:
     """Takes snapshots of the tracked objects.
 
-    Call `prepare`, `begin` and `wait` from the training thread.
+    Call `prepare`, `start` and `wait` from the training thread.
 
     Args:
         spill: The directory to use if memory is short. Defaults to the system's temporary
@@ -178,7 +178,7 @@ class Snapshotter:
     def prepare(self, part: Callable[[int], range] = _whole_state) -> None:
         """Allocate the buffer that is kept between snapshots, if any, in the background.
 
-        See `begin` for ``part``.
+        See `start` for ``part``.
         """
         self.measure()
         self._pool.prepare(part)
@@ -186,12 +186,12 @@ class Snapshotter:
     def reserve_for_joining_worker(self) -> SnapshotMemory | None:
         """Reserve a snapshot's memory while the result is referenced. Return None on failure.
 
-        This uses the size that `measure`, `prepare` or `begin` has found last. Before any of them,
+        This uses the size that `measure`, `prepare` or `start` has found last. Before any of them,
         it reserves nothing, and the copy allocates its memory when it starts.
         """
         return self._pool.reserve_for_joining_worker()
 
-    def begin(
+    def start(
         self,
         step: int,
         *,

@@ -1,6 +1,6 @@
 """Lets the all-reduce start on a micro-batch's first gradient chunks during its backward pass.
 
-    training thread:  begin(step, slot_sum), advance(ready_bytes) repeatedly, `SlotsComputed`, end()
+    training thread:  start(step, slot_sum), advance(ready_bytes) repeatedly, `SlotsComputed`, end()
     ring thread:      start_all_reduce(generation), then the methods of `GradientChunkSource`
 
 Only a worker's last slot can be partial, because a chunk is the sum over all of its slots.
@@ -57,7 +57,7 @@ class PartialSlot:
         self._protocol = protocol
         self._lock = lock
         self._abort_links = abort_links
-        # Exists from `begin` to `end`. Only the training thread assigns it, under the lock.
+        # Exists from `start` to `end`. Only the training thread assigns it, under the lock.
         self._open: _OpenSlot | None = None
         # The generation of the all-reduce in progress.
         self._generation = 0
@@ -70,7 +70,7 @@ class PartialSlot:
 
     # ------------------------------------------------------------------------------ Training thread
 
-    def begin(self, step: int, slot_sum: SlotSum) -> bool:
+    def start(self, step: int, slot_sum: SlotSum) -> bool:
         """Start overlapping a micro-batch with the all-reduce.
 
         Return False unless it is this worker's last one.

@@ -148,7 +148,7 @@ class SlotRunner:
         is_last = self.overlap.enabled and not self.driver.has_free_slot()
         if is_last:  # The all-reduce may start during this slot, and needs the earlier sums first.
             self.submit_sums()
-        self.overlap.begin(
+        self.overlap.start(
             index, slot, full=self.batches.size == self.batches.schedule.micro_batch, last=is_last
         )
         self.timeline.on_fetched(slot)

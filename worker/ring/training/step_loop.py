@@ -151,7 +151,7 @@ class StepLoop:
             self.replica.begin_step(self.round_index)
             # A joining worker can start after some rounds of an accumulated step.
             first_round = self.round_index - self._accumulation.rounds_done
-            self.batches.begin(first_round)
+            self.batches.start(first_round)
             for hook in self.hooks:
                 hook.before_step(self.round_index)
 

@@ -59,7 +59,7 @@ class IterableSaver:
         """Return the position of the innermost loop's iterable.
 
         Args:
-            declared: The objects that were passed to ``State()``, by name. If the iterable is one
+            declared: The keyword arguments that were passed to ``State()``. If the iterable is one
                 of them, its names are saved, so that a resume does not load it prematurely.
             collective: Whether all ranks make this call. If so, they verify that the position of
                 an iterable with ``resizable=True`` is equal on all of them.

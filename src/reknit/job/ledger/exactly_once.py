@@ -304,9 +304,9 @@ def _all_distinct(schedule: IndexedSchedule, epoch: int) -> bool:
     if schedule.order != Order.SHUFFLED:
         return True
     seen = np.zeros(schedule.samples, dtype=np.bool_)
-    for begin in range(0, schedule.samples_per_epoch, _INDICES_PER_BATCH):
+    for start in range(0, schedule.samples_per_epoch, _INDICES_PER_BATCH):
         positions = np.arange(
-            begin, min(begin + _INDICES_PER_BATCH, schedule.samples_per_epoch), dtype=np.uint64
+            start, min(start + _INDICES_PER_BATCH, schedule.samples_per_epoch), dtype=np.uint64
         )
         ids = permute(positions, schedule.samples, schedule.seed, epoch)
         if ids.min() < 0 or ids.max() >= schedule.samples:

@@ -163,6 +163,6 @@ def _label_run_end(timeline: Timeline, event: JobFinished, status: Status, at: f
         node = worker.node if worker else ""
         if kind == "start":
             # Add an incident instead of relabeling the first, which accounts for the startup.
-            timeline = timeline.begin("failure", at, at)
+            timeline = timeline.start("failure", at, at)
         timeline = timeline.amend(kind="failure", cause=event.reason, node=node)
     return timeline

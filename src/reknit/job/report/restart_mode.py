@@ -141,7 +141,7 @@ def disrupt(timeline: Timeline, at: float) -> Timeline:
     timeline = dataclasses.replace(
         timeline, attempt=dataclasses.replace(timeline.attempt, disrupted=True)
     )
-    timeline = timeline.begin("unexplained", at, at)
+    timeline = timeline.start("unexplained", at, at)
     return timeline.with_incident(timeline.incident.enter("stopping", at))
 
 

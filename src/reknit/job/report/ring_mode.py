@@ -68,7 +68,7 @@ def start_incident(timeline: Timeline, at: float, generation: int = _NO_RECOVERY
     is unexplained until the caller amends its kind.
     """
     start = at if timeline.progress_at is None else timeline.progress_at
-    return timeline.begin(
+    return timeline.start(
         "unexplained", start, at, generation=generation, last_step=timeline.committed_steps
     )
 

@@ -81,7 +81,7 @@ class Timeline:
         """Return the timeline with changes to one incident, by default the latest."""
         return self.with_incident(dataclasses.replace(self.incidents[index], **changes), index)
 
-    def begin(self, kind: Kind, start: float, noticed: float, **fields: Any) -> Timeline:
+    def start(self, kind: Kind, start: float, noticed: float, **fields: Any) -> Timeline:
         """Return the timeline with a new incident."""
         return dataclasses.replace(
             self, incidents=(*self.incidents, Incident(kind, start, noticed, **fields))

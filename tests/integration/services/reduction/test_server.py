@@ -45,7 +45,7 @@ class Client:
         self.sock.settimeout(60)
         self.id = peer_connection.receive(self.sock)["connection"]
 
-    def begin(self, described: Round) -> None:
+    def start(self, described: Round) -> None:
         frame_io.send(self.sock, Kind.ROUND, described.number, 0, msgpack_codec.encode(described))
 
     def upload(self, values: np.ndarray, number: int = 1, piece: int = 0) -> None:
@@ -85,7 +85,7 @@ def connected(
 def assert_adds(server: ReductionServer, tls: MutualTls | None = None) -> None:
     with connected(server, tls) as (clients, described):
         for client, values in zip(clients[::-1], VALUES[::-1], strict=True):
-            client.begin(described)
+            client.start(described)
             client.upload(values)
         assert [client.download() for client in clients] == [[1.0] * 4] * 3
 
@@ -105,7 +105,7 @@ def test_server_adds_in_slot_order_when_the_terms_arrive_in_reverse(
 def test_server_stops_reading_from_a_worker_that_is_ahead(server: ReductionServer) -> None:
     with connected(server) as (clients, described):
         for client in clients:
-            client.begin(replace(described, chunks=(("f4", MAX_CHUNK),) * 256))
+            client.start(replace(described, chunks=(("f4", MAX_CHUNK),) * 256))
         clients[2].sock.settimeout(0.2)
         sent = 0
         with contextlib.suppress(TimeoutError):
@@ -116,7 +116,7 @@ def test_server_stops_reading_from_a_worker_that_is_ahead(server: ReductionServe
 
 
 def after_begin(then: Callable[[Client], object]) -> Callable[[Client, Round], object]:
-    return lambda client, described: (client.begin(described), then(client))
+    return lambda client, described: (client.start(described), then(client))
 
 
 VIOLATIONS: dict[str, Callable[[Client, Round], object]] = {
@@ -125,14 +125,14 @@ VIOLATIONS: dict[str, Callable[[Client, Round], object]] = {
         Header(Kind.ROUND, 0, 1, 0, 0, MAX_ROUND + 1).pack()
     ),
     "undecodable round": lambda client, _: frame_io.send(client.sock, Kind.ROUND, 1, 0, b"\xc1"),
-    "oversized chunk": lambda client, r: client.begin(replace(r, chunks=(("f4", MAX_CHUNK + 4),))),
-    "partial element": lambda client, r: client.begin(replace(r, chunks=(("f8", 12),))),
-    "missing slot": lambda client, r: client.begin(replace(r, terms=r.terms[::2])),
-    "wrong order": lambda client, r: client.begin(
+    "oversized chunk": lambda client, r: client.start(replace(r, chunks=(("f4", MAX_CHUNK + 4),))),
+    "partial element": lambda client, r: client.start(replace(r, chunks=(("f8", 12),))),
+    "missing slot": lambda client, r: client.start(replace(r, terms=r.terms[::2])),
+    "wrong order": lambda client, r: client.start(
         replace(r, terms=(r.terms[0], Term(client.id, 1, 3)))
     ),
-    "stale connection": lambda client, r: client.begin(replace(r, receivers=(*r.receivers, 7))),
-    "different round": lambda client, r: client.begin(replace(r, number=2)),
+    "stale connection": lambda client, r: client.start(replace(r, receivers=(*r.receivers, 7))),
+    "different round": lambda client, r: client.start(replace(r, number=2)),
     "term without a round": lambda client, _: client.upload(VALUES[0]),
     "stale term": after_begin(lambda client: client.upload(VALUES[0], number=0)),
     "oversized term": after_begin(lambda client: client.upload(np.zeros(5, np.float32))),
@@ -148,7 +148,7 @@ def test_invalid_frame_is_logged_and_ends_only_its_round(
 ) -> None:
     with connected(server) as (clients, described):
         for client in clients[1:]:
-            client.begin(described)
+            client.start(described)
         VIOLATIONS[violation](clients[0], described)
         for client in clients:
             client.assert_closed()
@@ -161,7 +161,7 @@ def test_invalid_frame_is_logged_and_ends_only_its_round(
 def test_round_is_aborted_for_all_workers_when_one_disconnects(server: ReductionServer) -> None:
     with connected(server) as (clients, described):
         for client in clients[1:]:
-            client.begin(described)
+            client.start(described)
         clients[0].sock.close()
         for client in clients[1:]:
             client.assert_closed()
@@ -171,7 +171,7 @@ def test_round_is_aborted_if_its_thread_cannot_start(server: ReductionServer) ->
     with connected(server) as (clients, described):
         with patch("threading.Thread.start", side_effect=RuntimeError("can't start new thread")):
             for client in clients:
-                client.begin(described)
+                client.start(described)
             until(lambda: server.counters.failed_rounds, "the failure of the round")
         for client in clients:
             client.assert_closed()

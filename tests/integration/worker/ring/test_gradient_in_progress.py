@@ -65,7 +65,7 @@ class EarlyWorker(FakeWorker):
         right = self._slot(step, slot)
         buffer = self.driver.pool.take()
         buffer[:] = 0xAB
-        if not self.driver.partial_slot.begin(step, self.slot_sum(slot, buffer)):
+        if not self.driver.partial_slot.start(step, self.slot_sum(slot, buffer)):
             buffer[:] = right
             self.driver.handle_event(ev.SlotsComputed(step, self.slot_sum(slot, buffer)))
             return

@@ -45,7 +45,7 @@ class Cluster(ReducerHarness[ShardsState]):
         """Maps each member node to its compute time per slot in seconds."""
         self.steps = 0.0
 
-    def begin(self, labels: dict[str, str] | None = None, **seconds: float) -> None:
+    def start(self, labels: dict[str, str] | None = None, **seconds: float) -> None:
         """Start a new run with the given seconds per slot for each node.
 
         `labels` maps nodes to speed labels.
@@ -111,52 +111,52 @@ class Cluster(ReducerHarness[ShardsState]):
 
 def test_new_run_reuses_relative_speeds_of_previous_run() -> None:
     job = Cluster()
-    job.begin(a=0.1, b=0.1, c=0.4)
+    job.start(a=0.1, b=0.1, c=0.4)
     assert job.counts == (4, 4, 4)
     job.train(20)
     assert job.counts == (6, 5, 1)
     job.end()
     job.restart(ShardsState("j"))  # The speed estimates are restored from the event log.
-    job.begin(c=4.0, a=1.0, d=1.0)
+    job.start(c=4.0, a=1.0, d=1.0)
     assert job.counts == (1, 6, 5)
     assert "weighted by known speeds" in job.events(ShardsPlanned)[-1].reason
 
 
 def test_outdated_speed_estimate_is_corrected_and_stored() -> None:
     job = Cluster()
-    job.begin(a=0.1, b=0.1, c=0.4)
+    job.start(a=0.1, b=0.1, c=0.4)
     job.train(20)
     job.end()
-    job.begin(a=0.1, b=0.1, c=0.1)
+    job.start(a=0.1, b=0.1, c=0.1)
     assert job.counts == (6, 5, 1)
     job.train(40)
     assert job.counts == (4, 4, 4)
     job.end()
-    job.begin(a=0.1, b=0.1, c=0.1)
+    job.start(a=0.1, b=0.1, c=0.1)
     assert job.counts == (4, 4, 4)
 
 
 def test_speed_label_is_used_until_node_is_measured() -> None:
     job = Cluster()
-    job.begin({"c": "0.25"}, a=0.1, b=0.1, c=0.4)
+    job.start({"c": "0.25"}, a=0.1, b=0.1, c=0.4)
     assert job.counts == (6, 5, 1)
     job.train(60)
     assert len(job.events(ShardsPlanned)) == 1
     job.end()
-    job.begin({"c": "0.25"}, a=0.1, b=0.1, c=0.1)
+    job.start({"c": "0.25"}, a=0.1, b=0.1, c=0.1)
     job.train(40)
     assert job.counts == (4, 4, 4)
 
 
 def test_speed_labels_can_use_any_scale_when_all_nodes_have_one() -> None:
     job = Cluster()
-    job.begin({"a": "300", "b": "150", "c": "150"}, a=0.1, b=0.2, c=0.2)
+    job.start({"a": "300", "b": "150", "c": "150"}, a=0.1, b=0.2, c=0.2)
     assert job.counts == (6, 3, 3)
 
 
 def test_new_worker_inherits_speed_estimate_of_its_node() -> None:
     job = Cluster()
-    job.begin(a=0.1, b=0.1, c=0.4)
+    job.start(a=0.1, b=0.1, c=0.4)
     job.train(20)
     job.change(a=0.1, b=0.1)
     assert job.counts == (6, 6)
@@ -172,7 +172,7 @@ def test_new_worker_inherits_speed_estimate_of_its_node() -> None:
 
 def test_fast_spare_replaces_slow_worker_when_slots_are_scarce() -> None:
     job = Cluster(slots=2)
-    job.begin({"b": "1"}, a=0.1, b=0.5, c=0.1)
+    job.start({"b": "1"}, a=0.1, b=0.5, c=0.1)
     assert job.counts == (1, 1, 0)
     job.train(20)
     assert job.counts == (1, 0, 1)
@@ -189,7 +189,7 @@ def test_throughput_is_near_optimal_in_random_histories(seed: int) -> None:
     slots = rng.choice((8, 12, 32))
     speeds = {f"n{i}": 0.1 * rng.choice((1, 1, 1, 1.2, 2, 4, 15)) for i in range(6)}
     job = Cluster(slots=slots)
-    job.begin(**dict(list(speeds.items())[: rng.randint(2, 4)]))
+    job.start(**dict(list(speeds.items())[: rng.randint(2, 4)]))
     best = even = 0.0
     for _ in range(25):
         seconds = rng.choice((5, 30, 120, 300))

@@ -14,7 +14,7 @@ def warmed_up_queue(seconds: float, count: int = 1) -> tuple[ShardQueue, float]:
     assert queue.report(0.0, idle=True) == ShardProgress(want=1)
     assert queue.report(0.0, idle=True) is None  # A request is already pending.
     queue.add(1, ((0, 1),))
-    assert queue.begin(0.0) == 0
+    assert queue.start(0.0) == 0
     queue.finish(seconds)
     queue.report(seconds, idle=True)
     queue.add(2, ((1, 1 + count),))
@@ -23,11 +23,11 @@ def warmed_up_queue(seconds: float, count: int = 1) -> tuple[ShardQueue, float]:
 
 def test_slow_shards_are_requested_one_at_a_time_with_report() -> None:
     queue, now = warmed_up_queue(10.0)
-    assert queue.begin(now) == 1
+    assert queue.start(now) == 1
     assert queue.report(now + 5.0) is None
     queue.finish(now + 10.0)
     assert queue.report(now + 10.0) is None
-    assert queue.begin(now + 10.0) is None
+    assert queue.start(now + 10.0) is None
     assert queue.report(now + 10.0, idle=True) == ShardProgress(
         done=(Taken(token=2, shards=((1, 2),)),), want=1
     )
@@ -37,7 +37,7 @@ def test_fast_shards_are_prefetched_and_reported_in_batches() -> None:
     queue, now = warmed_up_queue(1 / 128, count=40)
     reports = []
     for _ in range(25):
-        queue.begin(now)
+        queue.start(now)
         now += 1 / 128
         queue.finish(now)
         reports += filter(None, [queue.report(now)])
@@ -48,7 +48,7 @@ def test_fast_shards_are_prefetched_and_reported_in_batches() -> None:
 
 def test_worker_stuck_on_one_shard_returns_the_others() -> None:
     queue, now = warmed_up_queue(0.01, count=5)
-    assert queue.begin(now) == 1
+    assert queue.start(now) == 1
     assert queue.report(now + 0.9) is None
     assert queue.report(now + 1.1) == ShardProgress(returned=(Taken(token=2, shards=((2, 6),)),))
     assert queue.report(now + 1.2) is None
@@ -56,9 +56,9 @@ def test_worker_stuck_on_one_shard_returns_the_others() -> None:
 
 def test_finished_shard_is_reported_while_next_one_runs() -> None:
     queue, now = warmed_up_queue(0.01, count=2)
-    queue.begin(now)
+    queue.start(now)
     queue.finish(now, "no")
-    queue.begin(now)
+    queue.start(now)
     assert queue.report(now + 0.15) is None
     assert queue.report(now + 0.25) == ShardProgress(
         failed=(FailedShard(number=1, reason="no", token=2),)

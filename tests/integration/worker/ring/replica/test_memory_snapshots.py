@@ -58,7 +58,7 @@ class Worker:
 
     def train(self, step: int, *, commits: bool = True) -> None:
         """Run one training step, starting a snapshot first if one is due."""
-        self.snapshots.begin(
+        self.snapshots.start(
             step, Committed(step - 1, 1, (), StepDecision(owners=()), 70 + step, 0)
         )
         self.model(torch.randn(4, 50)).square().sum().backward()

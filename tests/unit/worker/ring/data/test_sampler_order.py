@@ -39,7 +39,7 @@ def slots_of(batches: LoaderBatches, epoch: int) -> list[tuple[int, ...]]:
     schedule = batches.schedule
     steps = range(epoch * schedule.steps_per_epoch, (epoch + 1) * schedule.steps_per_epoch)
     for step in steps:
-        batches.begin(step)
+        batches.start(step)
     return [
         batches.samples(step, slot) for step in steps for slot in range(schedule.used_slots(step))
     ]

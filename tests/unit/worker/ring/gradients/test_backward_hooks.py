@@ -126,7 +126,7 @@ def test_overlap_gives_identical_bytes_and_early_chunks(make, script, early):
     model = make()
     harness = OverlapHarness(copy.deepcopy(model))
     for step, reference in enumerate(expected(model, script, steps)):
-        harness.begin()
+        harness.start()
         assert harness.slot(script).tobytes() == reference, step
     assert harness.early_chunks[:WARMUP_SLOTS] == [0] * WARMUP_SLOTS, (
         "no chunk may be early during the warm-up"
@@ -141,7 +141,7 @@ def test_overlap_gives_identical_bytes_and_early_chunks(make, script, early):
 def test_only_last_slot_is_overlapped():
     harness = OverlapHarness(tower(), slots=3)
     for _ in range(WARMUP_SLOTS + 2):
-        harness.begin()
+        harness.start()
         for slot in range(3):
             harness.slot(plain, slot)
     assert harness.early_chunks[-3:-1] == [0, 0]
@@ -152,10 +152,10 @@ def test_last_computed_slot_is_overlapped_regardless_of_index():
     """After a failure, slots can be computed out of order."""
     harness = OverlapHarness(tower(), slots=3)
     for _ in range(WARMUP_SLOTS):
-        harness.begin()
+        harness.start()
         for slot in range(3):
             harness.slot(plain, slot)
-    harness.begin()
+    harness.start()
     harness.slot(plain, 1)
     harness.slot(plain, 2)
     harness.slot(plain, 0)
@@ -167,10 +167,10 @@ def test_partial_slot_is_weighted_and_not_overlapped():
     harness = OverlapHarness(tower())
     model = copy.deepcopy(harness.model)
     for _ in range(WARMUP_SLOTS + 1):
-        harness.begin()
+        harness.start()
         harness.slot(plain)
     assert harness.early_chunks[-1] > 0
-    harness.begin()
+    harness.start()
     submitted = harness.slot(plain, full=False)
     assert harness.early_chunks[-1] == 0
     flat = FlatPacker(Tracked(model=model))
@@ -188,7 +188,7 @@ def test_intermittent_gradients_prevent_early_chunks():
     steps = 3 * WARMUP_SLOTS
     harness = OverlapHarness(SometimesUsed())
     for reference in expected(SometimesUsed(), script, steps):
-        harness.begin()
+        harness.start()
         assert harness.slot(script).tobytes() == reference
     assert harness.early_chunks == [0] * steps
     assert harness.overlap.enabled, "overlap must stay enabled, since the pattern may stabilize"
@@ -202,7 +202,7 @@ def test_missing_gradient_delays_its_chunk_and_later_ones():
     steps = 2 * WARMUP_SLOTS + 4
     harness = OverlapHarness(SometimesUsed())
     for reference in expected(SometimesUsed(), script, steps):
-        harness.begin()
+        harness.start()
         assert harness.slot(script).tobytes() == reference
     usual = harness.early_chunks[WARMUP_SLOTS]
     assert 0 < harness.early_chunks[WARMUP_SLOTS + 1] < usual
@@ -221,7 +221,7 @@ def test_unexpected_gradient_invalidates_early_chunks():
     harness = OverlapHarness(SometimesUsed())
     references = expected(SometimesUsed(), script, WARMUP_SLOTS + 3)
     for step, reference in enumerate(references):
-        harness.begin()
+        harness.start()
         if step == WARMUP_SLOTS + 1:
             harness.model.layers[0].weight.register_post_accumulate_grad_hook(harness.poll_hook)
         assert harness.slot(script).tobytes() == reference
@@ -231,11 +231,11 @@ def test_unexpected_gradient_invalidates_early_chunks():
 
 def test_hooks_are_registered_only_when_enabled_and_removed_on_close():
     harness = OverlapHarness(tower(), enabled=False)
-    harness.begin()
+    harness.start()
     harness.slot(plain)
     assert not harness.overlap._hooks
     harness = OverlapHarness(tower())
-    harness.begin()
+    harness.start()
     harness.slot(plain)
     assert len(harness.overlap._hooks) == 12
     parameter = harness.model[0].weight
@@ -253,7 +253,7 @@ def test_parameter_can_be_frozen_mid_run(inside):
     steps = 2 * WARMUP_SLOTS + 4
     harness = OverlapHarness(tower())
     for step, reference in enumerate(expected(tower(), script, steps)):
-        harness.begin()
+        harness.start()
         if not inside:
             harness.model[3].requires_grad_(step < WARMUP_SLOTS + 1)
         assert harness.slot(script).tobytes() == reference

@@ -84,7 +84,7 @@ def test_gradient_changes_in_every_slot_are_detected_in_dry_runs(script):
     steps = WARMUP_SLOTS + 2
     harness = OverlapHarness(tower())
     for reference in expected(tower(), script, steps):
-        harness.begin()
+        harness.start()
         assert harness.slot(script).tobytes() == reference
     assert harness.early_chunks == [0] * steps
     assert not harness.overlap.enabled
@@ -112,7 +112,7 @@ def test_change_after_early_chunks_breaks_ring_and_disables_overlap(script):
     taken: list[SlotSum] = []
     harness = OverlapHarness(tower())
     for step, reference in enumerate(expected(tower(), sometimes, steps)):
-        harness.begin()
+        harness.start()
         if step != changed:
             assert harness.slot(sometimes).tobytes() == reference
             continue
@@ -141,7 +141,7 @@ def test_change_before_any_chunk_is_taken_does_not_break_ring():
     )
     harness.ready_chunks = lambda: 0  # The ring thread takes no chunks.
     for step, reference in enumerate(references):
-        harness.begin()
+        harness.start()
         assert harness.slot(clipped if step == WARMUP_SLOTS else plain).tobytes() == reference
     assert harness.broken == []
     assert harness.shared.partial_slot.invalidated is None
@@ -151,11 +151,11 @@ def test_change_before_any_chunk_is_taken_does_not_break_ring():
 def test_repeating_an_abandoned_slot_retracts_its_chunks():
     harness = OverlapHarness(tower())
     for _ in range(WARMUP_SLOTS):
-        harness.begin()
+        harness.start()
         harness.slot(plain)
-    harness.begin()
+    harness.start()
     harness.flat.begin_slot()
-    harness.overlap.begin(harness.step, 0, full=True, last=True)
+    harness.overlap.start(harness.step, 0, full=True, last=True)
     plain(harness.model, harness.step)
     assert harness.ready_chunks() > 0
     harness.overlap.cancel()

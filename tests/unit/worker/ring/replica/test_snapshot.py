@@ -31,7 +31,7 @@ def restored(snapshot: Snapshot) -> int:
 
 
 def take(snapshotter: Snapshotter, step: int) -> Snapshot:
-    future = snapshotter.begin(step, chain=1, generation=2)
+    future = snapshotter.start(step, chain=1, generation=2)
     snapshotter.wait()
     return future.result(0)
 
@@ -64,7 +64,7 @@ def test_snapshot_is_unaffected_by_buffer_changes_during_copy(
     gate = Gate(monkeypatch)
     model = Model(3)
     snapshotter = Snapshotter(Tracked(model=model))
-    future = snapshotter.begin(3, chain=0, generation=0)
+    future = snapshotter.start(3, chain=0, generation=0)
     model.step.fill_(99)
     gate.open.set()
     snapshotter.wait()
@@ -75,7 +75,7 @@ def test_wait_returns_only_when_the_copy_is_done(monkeypatch: pytest.MonkeyPatch
     gate = Gate(monkeypatch)
     model = Model(3)
     snapshotter = Snapshotter(Tracked(model=model))
-    future = snapshotter.begin(3, chain=0, generation=0)
+    future = snapshotter.start(3, chain=0, generation=0)
     waited = threading.Event()
 
     def main() -> None:
@@ -149,7 +149,7 @@ def test_no_buffer_is_kept_when_state_is_too_large() -> None:
 
 def test_partial_snapshot_holds_only_its_byte_range() -> None:
     snapshotter = Snapshotter(Tracked(model=Model(1)))
-    part = snapshotter.begin(
+    part = snapshotter.start(
         1, chain=1, generation=2, part=lambda total: range(4096, total)
     ).result(30)
     assert (part.offset, bytes(part.memory)) == (4096, bytes(take(snapshotter, 1).memory[4096:]))
@@ -162,7 +162,7 @@ def test_copy_for_joining_worker_uses_and_releases_reserved_memory() -> None:
     held = snapshotter.reserve_for_joining_worker()
     assert isinstance(held, SnapshotMemory)
     place = torch.frombuffer(held.reserve(1), dtype=torch.uint8).data_ptr()
-    future = snapshotter.begin(1, chain=1, generation=2, for_joining_workers=True)
+    future = snapshotter.start(1, chain=1, generation=2, for_joining_workers=True)
     snapshotter.wait()
     copy = future.result(0)
     assert bytes(copy.memory) == whole
@@ -177,7 +177,7 @@ def test_unused_reserved_memory_is_freed() -> None:
     gone = weakref.ref(snapshotter.reserve_for_joining_worker())
     gc.collect()
     assert gone() is None
-    future = snapshotter.begin(1, chain=1, generation=2, for_joining_workers=True)
+    future = snapshotter.start(1, chain=1, generation=2, for_joining_workers=True)
     snapshotter.wait()
     assert restored(future.result(0)) == 1
 
@@ -202,7 +202,7 @@ def test_begin_raises_for_unserializable_state() -> None:
         def load_state_dict(self, state: Any) -> None: ...
 
     with pytest.raises(StateError, match=r"odd\.f"):
-        Snapshotter(Tracked(odd=Unserializable())).begin(0, chain=0, generation=0)
+        Snapshotter(Tracked(odd=Unserializable())).start(0, chain=0, generation=0)
 
 
 # Low memory
@@ -223,7 +223,7 @@ def test_future_fails_without_memory_or_disk_and_next_snapshot_works(
 ) -> None:
     snapshotter = Snapshotter(Tracked(model=Model(1)), spill=tmp_path / "missing")
     monkeypatch.setattr(buffers, "free_memory", lambda: 0)
-    future = snapshotter.begin(1, chain=0, generation=0)
+    future = snapshotter.start(1, chain=0, generation=0)
     snapshotter.wait()
     error = future.exception(0)
     assert isinstance(error, StateError)
