@@ -29,6 +29,9 @@ ENDLESS = 10**9
 THROUGHPUT_RANKS = 2
 ROUNDS, ROUND_SECONDS, TURN_SECONDS = 3, 5.0, 0.5
 WARMUP = "until the standbys are ready and two snapshots have allocated their memory"
+# By default, glibc adapts these thresholds to the first allocations of each process. The speeds of
+# two identical jobs can then differ by much more than the cost of `State`.
+ALLOCATOR = {"MALLOC_MMAP_THRESHOLD_": str(32 << 20), "MALLOC_TRIM_THRESHOLD_": str(4 << 30)}
 
 Record = dict[str, Any]
 
@@ -44,7 +47,7 @@ class Run(SingleNodeJob):
         *args: object,
         flags: Sequence[str] = (),
     ) -> None:
-        super().__init__(sandbox, [*launcher(ranks, *flags), SCRIPT, *map(str, args)])
+        super().__init__(sandbox, [*launcher(ranks, *flags), SCRIPT, *map(str, args)], ALLOCATOR)
         self.ranks = ranks
         self._logs = [JsonLines(self.directory, f"steps-{rank}.jsonl") for rank in range(ranks)]
         self._steps: list[list[Record]] = [[] for _ in range(ranks)]
