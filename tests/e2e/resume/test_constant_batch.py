@@ -55,7 +55,7 @@ def assert_matches(sandbox: Sandbox, expected: Weights, forms: str) -> None:
 
 
 def test_resizes_give_weights_of_fixed_size(sandbox: Sandbox, expected: Weights) -> None:
-    sandbox.env |= preloading("torch.distributed.fsdp,accelerate")
+    sandbox.env |= preloading("torch.distributed.fsdp,accelerate,lightning.fabric")
     launcher = reknit_run(2, "--job=batch", "--max-restarts=0", "--grow-after=0", "--no-preload")
     job = start(sandbox, launcher, SCRIPT, "actual", FORMS=FORMS, WAIT=" ".join(map(str, RESIZES)))
     for update, ranks in RESIZES.items():

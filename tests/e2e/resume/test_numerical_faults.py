@@ -11,8 +11,8 @@ import pytest
 from harness.events import job_events
 from harness.sandbox import Command, Sandbox
 from reknit.checkpoint.listing import list_manifests
-from support.framework_jobs import preloading
-from support.gpu_jobs import JOB, GpuJobs, results
+from support import framework_jobs
+from support.gpu_jobs import JOB, GpuJobs, Reference, results
 from support.launcher_comparison import forking_torchrun, start
 
 LOOP = "numerical_loop"
@@ -159,15 +159,18 @@ def test_alert_option_continues_and_marks_the_checkpoints(jobs: GpuJobs) -> None
     assert saved_steps(jobs).items() >= {(16, True), (40, False)}
 
 
-def test_both_trainers_recover_from_transient_nan(jobs: GpuJobs) -> None:
-    job = run(
-        jobs,
-        "nan=5,14",
-        script="numerical_trainers",
-        **preloading("transformers.trainer,lightning"),
-    )
+def test_both_trainers_recover_from_transient_nan(
+    jobs: GpuJobs, tmp_path_factory: pytest.TempPathFactory
+) -> None:
+    script = "numerical_trainers"
+    modules = "transformers.trainer,lightning"
+    job = run(jobs, "nan=5,14", script=script, **framework_jobs.preloading(modules))
 
     assert faults(jobs, "step") == {"detected": [(6,), (15,)], "transient": [(6,), (15,)]}, (
         job.shown
     )
-    assert results(job) == results(jobs.reference(script="numerical_trainers"))
+    directory = tmp_path_factory.mktemp("torchrun")
+    plain = framework_jobs.Reference(framework_jobs.script_source(script), ranks=2, args=["plain"])
+    framework_jobs.run_references(directory, modules, {"plain": plain})
+    expected = Reference((directory / "plain.stdout").read_text(), directory)
+    assert results(job) == results(expected)

@@ -1,5 +1,4 @@
 """Runs the Trainer of transformers (steps 1 to 8) and then that of Lightning (steps 9 to 16), with accumulation."""
-import os
 import lightning as L
 import torch
 from torch import nn
@@ -46,5 +45,3 @@ if not option("plain"):
 second.fit(module, torch.utils.data.DataLoader(data, 2))
 result(module)
 torch.distributed.barrier()
-if option("plain"):
-    os._exit(0)  # Under torchrun, gloo can abort a finalizing process.
