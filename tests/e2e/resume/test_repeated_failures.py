@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from harness.events import job_events
 from harness.job import reknit_run
-from harness.sandbox import WITH_TORCH, Sandbox
+from harness.sandbox import WITHOUT_OPTIMIZER, Sandbox
 from support.launcher_comparison import run
 
 JOB = "repeated"
 
 
 def test_job_fails_only_when_it_aborts_twice_without_progress(sandbox: Sandbox) -> None:
-    run(sandbox, reknit_run(2, "--job", JOB), "repeated_aborts", "", code=1, **WITH_TORCH)
+    run(sandbox, reknit_run(2, "--job", JOB), "repeated_aborts", "", code=1, **WITHOUT_OPTIMIZER)
     aborts = job_events(sandbox, JOB).of("worker.exited", signal="SIGABRT")
     steps = [abort["last_step"] for abort in aborts]
     assert steps[:2] == [20, 80]
@@ -29,7 +29,7 @@ for step in state.loop(range(50)):
 """,
     )
     job = sandbox.call(
-        "run", "--job", JOB, "--max-restarts=3", "train.py", code=1, variables=WITH_TORCH
+        "run", "--job", JOB, "--max-restarts=3", "train.py", code=1, variables=WITHOUT_OPTIMIZER
     )
     assert "StateError" in job.shown
     assert sandbox.json("status", "--job", JOB)["world"]["restarts"] == 0

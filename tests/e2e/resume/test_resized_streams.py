@@ -6,7 +6,7 @@ import signal
 
 from harness.events import job_events
 from harness.job import reknit_run
-from harness.sandbox import WITH_TORCH, Command, Sandbox
+from harness.sandbox import WITHOUT_OPTIMIZER, Command, Sandbox
 from support.framework_jobs import run_source
 
 _SETUP = """
@@ -83,7 +83,7 @@ dist.destroy_process_group()
 def test_requeue_at_another_size_needs_a_true_declaration(sandbox: Sandbox) -> None:
     def run(ranks: int, resizable: object, *, code: int = 1, offset: int = 0) -> str:
         launcher = reknit_run(ranks, "--job", "stream", "--max-restarts", "0")
-        variables = WITH_TORCH | {"RESIZABLE": repr(resizable), "OFFSET": str(offset)}
+        variables = WITHOUT_OPTIMIZER | {"RESIZABLE": repr(resizable), "OFFSET": str(offset)}
         return run_source(
             sandbox, launcher, _SETUP + _GLOBAL_POSITION, "train", code=code, **variables
         ).shown
@@ -101,7 +101,7 @@ def test_node_joins_between_epochs_and_lost_node_is_awaited(sandbox: Sandbox) ->
 
     def start(node: str) -> Command:
         flags = "--job", "stream", "--nnodes", "1:2", "--node", node, "--last-call", "0"
-        return sandbox.start("run", *flags, str(script), env=sandbox.env | WITH_TORCH)
+        return sandbox.start("run", *flags, str(script), env=sandbox.env | WITHOUT_OPTIMIZER)
 
     first = start("a")
     first.until("training in epoch 0")

@@ -9,7 +9,7 @@ import shutil
 import pytest
 
 from harness.job import reknit_run
-from harness.sandbox import WITH_TORCH, Command, Sandbox
+from harness.sandbox import WITH_TORCH, WITHOUT_OPTIMIZER, Command, Sandbox
 from reknit.checkpoint.listing import list_manifests
 from support.launcher_comparison import forking_torchrun, result_line, run, run_in_sequence
 
@@ -74,7 +74,7 @@ def test_exception_on_one_rank_does_not_wait_for_a_collective_state_dict(
         "",
         code=1,
         FAULT=fault,
-        **WITH_TORCH,
+        **WITHOUT_OPTIMIZER,
     )
     assert "ValueError: injected failure" in job.shown
     assert ("reading the state" in job.out) == (fault == "step")
@@ -90,7 +90,7 @@ def interrupt_second_fold(sandbox: Sandbox, shape: str, code: int = 0) -> tuple[
         code=code,
         SHAPE=shape,
         KILL_AT="8",
-        **WITH_TORCH,
+        **WITHOUT_OPTIMIZER,
     )
     return job.shown, [path.read_text() for path in sorted(sandbox.directory.glob("fold-*"))]
 
