@@ -29,7 +29,7 @@ for step in reknit.State(model=model, snapshot_every=10).loop(range(1, 2001)):
         time.sleep(0.3)
 print("sum", int(model.weight))
 """
-RUN = ("run", "--job", "t", "--nproc-per-node", "2", "--checkpoint-every-steps", "400")
+RUN = ("run", "--job", "t", "--checkpoint-every-steps", "400")
 TOTAL = sum(range(1, 2001))
 
 
@@ -53,7 +53,8 @@ def test_rollback_of_running_job_survives_crash_and_lost_event_log(sandbox: Sand
     sandbox.env |= WITH_TORCH
     sandbox.script("train.py", WITH_STATE)
     sandbox.open("faulty")
-    command = (*RUN, "--checkpoint-dir", "saved", "--on-resume-mismatch", "stop", "train.py")
+    flags = "--nproc-per-node=2", "--checkpoint-dir", "saved", "--on-resume-mismatch", "stop"
+    command = (*RUN, *flags, "train.py")
     run = sandbox.start(*command)
     run.until("completed 815.")
     assert "400, 800" in sandbox.call("restart", "--job", "t", "--rollback-to", "500", code=2).shown

@@ -10,11 +10,10 @@ import subprocess
 import tempfile
 from pathlib import Path
 
-from harness.job import torchrun
 from harness.sandbox import Sandbox
 from harness.step_log import Step, StepLog
 from harness.waiting import TIMEOUT, until
-from support.launcher_comparison import SCRIPTS
+from support.launcher_comparison import SCRIPTS, forking_torchrun
 from support.runs.step_notes import SLOTS, wait_until_training_together
 
 STATE_SCRIPT = SCRIPTS / "state_step_log.py"
@@ -70,6 +69,9 @@ def _digests_under_torchrun(ranks: int) -> set[tuple[int, str]]:
         sandbox = Sandbox(Path(path))
         sandbox.open("go")
         subprocess.run(
-            [*torchrun(ranks), STATE_SCRIPT, path], env=sandbox.env, check=True, timeout=TIMEOUT
+            [*forking_torchrun(ranks), STATE_SCRIPT, path],
+            env=sandbox.env,
+            check=True,
+            timeout=TIMEOUT,
         )
         return _digests(StepLog(sandbox.directory))

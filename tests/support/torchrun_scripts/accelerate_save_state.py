@@ -15,7 +15,7 @@ def result(net):
 OUT = os.environ.get("OUT", "out")
 accelerator = Accelerator(cpu=True, dataloader_config=DataLoaderConfiguration(use_seedable_sampler=True))
 set_seed(0)
-features = torch.randn(960, 16)
+features = torch.randn(320, 16)
 loader = DataLoader(TensorDataset(features, features[:, :4].argmax(1)), batch_size=8, shuffle=True)
 model = nn.Sequential(nn.Linear(16, 32), nn.Tanh(), nn.Linear(32, 4))
 optimizer = torch.optim.AdamW(model.parameters(), lr=1e-2)

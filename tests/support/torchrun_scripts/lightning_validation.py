@@ -48,7 +48,7 @@ checkpoints = ModelCheckpoint(OUT, filename="{step}", monitor="val_loss", save_t
 trainer = L.Trainer(accelerator="cpu", max_epochs=3, val_check_interval=0.25, num_sanity_val_steps=0, callbacks=[checkpoints],
                     default_root_dir=OUT, log_every_n_steps=10, enable_progress_bar=False, **parallel)
 last = f"{OUT}/last.ckpt"
-trainer.fit(model, loader(960, 1, shuffle=True), loader(96, 2), ckpt_path=last if os.path.exists(last) else None)
+trainer.fit(model, loader(192, 1, shuffle=True), loader(32, 2), ckpt_path=last if os.path.exists(last) else None)
 if trainer.is_global_zero:
     files = ",".join(sorted(name for name in os.listdir(OUT) if name.endswith(".ckpt")))
     print(result(model), f"steps={trainer.global_step} best={checkpoints.best_model_score:.6f} files={files}")

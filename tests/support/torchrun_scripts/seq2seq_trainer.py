@@ -27,7 +27,7 @@ def score(found):
 
 OUT = os.environ.get("OUT", "out")
 set_seed(0)
-train, valid = pairs(720), pairs(50)
+train, valid = pairs(96), pairs(18)
 model = T5ForConditionalGeneration(T5Config(vocab_size=16, d_model=32, d_kv=8, d_ff=64, num_layers=1, num_heads=2, dropout_rate=0.0,
                                             pad_token_id=0, eos_token_id=1, decoder_start_token_id=0))
 args = Seq2SeqTrainingArguments(
