@@ -15,7 +15,7 @@ from harness.sandbox import Command, Sandbox
 from harness.waiting import TIMEOUT
 from support.ipv6 import has_ipv6
 from support.runs.probes import (
-    TRAINING,
+    SLOW_TRAINING,
     committed_steps,
     events,
     latest_checkpoint_step,
@@ -29,7 +29,7 @@ from support.runs.probes import (
 def run(module_sandbox: Sandbox) -> Command:
     """Three workers, which communicate over IPv6 if it is available."""
     host = ("--host", "::1") if has_ipv6() else ()
-    script = str(module_sandbox.script("train.py", TRAINING))
+    script = str(module_sandbox.script("train.py", SLOW_TRAINING))
     flags = ("--job=t", "--node=n", "--nproc-per-node=3", "--checkpoint-every-seconds=86400")
     run = module_sandbox.start("run", "--ring", "--allow-chaos", *flags, *host, script)
     wait_for_steps(run, 5)

@@ -51,7 +51,7 @@ signal.signal(signal.SIGTERM, lambda *_: received.append(True))
 state = reknit.State(model=model, optimizer=optimizer)
 with reknit.join(state) as ring:
     for step in ring.steps(data, micro_batch=10, slots=4, epochs=100_000, seed=0):
-        train(step, 0.05)
+        train(step, 0.25)
         pathlib.Path(f"{ring.id}.trains").touch()
         if received and ring.id != "n-2":
             torch.save(model.state_dict(), f"{ring.id}.pt")

@@ -8,7 +8,6 @@ import shutil
 import signal
 import socket
 import subprocess
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -25,6 +24,7 @@ from reknit.network.links.peer_authentication import Hello, Refused
 from reknit.security.key_file import key_path, read_key
 from reknit.worker.state.snapshots import transfer
 from support.keys import permission_violations
+from support.launcher_comparison import forking_torchrun
 from support.runs.step_notes import SCRIPT, assert_matches_baseline, wait_until_training_together
 from support.servers.browser import chromium
 
@@ -85,7 +85,7 @@ def test_job_survives_a_key_rotation_and_a_subsequent_worker_failure(sandbox: Sa
         "--no-shared-memory",
         "train.py",
         ".",
-        "0.1",
+        "0.25",
         "100000",
         "-1",
     )
@@ -139,7 +139,7 @@ def test_ring_bypasses_the_main_process_when_it_dies_while_the_broker_is_frozen(
     sandbox.script("train.py", SCRIPT + MARK_MAIN_PROCESS)
     sandbox.call("secure", "init")
     flags = ("--ring", "--job=t", "--node=n", "--nproc-per-node=3", "--last-call=120")
-    run = sandbox.start("run", *flags, "train.py", ".", "0.1", "30", "-1")
+    run = sandbox.start("run", *flags, "train.py", ".", "0.3", "10", "-1")
     wait_until_training_together(notes, 3)
     (broker,) = sandbox.pids("nats-server")
     os.kill(broker, signal.SIGSTOP)
@@ -150,14 +150,14 @@ def test_ring_bypasses_the_main_process_when_it_dies_while_the_broker_is_frozen(
         "main-n-1",
     ]
     sandbox.open("go")
-    until(lambda: max(step.step for step in notes.read()) == 239, "the last step", TIMEOUT, 0.1)
+    until(lambda: max(step.step for step in notes.read()) == 79, "the last step", TIMEOUT, 0.1)
     os.kill(broker, signal.SIGCONT)
     assert run.wait(TIMEOUT) == 0, run.shown
     assert permission_violations(sandbox.home) == []
     events = [row["event"] for row in sandbox.json("events")]
     assert [event["without"] for event in events if event["kind"] == "ring.repaired"] == [["n-0"]]
-    assert sandbox.json("ledger", "verify")["steps"] == 240
-    assert [checkpoint["step"] for checkpoint in sandbox.json("checkpoints", "ls")] == [240]
+    assert sandbox.json("ledger", "verify")["steps"] == 80
+    assert [checkpoint["step"] for checkpoint in sandbox.json("checkpoints", "ls")] == [80]
 
 
 def test_restart_mode_needs_trust_network_only_on_several_nodes(sandbox: Sandbox) -> None:
@@ -235,9 +235,11 @@ def state_job(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Sandbox]:
 def test_state_resumes_from_a_snapshot_that_was_replicated_over_tls(
     state_job: Sandbox, tmp_path: Path
 ) -> None:
-    torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node=2"]
     subprocess.run(
-        [*torchrun, state_job.directory / "train.py"], cwd=tmp_path, env=state_job.env, check=True
+        [*forking_torchrun(2), state_job.directory / "train.py"],
+        cwd=tmp_path,
+        env=state_job.env,
+        check=True,
     )
     for rank in range(2):
         identical = (state_job.directory / f"result-{rank}").read_text() == (

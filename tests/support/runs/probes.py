@@ -57,6 +57,9 @@ print(f"weights={model.weight.detach().numpy().tobytes().hex()}", flush=True)
 Optional argument: epochs.
 """
 
+SLOW_TRAINING = TRAINING.replace("time.sleep(0.1)", "time.sleep(0.5)")
+"""``TRAINING`` with two steps per second, which saves CPU time while a test runs many commands."""
+
 
 def poll(condition: Callable[[], T | None], what: str) -> T:
     """Wait for a condition that is expensive to evaluate, such as one that runs a command.

@@ -14,7 +14,7 @@ from harness.sandbox import Command, Sandbox
 from harness.waiting import TIMEOUT
 from reknit.checkpoint.listing import list_manifests
 from support.runs.probes import (
-    TRAINING,
+    SLOW_TRAINING,
     committed_steps,
     events,
     latest_checkpoint_step,
@@ -29,9 +29,9 @@ RUN = ("run", "--ring", "--job", "t")
 @pytest.fixture(scope="module")
 def run(module_sandbox: Sandbox) -> Command:
     """A job that writes checkpoints to ``mount/saved``. The last test that uses it stops it."""
-    module_sandbox.script("train.py", TRAINING)
+    module_sandbox.script("train.py", SLOW_TRAINING)
     size = ("--nnodes", "1:2", "--last-call", "1", "--nproc-per-node", "2")
-    saving = ("--checkpoint-dir", "mount/saved", "--checkpoint-every-steps", "10")
+    saving = ("--checkpoint-dir", "mount/saved", "--checkpoint-every-steps", "5")
     run = module_sandbox.start(*RUN, "--node", "n", *size, *saving, "train.py")
     wait_for_steps(run)
     poll(lambda: has_checkpoint(module_sandbox), "the first checkpoint")
@@ -109,7 +109,7 @@ def test_training_continues_and_each_failure_is_reported_once(
 
 
 def test_only_worker_can_be_replaced_and_saves_before_it_leaves(sandbox: Sandbox) -> None:
-    run = sandbox.start(*RUN, "--node", "n", str(sandbox.script("train.py", TRAINING)))
+    run = sandbox.start(*RUN, "--node", "n", str(sandbox.script("train.py", SLOW_TRAINING)))
     wait_for_steps(run)
     assert "reknit stop" in sandbox.call("drain", "n-0", "--job", "t", code=2).shown
     sandbox.call("drain", "n-0", "--replace", "--job", "t")

@@ -15,7 +15,7 @@ from harness.waiting import TIMEOUT
 from reknit.checkpoint.listing import list_manifests
 from reknit.checkpoint.manifest import Manifest
 from reknit.checkpoint.object_store import storage_path
-from support.runs.probes import TRAINING, events, poll, steps_done, wait_for_steps
+from support.runs.probes import SLOW_TRAINING, TRAINING, events, poll, steps_done, wait_for_steps
 
 pytest.importorskip("moto", reason="the S3 server of these tests is not installed")
 import boto3
@@ -71,9 +71,9 @@ def test_new_machine_resumes_exactly_after_outages_of_broker_and_store(
     sandbox: Sandbox, server: ObjectServer
 ) -> None:
     """Each launch stands for a new spot instance that runs the same startup script."""
-    sandbox.script("train.py", TRAINING)
+    sandbox.script("train.py", SLOW_TRAINING)
     sandbox.call("up")
-    first = sandbox.start(*RUN, "--checkpoint-every-steps", "20", "train.py", "200")
+    first = sandbox.start(*RUN, "--checkpoint-every-steps", "8", "train.py", "50")
     wait_for_steps(first)
     poll(uploaded, "the first checkpoint")
     kill_control_plane(sandbox)
@@ -85,8 +85,8 @@ def test_new_machine_resumes_exactly_after_outages_of_broker_and_store(
     sandbox.clean()
     shutil.rmtree(sandbox.home)
 
-    assert "--resume latest" in sandbox.call(*RUN, "train.py", "201", code=2).shown
-    second = sandbox.start(*RUN, "train.py", "200")
+    assert "--resume latest" in sandbox.call(*RUN, "train.py", "51", code=2).shown
+    second = sandbox.start(*RUN, "train.py", "50")
     wait_for_steps(second)
     assert [event["checkpoint"] for event in events(sandbox, "t", "checkpoint.restored")] == [
         saved.checkpoint
@@ -95,18 +95,18 @@ def test_new_machine_resumes_exactly_after_outages_of_broker_and_store(
     # The launcher must not exit before the final checkpoint is uploaded.
     server.unavailable = True
     sandbox.open("gate")
-    second.until("steps-done=800", TIMEOUT)
+    second.until("steps-done=200", TIMEOUT)
     requests = len(server.seen)
     poll(lambda: len(server.seen) > requests + 3, "retries of the upload")
     assert second.process.poll() is None
     server.unavailable = False
     assert second.wait(TIMEOUT) == 0, second.shown
-    assert uploaded()[0].step == uploaded()[0].verified_steps == 800
+    assert uploaded()[0].step == uploaded()[0].verified_steps == 200
     assert "was used in exactly one committed step per epoch" in second.shown
 
     env = sandbox.env | {"OMP_NUM_THREADS": "1"}
     baseline = subprocess.check_output(
-        [sys.executable, "train.py", "200"], cwd=sandbox.directory, env=env, text=True
+        [sys.executable, "train.py", "50"], cwd=sandbox.directory, env=env, text=True
     )
     assert baseline.splitlines()[-1] in second.shown
 

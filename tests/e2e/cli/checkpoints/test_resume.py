@@ -18,7 +18,7 @@ from reknit.checkpoint.manifest import Manifest, StoredFile, write_manifest
 from reknit.config import child_process_env
 from support.runs.probes import (
     GATED,
-    TRAINING,
+    SLOW_TRAINING,
     committed_steps,
     events,
     latest_checkpoint_step,
@@ -124,7 +124,7 @@ def test_same_run_restarts_at_step_0_when_launcher_was_killed_without_a_checkpoi
     sandbox: Sandbox,
 ) -> None:
     """Afterward, the spare replaces a worker. A spare must not delay the final checkpoint."""
-    sandbox.script("train.py", TRAINING)
+    sandbox.script("train.py", SLOW_TRAINING)
     flags = ("--ring", "--job=t", "--node=n", "--nproc-per-node=2", "--spares=1")
     command = ("run", *flags, "train.py")
     first = sandbox.start(*command)

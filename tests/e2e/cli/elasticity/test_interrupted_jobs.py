@@ -11,14 +11,14 @@ from support.runs.probes import latest_checkpoint_step, poll
 from support.runs.step_notes import SCRIPT
 
 FLAGS = ("--ring", "--nnodes", "2:3")
-SLOW_SCRIPT = SCRIPT.replace("time.sleep(pace)", "time.sleep(5 * pace)")
-"""Without ``LocalJob.go``, 60 epochs take over two minutes, so the test can interrupt the run."""
+SLOW_SCRIPT = SCRIPT.replace("time.sleep(pace)", "time.sleep(20 * pace)")
+"""Without ``LocalJob.go``, 15 epochs take over two minutes, so the test can interrupt the run."""
 
 
 def test_job_loses_no_step_when_all_nodes_are_terminated_and_a_late_node_exits(
     sandbox: Sandbox,
 ) -> None:
-    job = LocalJob(sandbox, "j", script=SLOW_SCRIPT, epochs=60)
+    job = LocalJob(sandbox, "j", script=SLOW_SCRIPT, epochs=15)
     job.up()
     for node in "abc":
         job.start_node(node, *FLAGS)

@@ -9,6 +9,7 @@ import signal
 from harness.sandbox import Sandbox
 from harness.waiting import TIMEOUT
 from support.runs.probes import (
+    SLOW_TRAINING,
     TRAINING,
     events,
     latest_checkpoint_step,
@@ -21,7 +22,7 @@ from support.servers.metadata_service import MetadataService
 
 
 def test_notice_drains_the_node_and_the_last_node_saves(sandbox: Sandbox) -> None:
-    sandbox.script("train.py", TRAINING)
+    sandbox.script("train.py", SLOW_TRAINING)
     command = ("run", "--ring", "--job", "j", "--nnodes", "1:2", "--last-call", "60")
     sandbox.call("up")
     with MetadataService().serving() as service:
