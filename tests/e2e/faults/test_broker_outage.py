@@ -17,7 +17,7 @@ import pytest
 from harness.processes import send_signal
 from support.runs.multi_host_job import CONTROL_PLANE, MultiHostJob, multi_host_job
 
-LONG_OUTAGE_STEPS = 40
+LONG_OUTAGE_STEPS = 20
 """These steps take at least 8 s, which exceeds the timeouts of the failure detector."""
 SHORT_OUTAGE_SECONDS = 3.0
 """The duration of an outage during which the ring cannot make progress.
@@ -29,6 +29,7 @@ The outcome must not depend on it.
 @pytest.fixture(scope="module")
 def shared_job(tmp_path_factory: pytest.TempPathFactory) -> Iterator[MultiHostJob]:
     with multi_host_job(tmp_path_factory.mktemp("job"), "abcd", "--last-call=120") as job:
+        job.pace = 0.2  # Each of the four workers has only two micro-batches per step.
         # The path between a and b has little bandwidth until training starts. Only TCP is limited,
         # so that the round trips of gossip do not reveal it.
         for sender, receiver in ("ab", "ba"):
@@ -116,7 +117,7 @@ def test_training_continues_without_evictions_when_the_control_plane_is_unreacha
             lambda: any(event["last"] > latest for event in job.events("shards.committed")),
             "new steps in the ledger",
         )
-        job.wait_for_steps(job.workers, 15)  # Leaves the failure detector time to misbehave.
+        job.wait_for_steps(job.workers, 8)  # Leaves the failure detector time to misbehave.
 
 
 def test_ring_bypasses_workers_that_die_while_the_broker_is_down(job: MultiHostJob) -> None:

@@ -35,7 +35,7 @@ def test_no_event_is_lost_when_the_broker_is_flooded(sandbox: Sandbox) -> None:
     notes = StepLog(sandbox.directory)
     sandbox.script("train.py", SCRIPT)
     flags = ("--ring", "--job=t", "--node=n", "--nproc-per-node=3")
-    run = sandbox.start("run", *flags, "train.py", ".", "0.1", "100000", "-1")
+    run = sandbox.start("run", *flags, "train.py", ".", "0.2", "100000", "-1")
     wait_until_training_together(notes, 3)
     pids = {step.worker: step.pid for step in notes.read()}
 

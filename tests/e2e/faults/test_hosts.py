@@ -37,6 +37,7 @@ while True:
 @pytest.fixture(scope="module")
 def shared_job(tmp_path_factory: pytest.TempPathFactory) -> Iterator[MultiHostJob]:
     with multi_host_job(tmp_path_factory.mktemp("job"), "abcd", "--last-call=120") as job:
+        job.pace = 0.2  # Each of the four workers has only two micro-batches per step.
         job.start()
         yield job
 
@@ -121,7 +122,7 @@ def test_partition_stops_the_half_without_the_broker(job: MultiHostJob) -> None:
         split_at = time.time()
         try:
             record("partition", job.wait_for_recovery(split_at, connected))
-            job.wait_for_steps(connected, 20)  # Leaves the other half time to misbehave.
+            job.wait_for_steps(connected, 10)  # Leaves the other half time to misbehave.
             # The step that was in flight may have been committed just before the partition.
             assert len({step.step for step in job.steps(split_at) if step.worker in isolated}) <= 1
         finally:
@@ -153,7 +154,7 @@ def test_partition_stops_one_half_when_both_reach_the_broker(job: MultiHostJob) 
                 subject=worker,
                 state="raised",
             )
-        job.wait_for_steps(job.workers - evicted, 10)
+        job.wait_for_steps(job.workers - evicted, 5)
         assert not [
             s for s in job.steps() if s.worker in evicted and s.generation >= world["generation"]
         ]

@@ -55,6 +55,7 @@ def test_job_tolerates_frozen_and_jumping_wall_clocks(sandbox: Sandbox) -> None:
     for clock in clocks.values():
         clock.freeze(frozen_at)
     job = LocalJob(sandbox, "j")
+    job.pace = 0.1
     job.up(clocks["services"].env)
     for node in "ab":
         job.start_node(

@@ -16,7 +16,7 @@ from support.runs.step_notes import (
 )
 
 PACE = 0.02
-"""The script sleeps this many seconds per micro-batch until `LocalJob.go` is called."""
+"""By default, the script sleeps this long per micro-batch until `LocalJob.go` is called."""
 
 
 class LocalJob(Job):
@@ -35,6 +35,7 @@ class LocalJob(Job):
         super().__init__(sandbox, name)
         self.variables["OMP_NUM_THREADS"] = "1"
         self.epochs = epochs
+        self.pace = PACE
         self.directory = sandbox.directory / f"steps-{name}"
         self.directory.mkdir()
         self._step_log = StepLog(self.directory)
@@ -42,7 +43,7 @@ class LocalJob(Job):
 
     def start_node(self, node: str, *flags: str, env: Mapping[str, str] | None = None) -> Command:
         """Start the launcher of a node. `env` contains additional environment variables."""
-        script = (self._script, self.directory, str(PACE), str(self.epochs), "-1")
+        script = (self._script, self.directory, str(self.pace), str(self.epochs), "-1")
         return self.launch(*flags, *script, node=node, variables=env)
 
     # Observing the job

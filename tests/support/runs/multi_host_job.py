@@ -62,6 +62,7 @@ class MultiHostJob(Job):
         super().__init__(sandbox, JOB)
         self.variables["OMP_NUM_THREADS"] = "1"
         self.hosts = hosts
+        self.pace = MICRO_BATCH_SECONDS
         self.nodes = list(nodes)
         self.workers = {f"{node}-0" for node in nodes}
         self._flags = flags
@@ -101,7 +102,7 @@ class MultiHostJob(Job):
             f"--nats={endpoint}",
             *self._flags,
         )
-        script = ("train.py", "steps", str(MICRO_BATCH_SECONDS), "100000", "-1")
+        script = ("train.py", "steps", str(self.pace), "100000", "-1")
         self.launch("--ring", "--secret-file=secret", *flags, *script, node=node)
 
     def worker_pids(self) -> dict[str, int]:
