@@ -11,11 +11,7 @@ import pytest
 from harness.job import reknit_run
 from harness.sandbox import Sandbox
 from support.documentation import recipe
-from support.framework_jobs import (
-    require,
-    run_source,
-    script_source,
-)
+from support.framework_jobs import preloading, require, run_source, script_source
 
 PAGE = "docs/how-to/change-a-run.md"
 HEADINGS = {
@@ -24,6 +20,8 @@ HEADINGS = {
     "transformers": "Set the rate in a transformers Trainer",
     "lightning": "Set the rate in a Lightning Trainer",
 }
+# DeepSpeed reads RANK on import, so only the rank may import it.
+MODULES = {"transformers": "transformers.trainer", "lightning": "lightning"}
 
 
 @pytest.mark.parametrize("framework", HEADINGS)
@@ -31,6 +29,7 @@ def test_resume_applies_the_rate_and_warns_about_the_weight_decay(
     sandbox: Sandbox, framework: str
 ) -> None:
     require(framework)
+    sandbox.env |= preloading(MODULES.get(framework, "torch"))
     source = script_source("changed_rate")
     code = recipe(PAGE, "Change the learning rate") + recipe(PAGE, HEADINGS[framework])
     launcher = reknit_run(1, "--job=changed", "--max-restarts=0", "--no-preload")
