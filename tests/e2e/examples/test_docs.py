@@ -8,7 +8,6 @@ import os
 import shutil
 import signal
 import sys
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -28,14 +27,6 @@ OTHER_PROGRAMS = {
     for block in code_blocks("python")
     if block.title and block not in (QUICKSTART, SUBSCRIBER)
 }
-
-
-@pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Sandbox]:
-    """Start one control plane without credentials, which the jobs of all programs share."""
-    with Sandbox(tmp_path_factory.mktemp("docs")) as cluster:
-        cluster.call("up")
-        yield cluster
 
 
 def other_machine(sandbox: Sandbox, name: str) -> dict[str, str]:

@@ -46,19 +46,20 @@ def test_demo_passes_its_checks_and_cleans_up(
     ("script", "flags"),
     [("level1_unchanged.py", ()), ("level2_state.py", ()), ("level3_ring.py", ("--ring",))],
 )
-def test_example_reduces_its_loss(sandbox: Sandbox, script: str, flags: tuple[str, ...]) -> None:
-    if "--ring" not in flags:
-        sandbox.env |= WITH_TORCH
-    run = sandbox.call("run", *flags, "--nproc-per-node", "2", str(EXAMPLES / script))
+def test_example_reduces_its_loss(cluster: Sandbox, script: str, flags: tuple[str, ...]) -> None:
+    variables = {} if "--ring" in flags else WITH_TORCH
+    run = cluster.call(
+        "run", *flags, "--nproc-per-node", "2", str(EXAMPLES / script), variables=variables
+    )
     assert float(re.findall(r"loss (\d+\.\d+)", "\n".join(run.out))[-1]) < 1.0
 
 
-def test_embed_gives_the_same_vectors_with_one_and_two_workers(sandbox: Sandbox) -> None:
-    result = sandbox.directory / "vectors.pt"
-    run_python(sandbox, "embed.py")
+def test_embed_gives_the_same_vectors_with_one_and_two_workers(cluster: Sandbox) -> None:
+    result = cluster.directory / "vectors.pt"
+    run_python(cluster, "embed.py")
     expected = torch.load(result)
     result.unlink()
-    sandbox.call("run", "--ring", "--nproc-per-node", "2", str(EXAMPLES / "embed.py"))
+    cluster.call("run", "--ring", "--nproc-per-node", "2", str(EXAMPLES / "embed.py"))
     actual = torch.load(result)
     assert actual["files"] == expected["files"]
     assert torch.equal(actual["vectors"], expected["vectors"])

@@ -22,6 +22,7 @@ import torch.distributed as dist
 import reknit
 
 dist.init_process_group("gloo")
+print("the loop starts", flush=True)
 for step in reknit.State(weights=torch.zeros(4)).loop(range(10**9)):
     time.sleep(0.01)
     dist.all_reduce(torch.zeros(1))
@@ -96,9 +97,12 @@ def test_job_with_state_shows_its_progress_without_storing_events(
 ) -> None:
     all_ranks_log = tmp_path / "all-ranks-log"
     run, url = start(sandbox, SCRIPT, str(all_ranks_log))
+    run.until("the loop starts")
     # The ranks report independently, so rank 0 takes precedence only after its first report.
     progress_when(sandbox, lambda p: p["loss"])
     all_ranks_log.touch()
+    # Polling the monitor takes much less CPU time than polling `reknit status`.
+    scrape(url, "reknit_script_metric last_stage")
     first = progress_when(sandbox, lambda p: p["step_seconds"] and len(p["metrics"]) == 3)
     assert (first["loss"], first["metrics"]["last_stage"]) == (0.5, 7)
     assert first["step_seconds"] >= 0.01
@@ -126,6 +130,8 @@ def test_job_with_state_shows_its_progress_without_storing_events(
 
     before = stored_events()
     step = progress_when(sandbox, bool)["committed"]
+    position = "reknit_script_metric position"
+    until(lambda: scrape(url, position)[position] > step + 300, "300 more steps", every=1.0)
     later = progress_when(sandbox, lambda p: p["metrics"]["position"] > step + 300)
     assert len(stored_events()) == len(before) > 0
 

@@ -74,6 +74,10 @@ def recovery_traces(sandbox: Sandbox) -> dict[str, list[dict[str, Any]]]:
 
 @pytest.mark.parametrize("mode", ["restart", "ring"])
 def test_lost_time_agrees_with_the_timestamps_of_the_script(sandbox: Sandbox, mode: str) -> None:
+    # By default, ring mode preloads torch and also the modules of the ring.
+    if mode == "restart":
+        sandbox.env |= WITH_TORCH
+
     def start(node: str) -> Command:
         flags = [
             f"--job={JOB}",
@@ -82,7 +86,7 @@ def test_lost_time_agrees_with_the_timestamps_of_the_script(sandbox: Sandbox, mo
             "--stuck-after=6",
             *["--ring"] * (mode == "ring"),
         ]
-        return sandbox.start("run", *flags, str(SCRIPT), mode, env=sandbox.env | WITH_TORCH)
+        return sandbox.start("run", *flags, str(SCRIPT), mode)
 
     first = start("a")
     # The script's timestamps cannot show an incident before the first step.

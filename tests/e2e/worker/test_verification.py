@@ -35,11 +35,12 @@ rows, system_generator = Rows(), random.SystemRandom()
 hidden = [nn.Linear(12, 32), nn.BatchNorm1d(32), nn.ReLU(), nn.Dropout(0.1)]
 model = nn.Sequential(*hidden, nn.Linear(32, 4))
 optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
+epochs = int(os.environ.get("EPOCHS", "25"))
 with reknit.join(reknit.State(model=model, optimizer=optimizer)) as ring:
     fault = json.loads(os.environ.get("FAULTS", "{}")).get(ring.id)
     if fault == "swapped":
         rows.order[7], rows.order[400] = 400, 7
-    for step in ring.steps(rows, micro_batch=8, slots=6, epochs=25, seed=0):
+    for step in ring.steps(rows, micro_batch=8, slots=6, epochs=epochs, seed=0):
         if fault == "reordered" and step.index == 1:
             rows.order.reverse()
         for x, y in step:
@@ -78,6 +79,7 @@ def follow_training(sandbox: Sandbox, node: Command) -> EventLog:
 def test_workers_with_different_data_or_arithmetic_are_evicted(sandbox: Sandbox) -> None:
     """The faults show at registration, in step 0 and in step 1."""
     sandbox.open("gate")
+    sandbox.env["EPOCHS"] = "5"
     baseline = run_alone(sandbox, "train.py")
     faults = '{"n-1": "swapped", "n-2": "arithmetic", "n-3": "reordered"}'
     assert finish(start_ring(sandbox, 5, "train.py", FAULTS=faults)) == baseline

@@ -14,7 +14,8 @@ import torch.distributed as dist
 
 import reknit
 
-STEP_SECONDS = 0.05
+# A ring keeps training while a worker starts, so longer steps leave that worker more CPU time.
+STEP_SECONDS = 0.1 if sys.argv[1] == "ring" else 0.05
 model = torch.nn.Linear(4, 1)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
 

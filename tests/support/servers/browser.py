@@ -92,6 +92,7 @@ def chromium(
         "--disable-dev-shm-usage",
         "--disable-gpu",
         "--hide-scrollbars",
+        "--force-prefers-reduced-motion",  # Animations are expensive without a GPU.
     ):
         options.add_argument(flag)
     options.add_argument(f"--window-size={width},{height}")
