@@ -12,17 +12,10 @@ from contextlib import suppress
 
 import pytest
 
-from harness.job import reknit_run
+from harness.job import reknit_run, torchrun
 from harness.sandbox import REKNIT, WITH_TORCH, Sandbox
 from harness.waiting import TIMEOUT, until
-from support.launcher_comparison import (
-    Outcome,
-    forking_torchrun,
-    result_line,
-    run,
-    run_in_sequence,
-    start,
-)
+from support.launcher_comparison import Outcome, result_line, run, run_in_sequence, start
 from support.saved_files import saved_files
 
 SEQUENCE = [
@@ -43,7 +36,7 @@ SEQUENCE = [
 @pytest.fixture(scope="module")
 def under_torchrun(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Outcome]:
     return run_in_sequence(
-        tmp_path_factory.mktemp("torchrun"), forking_torchrun(2), {name: {} for name in SEQUENCE}
+        tmp_path_factory.mktemp("torchrun"), torchrun(2), {name: {} for name in SEQUENCE}
     )
 
 
@@ -70,9 +63,7 @@ def free_port() -> str:
 
 
 def test_parent_code_runs_once_when_script_spawns_its_ranks(sandbox: Sandbox) -> None:
-    # The reference forks its processes, so that it imports torch only once.
-    variables = {"PORT": free_port(), "START_METHOD": "fork"}
-    expected = run(sandbox, [sys.executable], "multiprocessing_spawn", "expected", **variables)
+    expected = run(sandbox, [sys.executable], "multiprocessing_spawn", "expected", PORT=free_port())
     actual = run(sandbox, [*REKNIT, "run"], "multiprocessing_spawn", "actual", PORT=free_port())
     assert actual.shown.count("PARENT done") == 1
     assert result_line(actual.out) == result_line(expected.out)

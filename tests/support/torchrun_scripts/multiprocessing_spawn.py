@@ -44,5 +44,5 @@ def train(rank, world, data):
     dist.destroy_process_group()
 
 if __name__ == "__main__":
-    mp.start_processes(train, args=(2, Rows(96)), nprocs=2, start_method=os.environ.get("START_METHOD", "spawn"))
+    mp.spawn(train, args=(2, Rows(96)), nprocs=2)
     print("PARENT done")
