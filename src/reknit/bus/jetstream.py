@@ -43,6 +43,9 @@ NO_PEERS = 10005
 TRANSIENT = frozenset(
     {
         10026,  # The stream is at its consumer limit.
+        # A stream could not be created. After the deletion of the last stream, the broker removes
+        # their parent directory in the background, which can race with the next creation.
+        10049,
         10118,  # All brokers that store the stream are offline.
         10158,  # A message with the same ID is still being replicated.
         10167,  # The stream's queue of incoming messages is full.

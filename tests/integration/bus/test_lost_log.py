@@ -9,6 +9,7 @@ import shutil
 import time
 from pathlib import Path
 
+import nats
 import pytest
 
 from harness.waiting import TIMEOUT
@@ -99,15 +100,30 @@ async def test_leftover_proposal_does_not_repeat_an_incarnation(broker: Broker) 
         assert bus.event_log_id != lost
 
 
-async def test_log_of_an_older_version_is_rejected(broker: Broker) -> None:
+async def test_failure_to_create_the_directory_of_a_log_is_temporary(broker: Broker) -> None:
+    """A file in place of the directory causes the same error as a race with a deletion.
+
+    The broker removes the file when it cleans up, so only the first attempt fails.
+    """
     async with joined(broker.endpoint) as bus:
-        for stream in (bus._event_log, bus._ledger):
-            await stream._api.call(f"STREAM.DELETE.{stream.name}")
-        await bus._event_log._verifier._setup._create_stream(
-            {"name": "REKNIT", "subjects": ["reknit.*.world.>", "reknit.*.shards.>"]}
+        lost = bus.event_log_id
+        (streams,) = broker.store.glob("jetstream/*/streams")
+        obstacle = streams / "REKNIT-NEXT"
+        obstacle.touch()
+        await bus._event_log._api.call(f"STREAM.DELETE.{lost}")
+        await bus.measure_clock_offset()
+        assert not obstacle.exists()
+        assert bus.event_log_id != lost
+
+
+async def test_log_of_an_older_version_is_rejected(endpoint: Endpoint) -> None:
+    client = await nats.connect(endpoint.url, user=endpoint.user, password=endpoint.password)
+    async with client:
+        await client.jetstream().add_stream(
+            name="REKNIT", subjects=["reknit.*.world.>", "reknit.*.shards.>"]
         )
     with pytest.raises(UsageError, match="older version"):
-        await Bus.connect(broker.endpoint, source="test")
+        await Bus.connect(endpoint, source="test")
 
 
 @pytest.mark.slow

@@ -56,7 +56,7 @@ class BackgroundSnapshots:
     writer, and allocates the files on a background thread. It has at most one pending snapshot,
     which passes through three calls on the training thread:
 
-    1. `start` starts the copy into the older of the two files.
+    1. `start` launches the copy into the older of the two files.
     2. `wait` blocks until the copy is complete.
     3. `seal_async` starts a thread that verifies the copy and *seals* it, which makes it valid.
 
