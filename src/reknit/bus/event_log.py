@@ -25,7 +25,6 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, TypeVar
 
-from reknit._utils import log
 from reknit._utils.errors import (
     ControlPlaneUnreachable,
     LogReplaced,
@@ -68,7 +67,6 @@ _FIRST_RETRY_PAUSE = 0.01
 _MAX_RETRY_PAUSE = 0.5
 _MAX_CLUSTER_RETRY_PAUSE = 0.2
 
-_log = log.get("event_log")
 T = TypeVar("T")
 
 
@@ -277,14 +275,15 @@ class EventLog:
     async def _try_ensure(self, deadline: float) -> None:
         """Try for up to one second to create the event log if it is missing.
 
-        This fails during a leader election.
+        Raises:
+            StreamUnavailable: If that fails, as during a leader election. The caller retries.
         """
         try:
             await self.ensure(min(deadline, time.monotonic() + 1.0))
         except Unauthorized:
             raise
         except ControlPlaneUnreachable as error:
-            _log.debug("the event log is temporarily unavailable", reason=str(error))
+            raise StreamUnavailable(f"the event log is unavailable: {error}") from error
 
     async def _find_message_id(self, subject: str, from_seq: int, msg_id: str) -> int | None:
         """Return the sequence number of the message with the given ID, if it is stored."""

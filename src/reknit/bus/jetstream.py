@@ -44,7 +44,8 @@ TRANSIENT = frozenset(
     {
         10026,  # The stream is at its consumer limit.
         # A stream could not be created. After the deletion of the last stream, the broker removes
-        # their parent directory in the background, which can race with the next creation.
+        # their parent directory in the background, which can race with the next creation. Other
+        # causes, such as a read-only store, are reported when the retries end.
         10049,
         10118,  # All brokers that store the stream are offline.
         10158,  # A message with the same ID is still being replicated.

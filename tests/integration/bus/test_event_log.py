@@ -151,6 +151,17 @@ async def test_append_recreates_deleted_stream(endpoint: Endpoint) -> None:
         assert await direct.append(WORLD, b"x", {MSG_ID: "a"}, deadline=soon()) == 1
 
 
+async def test_retryable_error_states_why_the_stream_cannot_be_recreated(broker: Broker) -> None:
+    async with joined(broker.endpoint) as bus:
+        event_log = bus._event_log
+        await event_log._api.call(f"STREAM.DELETE.{event_log.name}")
+        store = broker.store / "jetstream"
+        store.rename(broker.store / "moved")
+        store.touch()
+        with pytest.raises(RequestError, match="error creating store"):
+            await event_log._try_ensure(soon())
+
+
 async def test_concurrent_stream_creation_yields_one_stream(endpoint: Endpoint) -> None:
     async with Proxy(port_of(endpoint)) as proxy, event_logs(endpoint, proxy) as (direct, other):
         await direct._api.call(f"STREAM.DELETE.{direct.name}")

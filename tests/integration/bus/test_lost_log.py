@@ -20,14 +20,6 @@ from support.buses import Broker, joined, numbered, numbers, until
 from support.clusters import Cluster
 
 
-@pytest.fixture
-def broker(tmp_path: Path) -> Broker:
-    broker = Broker(tmp_path / "broker")
-    broker.start()
-    yield broker  # type: ignore[misc]
-    broker.stop()
-
-
 @pytest.mark.parametrize("has_backup", [False, True])
 async def test_subscribers_read_a_new_log_from_its_start(
     broker: Broker, tmp_path: Path, has_backup: bool
