@@ -37,7 +37,7 @@ The agent imports torch once, not once per rank.
 WITHOUT_OPTIMIZER = {
     "REKNIT_PRELOAD_MODULES": WITH_TORCH["REKNIT_PRELOAD_MODULES"].replace("torch._dynamo,", "")
 }
-"""Like `WITH_TORCH`, for scripts without an optimizer or DDP, which import `torch._dynamo`."""
+"""Like `WITH_TORCH`, but without `torch._dynamo`, which optimizers and DDP import."""
 
 
 _TAG_VARIABLE = "SANDBOX_TAG"

@@ -14,8 +14,6 @@ IDLE_SCRIPT = SCRIPT.with_name("idle_rank.py")
 JOB = "scripted"
 READY = "ready for fast restarts"
 """What an agent prints when its standbys are ready for the first time."""
-WITH_COLLECTIVES = {"REKNIT_PRELOAD_MODULES": "torch,reknit.worker.restart.rank_process"}
-"""Environment that preloads less than `WITH_TORCH`, for ranks without an optimizer or `State`."""
 
 
 def wait_for_worker_process(sandbox: Sandbox, job: str, worker: str) -> None:

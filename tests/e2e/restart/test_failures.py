@@ -6,9 +6,9 @@ import os
 import signal
 
 from harness.events import job_events
-from harness.sandbox import Sandbox
+from harness.sandbox import WITHOUT_OPTIMIZER, Sandbox
 from harness.waiting import TIMEOUT, until
-from support.restart_jobs import JOB, READY, WITH_COLLECTIVES, RestartJob
+from support.restart_jobs import JOB, READY, RestartJob
 
 
 def test_each_kind_of_failure_is_attributed_to_its_rank(sandbox: Sandbox) -> None:
@@ -64,7 +64,7 @@ def test_ranks_keep_running_during_hang_and_control_plane_failure(sandbox: Sandb
     The restarted control plane then handles the failure of a rank.
     """
     job = RestartJob(sandbox)
-    node = job.start_node("--nproc-per-node", "2", "--hang-alert-after", "1", env=WITH_COLLECTIVES)
+    node = job.start_node("--nproc-per-node", "2", "--hang-alert-after", "1", env=WITHOUT_OPTIMIZER)
     job.ranks(0, 2)
     events = job_events(sandbox, JOB, follow=True)
     job.command(0, "long_evaluation()")

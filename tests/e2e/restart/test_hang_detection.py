@@ -4,9 +4,9 @@ work.
 
 from __future__ import annotations
 
-from harness.sandbox import Sandbox
+from harness.sandbox import WITHOUT_OPTIMIZER, Sandbox
 from harness.waiting import TIMEOUT, until
-from support.restart_jobs import JOB, SCRIPT, WITH_COLLECTIVES, RestartJob
+from support.restart_jobs import JOB, SCRIPT, RestartJob
 
 WARNING = "hang detection in restart mode is disabled"
 DAMAGE = {
@@ -23,14 +23,14 @@ DAMAGE = {
 
 
 def damaged_script(sandbox: Sandbox, damage: str) -> str:
-    sandbox.env |= WITH_COLLECTIVES
+    sandbox.env |= WITHOUT_OPTIMIZER
     prelude = f"import torch\nc10d = torch._C._distributed_c10d\n{DAMAGE[damage][0]}\n"
     return str(sandbox.script("train.py", prelude + SCRIPT.read_text()))
 
 
 def test_hung_rank_is_named_and_restarted(sandbox: Sandbox) -> None:
     job = RestartJob(sandbox)
-    node = job.start_node("--nproc-per-node", "2", "--stuck-after", "8", env=WITH_COLLECTIVES)
+    node = job.start_node("--nproc-per-node", "2", "--stuck-after", "8")
     job.ranks(0, 2)
     job.command(1, "long_evaluation()")
     job.ranks(1, 2)
@@ -97,7 +97,7 @@ def test_gloo_timeout_is_traced_through_subgroups_with_default_settings(sandbox:
 
     No rank waits for rank 0.
     """
-    sandbox.env |= WITH_COLLECTIVES
+    sandbox.env |= WITHOUT_OPTIMIZER
     script = str(sandbox.script("train.py", CHAIN))
     node = sandbox.call(
         "run", "--job", JOB, "--nproc-per-node", "4", "--max-restarts", "0", script, code=1

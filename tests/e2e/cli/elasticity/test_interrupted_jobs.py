@@ -8,17 +8,15 @@ from harness.sandbox import Sandbox
 from harness.waiting import TIMEOUT, until
 from support.runs.local_job import LocalJob
 from support.runs.probes import latest_checkpoint_step, poll
-from support.runs.step_notes import SCRIPT
 
 FLAGS = ("--ring", "--nnodes", "2:3")
-SLOW_SCRIPT = SCRIPT.replace("time.sleep(pace)", "time.sleep(20 * pace)")
-"""Without ``LocalJob.go``, 15 epochs take over two minutes, so the test can interrupt the run."""
 
 
 def test_job_loses_no_step_when_all_nodes_are_terminated_and_a_late_node_exits(
     sandbox: Sandbox,
 ) -> None:
-    job = LocalJob(sandbox, "j", script=SLOW_SCRIPT, epochs=15)
+    job = LocalJob(sandbox, "j", epochs=15)
+    job.pace = 0.4  # The run takes over two minutes, so the test can interrupt it.
     job.up()
     for node in "abc":
         job.start_node(node, *FLAGS)
