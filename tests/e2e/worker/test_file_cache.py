@@ -22,6 +22,9 @@ class Remote(torch.utils.data.Dataset):
         return 499
 
     def __getitem__(self, i):
+        has_trained = any(path.stat().st_size for path in directory.glob("*.jsonl"))
+        if not has_trained:
+            (directory / f"{i}.pt.early").touch()
         with reknit.open(f"{os.environ['SOURCE']}/{i}.pt") as file:
             return torch.load(file)
 
@@ -48,7 +51,7 @@ def test_files_of_lost_node_are_read_from_other_nodes(sandbox: Sandbox, tmp_path
         job.wait_until_training({"a-0", "b-0"})
         until(lambda: max(s.step for s in job.steps()) > 2 * STEPS_PER_EPOCH, "two epochs", TIMEOUT)
         assert len(source.reads) == 499
-        read = source.total
+        reads_before = source.reads.copy()
         job.kill_node("b")
         killed_at = max(s.step for s in job.steps())
         until(
@@ -56,7 +59,11 @@ def test_files_of_lost_node_are_read_from_other_nodes(sandbox: Sandbox, tmp_path
             "three more epochs",
             TIMEOUT,
         )
-        assert source.total == read, "files were read from the source again"
+        # Before the ring has formed, a worker knows no peer that could store a second copy.
+        early = {path.stem for path in job.directory.glob("*.early")}
+        assert len(early) < len(source.reads) / 2
+        repeated = set(source.reads - reads_before)
+        assert repeated <= early, "files were read from the source again"
         job.stop()
         job.check()
     finally:

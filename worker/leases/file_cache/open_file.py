@@ -31,8 +31,9 @@ def open(  # noqa: A001 - the same name as in fsspec and PIL
     """Open a local or remote data file for binary reading, and cache it on the job's nodes.
 
     Under ``reknit run``, the file is read from its origin once. It is then stored on
-    ``--data-copies`` nodes and on every node that has used it. Without a launcher, the file is
-    always read from its origin.
+    ``--data-copies`` nodes and on every node that has used it. A file that is read before the
+    ring has formed is stored only on the node that reads it. Without a launcher, the file is always
+    read from its origin.
 
     Args:
         address: A path, for example on a slow network mount, or a URL that fsspec supports, such as
