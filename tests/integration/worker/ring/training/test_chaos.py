@@ -104,7 +104,9 @@ def test_scheduled_fault_is_injected_at_or_after_its_step() -> None:
     harness.request(at_step=7)
     harness.chaos.before_slot(6)
     harness.chaos.before_slot(7)
-    wait_until(harness.changed, what="the bit flips")
+    # A background thread flips the bit, and records the fault afterward.
+    wait_until(lambda: harness.chaos.injected, what="the fault is recorded")
+    assert sum(harness.changed().values()) == 1
     harness.chaos.before_slot(8)
     assert len(harness.chaos.injected) == 1
 
