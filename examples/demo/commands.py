@@ -63,8 +63,8 @@ class Command:
         return self.output
 
     def stop(self) -> None:
-        """Stop the command if it is still running. A second signal skips reknit's grace period."""
-        for number in (signal.SIGTERM, signal.SIGTERM, signal.SIGKILL):
+        """Stop the command if it is still running. SIGINT then skips reknit's grace period."""
+        for number in (signal.SIGTERM, signal.SIGINT, signal.SIGKILL):
             self._process.send_signal(number)
             with contextlib.suppress(subprocess.TimeoutExpired):
                 self._process.wait(10.0)

@@ -43,6 +43,7 @@ class RankProcess:
         final_save_error: Why the final checkpoint is not durable.
         step_counter_fd: The file descriptor of the step counter of `reknit.State`.
         is_saving: The rank is writing a final checkpoint.
+        is_training_unfinished: The latest outermost loop has not run to its end.
         stop: Sends the stop signal, or defers it while the rank saves.
     """
 
@@ -58,6 +59,7 @@ class RankProcess:
     final_save_error: str | None = None
     step_counter_fd: int | None = None
     is_saving: bool = False
+    is_training_unfinished: bool = False
     stop: RankStop = dataclasses.field(init=False)
 
     def __post_init__(self) -> None:
@@ -189,6 +191,7 @@ class RankProcess:
             worked_seconds=self.progress.worked_seconds(lifetime),
             error=self.error,
             unsaved_result=self.final_save_error,
+            left_loop_early=self.is_training_unfinished,
             stack=self.stack,
             stall=stall,
             step=counter.step,

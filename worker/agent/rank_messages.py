@@ -105,6 +105,8 @@ class RankMessageHandler:
                 process.observe_replication(message)
             case agent_channel.ResultChanged():
                 process.observe_result(message)
+            case agent_channel.TrainingChanged():
+                process.is_training_unfinished = message.is_unfinished
             case agent_channel.ResizeAllowed():
                 self._dispatch_soon(
                     RestartRequested("the world size can now change", time.monotonic())

@@ -250,6 +250,12 @@ class ResultChanged(msgspec.Struct, frozen=True, tag=True):
     error: str | None  # Why that checkpoint is not durable. None clears an earlier error.
 
 
+class TrainingChanged(msgspec.Struct, frozen=True, tag=True):
+    """To the agent: whether the rank would leave its outermost loop early if it exited now."""
+
+    is_unfinished: bool
+
+
 class FinalSaveStarted(msgspec.Struct, frozen=True, tag=True):
     """To the agent: the ranks are saving for a stop or after a loop, so no saver is needed."""
 
@@ -404,6 +410,7 @@ ToAgent = (
     | ResumeTestProgress
     | MilestonePassed
     | ResultChanged
+    | TrainingChanged
     | ReplicationChanged
     | FaultFound
     | HistoryDecided

@@ -40,8 +40,9 @@ class StepBoundaries:
         self._stop_handshake = components.stopping.stop_handshake
         self._final_save = components.stopping.final_save
 
-    def discard_evaluation(self) -> None:
-        """Discard an unsaved value of the ``--keep-best`` metric, before the weights change."""
+    def body_starts(self) -> None:
+        """Record that the weights may change, which outdates a value for ``--keep-best``."""
+        self._final_save.record_training(is_unfinished=True)
         self._keep_best.discard()
 
     def iteration_starts(self, item: object) -> None:
@@ -84,7 +85,6 @@ class StepBoundaries:
 
         After an ``irregular`` step, this also waits until the device has completed the step.
         """
-        self._final_save.record_step()
         if irregular:
             self._steps.use_device(self._components.items.device())
         self._steps.advance()

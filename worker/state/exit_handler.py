@@ -24,7 +24,8 @@ def before_exit(components: RankComponents, exit_code: int) -> None:
 
 def _report_unfinished_work(components: RankComponents) -> None:
     """Report unsaved steps to the user, and an omitted training to the agent."""
-    if components.stopping.final_save.has_new_steps:
+    stopping = components.stopping
+    if stopping.final_save.is_training_unfinished and not stopping.stop_handshake.has_stopped:
         components.core.group.report(
             "the training loop was left early, so reknit's latest checkpoint may be older "
             "than the final weights"

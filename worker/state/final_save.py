@@ -36,8 +36,8 @@ class FinalSave:
         counter: Records the waits as time for saving instead of training.
 
     Attributes:
-        has_new_steps: Whether a step has been completed since the latest :meth:`start`, even if
-            that save failed. It serves only to warn about a loop that was left early.
+        is_training_unfinished: Whether a step has started since the latest final state of a
+            training was taken.
     """
 
     def __init__(
@@ -56,11 +56,13 @@ class FinalSave:
         self._memory = memory
         self._checkpoints = checkpoints
         self._counter = counter
-        self.has_new_steps = False
+        self.is_training_unfinished = False
 
-    def record_step(self) -> None:
-        """Record that a step has been completed since the latest final save."""
-        self.has_new_steps = True
+    def record_training(self, *, is_unfinished: bool) -> None:
+        """Notify the agent of a change now, because ``os._exit`` would skip an exit handler."""
+        if is_unfinished != self.is_training_unfinished:
+            self.is_training_unfinished = is_unfinished
+            agent_channel.send(self._agent, agent_channel.TrainingChanged(is_unfinished))
 
     def start(self, measured: Measurements, *, checkpoint_step: int) -> None:
         """Announce the final save to the agent, and cancel a checkpoint that would delay it.
@@ -78,7 +80,6 @@ class FinalSave:
                 cancelled.
         """
         agent_channel.send(self._agent, agent_channel.FinalSaveStarted())
-        self.has_new_steps = False
         if measured.stop_requested and self._checkpoints.has_pending:
             self._cancel_pending_if_slow(measured, checkpoint_step)
 

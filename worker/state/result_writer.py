@@ -81,6 +81,7 @@ class ResultWriter:
                 kind=kind,
             )
             self._trainings.record_final_checkpoint(self._checkpoints.newest_directory)
+            self._final_save.record_training(is_unfinished=False)
             # The script may exit after this method, so the replicas and the report to the agent
             # must be complete before any rank passes the barrier.
             self._memory.wait_for_replication()

@@ -92,7 +92,10 @@ def _result_of(log_state: LogState, attempt: Attempt) -> WorkerFailed | JobFinis
     if failure := root_cause(attempt):
         return failure
     return JobFinished(
-        run=log_state.run, outcome="completed", reason="all ranks exited with code 0"
+        run=log_state.run,
+        outcome="completed",
+        reason="all ranks exited with code 0",
+        left_loop_early=any(exited.left_loop_early for exited in attempt.exits.values()),
     )
 
 

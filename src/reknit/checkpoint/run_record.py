@@ -193,13 +193,13 @@ class RunRecords:
             time.sleep(pause)
         return self.held_term(run, event_log)
 
-    def record_completion(self, run: str, event_log: str) -> None:
+    def record_completion(self, run: str, event_log: str, *, left_loop_early: bool = False) -> None:
         """Mark the run as completed, unless it has lost its term."""
         latest = self.latest()
-        if latest is None or latest.completed:
+        if latest is None or latest.has_succeeded:
             return
         if terms.holds_term(latest, run, event_log):
-            completed = msgspec.structs.replace(latest, completed=True)
+            completed = latest.after_success(left_loop_early=left_loop_early)
             _write(self._path(latest.term), _encode(completed), overwrite=True)
 
     def renew(self, term: int, holder: str, lease: terms.LauncherLease) -> None:

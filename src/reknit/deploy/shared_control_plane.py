@@ -202,6 +202,8 @@ class _Supervisor:
 
     def _on_signal(self, number: int) -> None:
         if self._stop.is_set():
+            if number != signal.SIGINT:
+                return
             self._services.kill()
             self._plane.kill()
         self._exit_code = 0 if number == signal.SIGTERM else 128 + number

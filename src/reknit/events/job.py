@@ -422,5 +422,8 @@ class JobFinished(Event, frozen=True, tag="job.finished"):
     unattributed: bool = False
     # The run never started, because another one has precedence. Its nodes submit again.
     withdrawn: bool = False
+    # Restart mode: the run has completed, but the script left its last outermost loop early. The
+    # training may be unfinished, so the same command resumes it.
+    left_loop_early: bool = False
     # Restart mode: the recurring fault that has failed the run.
     numerical_fault: NumericalFault | None = None

@@ -93,6 +93,8 @@ class WorkerExited(Event, frozen=True, tag="worker.exited"):
     worked_seconds: float = 0.0
     # Restart mode: where the rank was stalled when it failed or was stopped.
     stall: Stall | None = None
+    # Restart mode: the last outermost loop of `reknit.State` did not run to its end.
+    left_loop_early: bool = False
 
 
 class FailureCause(enum.Enum):

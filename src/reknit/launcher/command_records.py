@@ -48,14 +48,19 @@ class CommandRecords:
             (directory.path / self._marker).touch()
 
     def record_exit(
-        self, directory: JobDirectory, code: int, slurm_claim: AcquiredClaim | None
+        self,
+        directory: JobDirectory,
+        code: int,
+        slurm_claim: AcquiredClaim | None,
+        *,
+        left_loop_early: bool = False,
     ) -> None:
         """Record that the run has completed or failed, if the launcher's exit code shows that."""
 
         def record() -> None:
             if slurm_claim is not None:
                 slurm_claim.mark_ended()
-            if code == 0:
+            if code == 0 and not left_loop_early:
                 for marker in directory.path.glob("unfinished-*"):
                     marker.unlink(missing_ok=True)
 

@@ -108,7 +108,7 @@ async def _is_obsolete(launch: LaunchSpec, run_state: lifecycle.RunState) -> boo
     record = await in_thread(read_latest_record, launch)
     if record is None:
         return False
-    return bool(record.completed or resume.is_log_outdated(run_state, record))
+    return record.has_succeeded or resume.is_log_outdated(run_state, record)
 
 
 async def has_live_launcher(bus: Bus, job: str, node: str, run_state: lifecycle.RunState) -> bool:

@@ -106,7 +106,7 @@ class Launcher:
     equal until phase 2.
 
     Signal handlers and background tasks request a stop by updating `_stop_causes`, and
-    `AgentSupervision` then stops the agent. A signal before phase 3, or a second signal, cancels
+    `AgentSupervision` then stops the agent. A signal before phase 3, or a second Ctrl-C, cancels
     the main task instead. Only the event loop changes the launcher's fields.
     """
 
@@ -239,6 +239,12 @@ class Launcher:
         await self._plane.serve(("membership",))
         self._background.start(self._plane.watch(bus, self._record_processes))
         return bus
+
+    @property
+    def left_loop_early(self) -> bool:
+        """Whether the run has completed with a training that may be unfinished."""
+        finished = self._observer.status.finished
+        return finished is not None and finished.left_loop_early
 
     @property
     def _is_leaving(self) -> bool:
@@ -473,7 +479,7 @@ class Launcher:
 
         assert self._presence.lease is not None
         if outcome == "completed":
-            await self._presence.lease.record_completion()
+            await self._presence.lease.record_completion(left_loop_early=self.left_loop_early)
         await update_status_from_storage(self._observer, self._screen)
         status = self._observer.status
         if outcome == "failed" and self._stop_causes.fatal_error and status.finished is None:

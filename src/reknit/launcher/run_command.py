@@ -69,7 +69,9 @@ def run_node(settings: Settings, script_name: str, args: tuple[str, ...]) -> int
             launcher = Launcher(launch, directory, location, screen)
             records.record_start(directory)
             code = asyncio.run(launcher.run())
-            records.record_exit(directory, code, reserved.slurm_claim)
+            records.record_exit(
+                directory, code, reserved.slurm_claim, left_loop_early=launcher.left_loop_early
+            )
             return code
         finally:
             screen.close()

@@ -118,8 +118,10 @@ def _resume_unfinished(
 
     lineage = select_lineage(job, manifests, run)
     assert lineage is not None
+    left_loop_early = last is not None and last.left_loop_early
+    ending = "left its training loop early" if left_loop_early else "did not complete"
     message = (
-        f"the previous run did not complete; resuming from {lineage}, checkpoint "
+        f"the previous run {ending}; resuming from {lineage}, checkpoint "
         f"{lineage.latest.checkpoint}; {FRESH_START_HINT}"
     )
     return _with_lineage(spec, lineage, last), message

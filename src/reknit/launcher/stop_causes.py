@@ -35,7 +35,7 @@ class StopCauses:
 
     @property
     def is_forced(self) -> bool:
-        """Whether a second signal has canceled the grace period."""
+        """Whether a SIGINT during the stop has canceled the grace period."""
         return len(self.signals) > 1
 
     @property

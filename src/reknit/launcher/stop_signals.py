@@ -1,7 +1,7 @@
 """Decides how the launcher reacts to a signal.
 
-The first stop signal is forwarded to the agent, and this node leaves gracefully. A later SIGINT or
-SIGTERM kills all processes that were started here. SIGUSR1 and SIGUSR2 are only forwarded, unless
+The first stop signal is forwarded to the agent, and this node leaves gracefully. Only a later
+SIGINT kills all processes that were started here. SIGUSR1 and SIGUSR2 are only forwarded, unless
 `--signals-to-handle` lists them. SIGHUP is ignored in ring mode and under nohup.
 """
 
@@ -42,11 +42,8 @@ def action_for(
         return SignalAction.IGNORE
     if number not in stop_signals:
         return SignalAction.FORWARD
-    if causes.signals and number not in (signal.SIGINT, signal.SIGTERM):
-        # A closing terminal, for example, sends SIGHUP twice. That must not shorten the grace
-        # period.
-        return SignalAction.IGNORE
-    if causes.is_preemption and number == signal.SIGTERM:
-        # The preemption notice announced this SIGTERM, so it must not shorten the grace period.
+    if causes.signals and number != signal.SIGINT:
+        # Schedulers and wrappers repeat SIGTERM, and a closing terminal sends SIGHUP twice. That
+        # must not shorten the grace period.
         return SignalAction.IGNORE
     return SignalAction.STOP

@@ -210,12 +210,14 @@ class TermLease:
         """Renew the lease early, because the run's term or this node's state has changed."""
         self._renewal_due.set()
 
-    async def record_completion(self) -> None:
-        """Record that the run has completed, so that the same command does not resume it."""
+    async def record_completion(self, *, left_loop_early: bool) -> None:
+        """Record that the run has completed, and whether the same command resumes it."""
         spec, event_log, _ = self._observe()
 
         def record() -> None:
-            RunRecords.of(spec, self._job).record_completion(spec.run, event_log)
+            RunRecords.of(spec, self._job).record_completion(
+                spec.run, event_log, left_loop_early=left_loop_early
+            )
 
         try:
             await in_thread(call_with_retries, record, spec.checkpoint_dir, _RECORD_TIMEOUT)

@@ -66,10 +66,10 @@ def test_job_restarts_when_all_nodes_are_replaced_while_the_broker_is_frozen(
     send_signal(signal.SIGSTOP, broker)
 
     def signal_launchers() -> bool:
-        """A launcher that receives a second signal does not wait for the broker."""
+        """A launcher that receives a second SIGINT does not wait for the broker."""
         running = [launcher for launcher in job.launchers.values() if launcher.is_running]
         for launcher in running:
-            launcher.signal(signal.SIGTERM)
+            launcher.signal(signal.SIGINT)
         return not running
 
     job.wait_for(signal_launchers, "the launchers have exited")

@@ -4,6 +4,7 @@ does nothing.
 
 from __future__ import annotations
 
+import itertools
 from pathlib import Path
 
 import pytest
@@ -37,3 +38,18 @@ def test_each_training_returns_its_original_results_after_restarts(
     assert len(list(sandbox.directory.glob("killed-*"))) == len(KILLS[script].split())
     expected = (references / f"{script}.stdout").read_text().splitlines()
     assert result_line(actual.out) == result_line(expected), actual.shown
+
+
+def test_same_command_resumes_before_the_early_stop_of_a_trainer(
+    sandbox: Sandbox, tmp_path_factory: pytest.TempPathFactory
+) -> None:
+    script = "trainers_early_stop"
+    jobs = {script: Reference(script_source(script), ranks=1)}
+    reference = run_references(tmp_path_factory.mktemp("torchrun"), MODULES, jobs)
+    launcher = reknit_run(1, "--job=early")
+    for first, last in itertools.pairwise(["fit-1", "fit-3", "train-4", "refit-6", "refit-6"]):
+        job = run(sandbox, launcher, script, "", STOP_AT=last, **preloading(MODULES))
+        steps = [line.split()[-1] for line in job.out if "STEP" in line]
+        assert (steps[0], steps[-1]) == (first, last), job.shown
+    expected = (reference / f"{script}.stdout").read_text().splitlines()
+    assert result_line(job.out) == result_line(expected), job.shown

@@ -175,6 +175,17 @@ def test_survivor_cannot_continue_a_completed_run(job: Job) -> None:
     assert job.records.latest().completed
 
 
+def test_only_the_same_command_resumes_a_run_that_left_its_loop_early(job: Job) -> None:
+    job.claim(1, "log")
+    job.records.record_completion("run", "log", left_loop_early=True)
+    assert not job.claim(2, "new"), "a survivor must not continue the run"
+    record = job.records.latest()
+    command = JobSubmitted(run="next", script=record.script)
+    assert run_to_resume("j", command, record, {"run"}) == "run"
+    with pytest.raises(UsageError, match="ended early"):
+        run_to_resume("j", msgspec.structs.replace(command, args=("--other",)), record, {"run"})
+
+
 def test_survivor_learns_from_the_records_what_it_has_missed(job: Job) -> None:
     spec = JobSubmitted(run="run", script="t.py", term=1)
     job.claim(1, "first")

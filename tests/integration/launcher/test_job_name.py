@@ -116,5 +116,7 @@ def test_unfinished_run_is_reported_until_it_completes(
     first.record_exit(job, 143, slurm_claim=None)
     assert "step 134; to resume that run, add --job earlier" in notice()
     assert not notice("--other")
+    first.record_exit(job, 0, slurm_claim=None, left_loop_early=True)
+    assert "add --job earlier" in notice()
     first.record_exit(job, 0, slurm_claim=None)
     assert not notice()

@@ -64,7 +64,7 @@ from .worker_record import WorkerRecord
 _SIGNAL_REASON = "requested by a signal"
 """The reason that is recorded when a node leaves the job because its agent received a signal."""
 _DUPLICATE_SIGNAL_SECONDS = 2.0
-"""Seconds during which a second stop signal is treated as a duplicate: Slurm and the launcher may
+"""Seconds during which a second SIGINT is treated as a duplicate: Slurm and the launcher may
 both send one.
 """
 
@@ -288,17 +288,19 @@ def _drain(
 
 
 def _on_signal(state: AgentState, trigger: Signaled) -> AgentDecision:
-    """Drain the node on the first stop signal, and exit without saving on the second."""
+    """Drain the node on the first stop signal, and exit without saving on a later SIGINT."""
     if state.stop_signal_count == 0:
         state = replace(state, signaled_at=trigger.now, stop_signal=trigger.number)
-    elif trigger.now < state.signaled_at + _DUPLICATE_SIGNAL_SECONDS:
+    elif (
+        trigger.number != signal.SIGINT
+        or trigger.now < state.signaled_at + _DUPLICATE_SIGNAL_SECONDS
+    ):
         return AgentDecision(state)
     state = replace(state, stop_signal_count=state.stop_signal_count + 1)
-    name = signal.Signals(trigger.number).name
     if state.stop_signal_count > 1:
         state = saving.discard(state)
         return shutdown.leave_immediately(
-            state, trigger.now, f"received {name} a second time", 128 + trigger.number
+            state, trigger.now, "received SIGINT while stopping", 128 + trigger.number
         )
     return shutdown.leave(state, trigger.now, _SIGNAL_REASON)
 

@@ -107,7 +107,7 @@ class Exited:
         error: The exception that a rank reported.
         stack: The latest Python stack that a rank reported.
         idle_seconds: See `WorkerExited`, which also describes `in_first_accumulation`,
-            `queued_steps`, `worked_seconds` and `stall`.
+            `queued_steps`, `worked_seconds`, `stall` and `left_loop_early`.
         unsaved_result: Why the final checkpoint of `reknit.State` is not durable.
     """
 
@@ -129,6 +129,7 @@ class Exited:
     worked_seconds: float = 0.0
     stall: Stall | None = None
     unsaved_result: str | None = None
+    left_loop_early: bool = False
 
 
 @dataclass(frozen=True, slots=True)

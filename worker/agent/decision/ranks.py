@@ -209,6 +209,7 @@ def _exit_event(
         idle_seconds=exited.idle_seconds,
         worked_seconds=exited.worked_seconds,
         stall=exited.stall,
+        left_loop_early=exited.left_loop_early,
     )
 
 

@@ -46,8 +46,12 @@ class StepReporter:
         loops.start_step()
 
     def finish(self, loops: TrainerLoops) -> None:
-        """Count the last step, and write the final checkpoint."""
-        loops.finish(has_uncounted_step=self._has_run_batch)
+        """Count the last step, and write the final checkpoint unless the fit stops early."""
+        if self._trainer.should_stop and self._has_run_batch:
+            # A callback may have stopped for a time limit, and expect to continue later.
+            loops.stop_early(has_uncounted_step=True)
+        else:
+            loops.finish(has_uncounted_step=self._has_run_batch)
 
     def _reject_replaced_optimizers(self) -> None:
         if self._trainer.optimizers != self._optimizers:

@@ -268,7 +268,7 @@ class Loops:
                     "--resume never"
                 ),
             )
-        self.coordinator.step_boundaries.discard_evaluation()
+        self.coordinator.step_boundaries.body_starts()
         if not self.starter.is_resuming:
             self._guard.step_starts()
 

@@ -207,19 +207,22 @@ class TrainerLoops:
             has_uncounted_step: Whether :meth:`step_completed` was not called for the last step.
         """
         assert self._epochs is not None
-        self.end_epoch()
-        if has_uncounted_step:
-            # The loop over the batches is closed, so a resume could not return to this point.
-            self._loops.complete_step(irregular=False, resumable=False)
+        self._end_last_epoch(has_uncounted_step=has_uncounted_step)
         # A restart can continue from the final state, without repeating the last step.
         self._loops.save_end(self._epochs, needs_last_iteration=False)
         self.close()
 
-    def stop_early(self) -> None:
+    def _end_last_epoch(self, *, has_uncounted_step: bool) -> None:
+        self.end_epoch()
+        if has_uncounted_step:
+            # The loop over the batches is closed, so a resume could not return to this point.
+            self._loops.complete_step(irregular=False, resumable=False)
+
+    def stop_early(self, *, has_uncounted_step: bool = False) -> None:
         """Leave the loops without a final checkpoint, unless they are closed already.
 
         The latest snapshot remains resumable. If another training starts, the current state becomes
-        the final one.
+        the final one. :meth:`finish` describes the argument.
         """
         if self._is_closed:
             return
@@ -227,7 +230,7 @@ class TrainerLoops:
             # The framework has stopped before `start`, but a final state needs a loop's position.
             self.start(counters=())
         assert self._epochs is not None
-        self.end_epoch()
+        self._end_last_epoch(has_uncounted_step=has_uncounted_step)
         self._loops.coordinator.finish_saving()
         # This copies the state, which is saved only if another training starts.
         self._loops.hold_end(self._epochs, on_all_ranks=True)

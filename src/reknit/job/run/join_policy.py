@@ -177,7 +177,7 @@ def _decide_after_end(
     if joining.identity == run_state.run:
         return ExitDecision(end)
 
-    if end.outcome != "completed":
+    if end.outcome != "completed" or end.left_loop_early:
         return _start_after_unfinished(run_state, joining)
     if _is_requeued_command(run_state, joining) or _may_have_missed_end(run_state, joining):
         return ExitDecision(end)

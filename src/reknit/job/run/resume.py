@@ -37,7 +37,8 @@ class RunRecord(msgspec.Struct, frozen=True, kw_only=True):
     resume_run: str = ""
     first_run: str = ""
     history_request: HistoryRequest | None = None
-    completed: bool = False  # Whether the run has completed.
+    completed: bool = False  # Whether the run has completed, and has left nothing to resume.
+    left_loop_early: bool = False  # Set instead of `completed`. See `JobFinished`.
     term: int = 0  # A fencing token. Only the highest term may write the job's checkpoints.
     event_log: str = ""  # The incarnation of the event log that controls the run in this term.
 
@@ -69,6 +70,17 @@ class RunRecord(msgspec.Struct, frozen=True, kw_only=True):
             command, script=self.script, args=args, slots=self.slots, init_from=self.init_from
         )
         return first_difference(recorded, command)
+
+    def after_success(self, *, left_loop_early: bool) -> RunRecord:
+        """Return the record of this run after its script has exited with code 0."""
+        return msgspec.structs.replace(
+            self, completed=not left_loop_early, left_loop_early=left_loop_early
+        )
+
+    @property
+    def has_succeeded(self) -> bool:
+        """Whether the script has exited with code 0, so that only a new run can train further."""
+        return self.completed or self.left_loop_early
 
     @property
     def runs(self) -> tuple[str, ...]:
@@ -104,9 +116,12 @@ def previous_run(run_state: RunState, record: RunRecord | None) -> RunRecord | N
     """
     if run_state.spec is None or is_log_outdated(run_state, record):
         return record
-    is_recorded_as_completed = record is not None and record.completed
-    completed = run_state.phase == "completed" or is_recorded_as_completed
-    return msgspec.structs.replace(RunRecord.of(run_state.spec), completed=completed)
+    previous = RunRecord.of(run_state.spec)
+    if run_state.end is not None and run_state.end.outcome == "completed":
+        return previous.after_success(left_loop_early=run_state.end.left_loop_early)
+    if record is not None and record.has_succeeded:
+        return previous.after_success(left_loop_early=record.left_loop_early)
+    return previous
 
 
 def run_to_resume(
@@ -125,9 +140,9 @@ def run_to_resume(
     if not run:
         return ""
     if difference := previous.difference_from(command):
+        kind = "a run that ended early" if previous.left_loop_early else "an unfinished run"
         raise UsageError(
-            f"job {job!r} has an unfinished run in {command.checkpoint_dir} with a different "
-            f"{difference}",
+            f"job {job!r} has {kind} in {command.checkpoint_dir} with a different {difference}",
             hint=(
                 "add --resume latest to resume that run with this command, add --resume never to "
                 "start at step 0, or choose another name with --job"

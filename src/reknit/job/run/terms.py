@@ -61,7 +61,7 @@ def term_status(latest: RunRecord | None, spec: JobSubmitted, event_log: str) ->
     if spec.continuation is None:
         # The launcher has read the records and the leases before it requested the run.
         return "claimable"
-    if latest.run == spec.run and latest.completed:
+    if latest.run == spec.run and latest.has_succeeded:
         return "superseded"
     # A continuation is opened without reading the storage, where another submission may have taken
     # over.
@@ -86,7 +86,7 @@ def decide_registration(
     """
     if record is None or spec.term is None:
         return "now"
-    if record.completed:
+    if record.has_succeeded:
         return "completed"
     return "defer" if record.term > spec.term else "now"
 

@@ -149,8 +149,8 @@ def test_second_signal_terminates_agent_immediately(make_agent: Make) -> None:
     agent.signal(signal.SIGINT)
     agent.wait_for_output("drain SIGTERM")
     time.sleep(2.0)  # An earlier signal would be treated as a duplicate of the first.
-    agent.signal(signal.SIGTERM)
-    assert agent.wait(10) == 143
+    agent.signal(signal.SIGINT)
+    assert agent.wait(10) == 130
     until(lambda: not any(alive(p.pid) for p in below), "all child processes have exited", 2)
 
 

@@ -134,11 +134,11 @@ def test_second_signal_during_fork_kills_new_worker() -> None:
     node = Node(1)
     node.feed(Signaled(signal.SIGTERM, node.now))
     node.now += 2.0
-    node.feed(Signaled(signal.SIGTERM, node.now))
+    node.feed(Signaled(signal.SIGINT, node.now))
     node.fork()
     assert len(node.all(Kill)) == 1
     node.exit(0, -9)
-    assert node.last(End).code == 143
+    assert node.last(End).code == 130
 
 
 def test_agent_exits_when_killed_process_is_not_reaped() -> None:

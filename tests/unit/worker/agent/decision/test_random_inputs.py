@@ -116,8 +116,8 @@ class RandomNode(Node):
     def stopped(self, _: int) -> None:
         self.receive(JobStopRequested())
 
-    def signaled(self, _: int) -> None:
-        self.feed(Signaled(signal.SIGTERM, self.now))
+    def signaled(self, i: int) -> None:
+        self.feed(Signaled(signal.SIGINT if i % 2 else signal.SIGTERM, self.now))
 
     def completed(self, _: int) -> None:
         self.receive(JobFinished(run="run", outcome="completed"))
@@ -156,7 +156,7 @@ def test_reducer_invariants_hold_for_any_input_sequence(history: list[tuple[str,
     # The agent can be shut down from any state.
     for _ in range(2):
         node.now += 2.0
-        node.feed(Signaled(signal.SIGTERM, node.now))
+        node.feed(Signaled(signal.SIGINT, node.now))
     for _ in range(8):
         node.tick(70)
     assert node.state.phase == "ended"

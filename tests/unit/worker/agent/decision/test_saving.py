@@ -113,6 +113,17 @@ def test_agent_waits_for_the_step_and_then_saves_without_killing_ranks(
     assert (len(node.all(SaveSnapshot)), node.all(Kill)) == (1, [])
 
 
+def test_repeated_sigterm_neither_shortens_nor_extends_the_grace_period() -> None:
+    node = terminate(node_with_snapshot(has_ranks=True))
+    for _ in range(29):
+        node.tick(1)
+        terminate(node)
+    assert node.all(SaveSnapshot)
+    assert not node.all(Kill)
+    node.tick(1)
+    assert node.all(Kill)
+
+
 def test_agent_leaves_saving_to_the_ranks_until_they_die() -> None:
     node = terminate(node_with_snapshot(has_ranks=True))
     node.feed(SnapshotsChanged(node.now, ranks_are_saving=True))
