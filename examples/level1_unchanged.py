@@ -2,7 +2,7 @@
 
 After a failure, all ranks restart and load the script's own checkpoint.
 
-reknit run --nproc-per-node 3 examples/level1_unchanged.py
+reknit run --nproc-per-node 3 --max-restarts 3 examples/level1_unchanged.py
 """
 
 from pathlib import Path

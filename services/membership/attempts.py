@@ -22,6 +22,7 @@ from reknit.events import (
     SizeLimits,
     WorkerExited,
     WorkerFailed,
+    WorkerLeaving,
 )
 
 from .failure_series import FailureSeries
@@ -133,6 +134,8 @@ class Attempt:
     # Why the ranks are stopped deliberately, for example for a resize. Failures that follow such a
     # stop do not count against the job.
     planned_stop_reason: str | None = None
+    # Whether that stop was started by a node, for example because the node is being preempted.
+    is_stopped_by_node: bool = False
     # Whether the request to stop the ranks has been published.
     stopping: bool = False
     # The published root cause. Only a hang is published while ranks are running.
@@ -286,6 +289,9 @@ class Attempts:
     uses_state: bool = False
     # What the run is waiting for, according to the latest membership change.
     awaiting: str = ""
+    # What the agents have reported to a new event log about the attempt of the lost log. These
+    # events can precede the membership that describes the attempt.
+    inherited_reports: tuple[WorkerLeaving | WorkerExited, ...] = ()
 
     # --- The nodes for the next attempt ---
     # The nodes that have idle processes for a new attempt, in order of arrival.

@@ -196,6 +196,9 @@ def note_event(
             # Restart mode monitors agents, whose timers outlast a membership change. A stale event
             # is harmless, because `world_at` only delays the announcement of missing nodes.
             local = frozen.replace(tracing.reset(local, event), world_at=now)
+            if log_state.is_inherited(event):  # A node may never register with the new event log.
+                for node in set(log_state.attempts.running_nodes) - log_state.nodes.keys():
+                    local = _start_monitoring(local, node_key(node), now)
         case WorldChanged() if log_state.world is event:  # Otherwise, the event was stale.
             local = _monitor_new_ring(log_state, local, event, now)
         case RingBroken() if event in log_state.breaks:

@@ -108,7 +108,9 @@ def _decide(state: MembershipState, now: float) -> Decision[MembershipState]:
     log_state = state.log_state
     publications = node_events(state, now)
 
-    targets = propose_targets(state)
+    # New targets would make the agents restart their ranks.
+    keeps_size = log_state.attempts.latest is not None and not log_state.settings.may_resize
+    targets = None if keeps_size else propose_targets(state)
     if targets is not None:
         deferred = growth_deferral.deferral_of_targets(
             log_state, targets, state.local.broker_time(now)

@@ -31,6 +31,7 @@ from reknit.events import (
     WorkerUnreachable,
     WorldChanged,
 )
+from reknit.job.run.retries import spec_after
 from reknit.services.membership.attempts import Attempt, Attempts, Rollbacks
 from reknit.services.membership.participants import key_of
 from reknit.services.membership.state import LogState
@@ -54,6 +55,8 @@ def apply(log_state: LogState, event: Event, seq: int) -> LogState:
     if not log_state.open or log_state.mode == "ring":
         return log_state
 
+    if (spec := spec_after(log_state.settings, event)) is not log_state.spec:
+        log_state = replace(log_state, spec=spec)
     before = log_state.attempts.latest
     if before is None and isinstance(event, WorldChanged) and event.run == log_state.run:
         log_state = _with_omitted_attempts(log_state, event)
@@ -108,10 +111,13 @@ def _with_omitted_attempts(log_state: LogState, world: WorldChanged) -> LogState
     return replace(log_state, attempts=attempts, restarts=max(log_state.restarts, world.restarts))
 
 
-def _apply_to_attempts(log_state: LogState, event: Event, seq: int) -> Attempts:  # noqa: PLR0911 - one case per event type
+def _apply_to_attempts(log_state: LogState, event: Event, seq: int) -> Attempts:  # noqa: C901, PLR0911, PLR0912 - one case per event type
     """Apply an event that makes a node ready, or that starts, stops or resizes an attempt."""
     attempts = log_state.attempts
+    is_inherited = log_state.generation < log_state.generation_base
     match event:
+        case NodeReady(run=log_state.run) if is_inherited and _offers_ranks(attempts, event):
+            return attempts  # The agent has missed the start, and reads it in the new log.
         case NodeReady(run=log_state.run):
             attempts = _record_node_exit(attempts, event.node, "its agent restarted the ranks")
             return replace(
@@ -135,7 +141,9 @@ def _apply_to_attempts(log_state: LogState, event: Event, seq: int) -> Attempts:
         case WorkerFailed() if event.is_root_cause:
             return _record_failure(attempts, event)
         case WorkerLeaving() | WorkerExited():
-            return _on_worker_event(attempts, event)
+            if is_inherited:
+                attempts = replace(attempts, inherited_reports=(*attempts.inherited_reports, event))
+            return _on_worker_event(attempts, event, is_inherited=is_inherited)
         case NumericalFaultReported(run=log_state.run):
             return rollbacks.apply(attempts, event)
         case HistoryChanged(run=log_state.run):
@@ -143,6 +151,14 @@ def _apply_to_attempts(log_state: LogState, event: Event, seq: int) -> Attempts:
         case WorkerUnreachable(refused=True):
             return _record_dead_agent(log_state, event.address)
     return attempts
+
+
+def _offers_ranks(attempts: Attempts, ready: NodeReady) -> bool:
+    """Return whether a node offers processes that are already ranks of the running attempt."""
+    attempt = attempts.latest
+    if attempt is None or not attempt.is_running_on(ready.node):
+        return False
+    return set(ready.members).issubset(attempt.members)
 
 
 def _record_dead_agent(log_state: LogState, address: str) -> Attempts:
@@ -168,7 +184,7 @@ def _record_node_exit(attempts: Attempts, node: str, reason: str) -> Attempts:
 
 def _record_start(log_state: LogState, attempts: Attempts, world: WorldChanged) -> Attempts:
     if log_state.is_inherited(world):
-        attempts = _with_inherited_attempt(attempts, world, log_state.clock)
+        attempts = _with_inherited_attempt(log_state, attempts, world)
     else:
         attempts = _with_new_attempt(attempts, world, log_state.clock)
     # A service that skips old events must still read the `NodeReady` of each remaining spare.
@@ -199,18 +215,17 @@ def _with_new_attempt(attempts: Attempts, world: WorldChanged, at: float) -> Att
     return replace(attempts, latest=attempt, ready=ready)
 
 
-def _with_inherited_attempt(attempts: Attempts, world: WorldChanged, at: float) -> Attempts:
+def _with_inherited_attempt(
+    log_state: LogState, attempts: Attempts, world: WorldChanged
+) -> Attempts:
     """Record the attempt that was running when the broker lost its event log.
 
-    `world` is the attempt's original start, published again in the new log. Ranks may have exited
-    since then, and their exit events would never arrive. All nodes are therefore marked as lost,
-    which ends the attempt. The stop is marked as planned, so that it does not count as a failure.
+    `world` is the attempt's original start, published again in the new log. A script that is known
+    to resume restarts, because the reports of its ranks are lost. Marking all nodes as lost ends
+    the attempt, and the planned stop does not count as a failure. The ranks of any other script
+    keep running, and their agents repeat the exits so far.
     """
-    reason = "the event log was lost"
-    lost = {member.node: reason for member in world.members}
-    attempt = Attempt(
-        world.generation, world.members, lost=lost, planned_stop_reason=reason, started_at=at
-    )
+    attempt = Attempt(world.generation, world.members, started_at=log_state.clock)
     # An agent that missed the original start still offers this attempt's processes as idle. It
     # starts them when it reads `world`, so they are not available for the next attempt.
     ready = {
@@ -219,9 +234,19 @@ def _with_inherited_attempt(attempts: Attempts, world: WorldChanged, at: float) 
         if set(report.members).isdisjoint(world.members)
     }
     attempts = world_sizes.inherit(attempts, attempt, world)
-    return replace(
+    attempts = replace(
         attempts, latest=attempt, ready=ready, rollbacks=Rollbacks(world.numerical_checks)
     )
+    if log_state.settings.known_to_resume:
+        reason = "the event log was lost"
+        lost = {member.node: reason for member in world.members}
+        return replace(attempts, latest=replace(attempt, lost=lost, planned_stop_reason=reason))
+
+    for report in attempts.inherited_reports:
+        attempts = _on_worker_event(attempts, report, is_inherited=True)
+    for node in ready:  # A node with new idle processes no longer runs the old ranks.
+        attempts = _record_node_exit(attempts, node, "its agent was restarted")
+    return replace(attempts, ready=ready)
 
 
 def _record_stop(attempts: Attempts, world: WorldChanged) -> Attempts:
@@ -241,7 +266,9 @@ def _record_stop(attempts: Attempts, world: WorldChanged) -> Attempts:
     return replace(attempts, latest=attempt)
 
 
-def _on_worker_event(attempts: Attempts, event: WorkerLeaving | WorkerExited) -> Attempts:
+def _on_worker_event(
+    attempts: Attempts, event: WorkerLeaving | WorkerExited, *, is_inherited: bool
+) -> Attempts:
     """Record that a process leaves or has exited, which may start a planned stop."""
     process = event.worker, event.incarnation
     ready = attempts.ready
@@ -256,8 +283,14 @@ def _on_worker_event(attempts: Attempts, event: WorkerLeaving | WorkerExited) ->
     if attempt is not None and attempt.rank_of(*process) is not None:
         if isinstance(event, WorkerExited):
             attempt = replace(attempt, exits=put(attempt.exits, event.worker, event))
-        if not attempt.has_reason_to_stop:
-            attempt = replace(attempt, planned_stop_reason=_reason_to_stop(event))
+        # In a new event log, the exit of a stopped rank can precede the failure that has caused it.
+        may_start_stop = isinstance(event, WorkerLeaving) or not is_inherited
+        if may_start_stop and not attempt.has_reason_to_stop:
+            attempt = replace(
+                attempt,
+                planned_stop_reason=_reason_to_stop(event),
+                is_stopped_by_node=isinstance(event, WorkerLeaving),
+            )
     return replace(attempts, latest=attempt, ready=ready)
 
 

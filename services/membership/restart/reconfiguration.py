@@ -23,6 +23,7 @@ from collections.abc import Sequence
 
 from reknit.events import Evidence, JobFinished, WorkerFailed, WorldChanged
 from reknit.job.run.hangs import find_hang
+from reknit.job.run.retries import NOT_KNOWN_TO_RESUME
 from reknit.services.membership import quarantine
 from reknit.services.membership.attempts import Attempt, AttemptPhase
 from reknit.services.membership.local_state import LocalObservations
@@ -83,6 +84,8 @@ def _finish_or_restart(
         is_result_pending = attempt.failure is None and not attempt.planned_stop_reason
         if is_result_pending:
             return _result_of(log_state, attempt)
+        if attempt.is_stopped_by_node and not log_state.settings.may_resize:
+            return _end_after_departure(log_state, attempt)
         if stop := _stop_unsupervised_ranks(state, attempt, now):
             return stop
     return _wait_or_start(state, now)
@@ -97,6 +100,17 @@ def _result_of(log_state: LogState, attempt: Attempt) -> WorkerFailed | JobFinis
         reason="all ranks exited with code 0",
         left_loop_early=any(exited.left_loop_early for exited in attempt.exits.values()),
     )
+
+
+def _end_after_departure(log_state: LogState, attempt: Attempt) -> JobFinished | None:
+    """End a run that may not restart, once a node shows that it stays.
+
+    If all nodes leave, as at a preemption, the run is only interrupted.
+    """
+    if not log_state.attempts.ready:
+        return None
+    reason = f"{attempt.planned_stop_reason}; {NOT_KNOWN_TO_RESUME}"
+    return JobFinished(run=log_state.run, outcome="failed", reason=reason)
 
 
 def _must_delay_end(state: MembershipState, end: JobFinished, now: float) -> bool:
@@ -179,6 +193,8 @@ def _hang_or_resize(state: MembershipState, attempt: Attempt, now: float) -> Pro
         return failure
     if attempt.exits:
         return None  # Once a rank has finished, a restart would repeat the end of the script.
+    if not state.log_state.settings.may_resize:
+        return None
     return propose_resize(state, attempt, now)
 
 

@@ -2,7 +2,9 @@
 
 An *attempt* is one launch of all ranks. The *series* consists of the script's failures since the
 job last made progress. `event_handlers` records any progress before it calls `handle_failure`.
-Progress resets `series`, `last_signature` and `restarts_without_progress`. There are two policies:
+Progress resets `series`, `last_signature` and `restarts_without_progress`.
+
+A failure ends the run of a script that is not known to resume. Otherwise, there are two policies:
 
 * With `--max-restarts`, `stop_on_repeat` is false, and `max_restarts` limits the total `restarts`,
   as in torchrun.
@@ -26,6 +28,7 @@ from dataclasses import replace
 
 from reknit._utils.formatting import format_count
 from reknit.events import WorkerFailed
+from reknit.job.run.retries import NOT_KNOWN_TO_RESUME
 from reknit.services.membership import quarantine
 from reknit.services.membership.attempts import Attempt, Attempts, FatalFailure
 from reknit.services.membership.failure_series import FailureSeries
@@ -33,6 +36,8 @@ from reknit.services.membership.state import LogState
 
 from . import node_selection, world_sizes
 from .progress import steps_reached
+
+_RESTART_IS_USELESS = "a restart would not help"
 
 
 class _Blame(enum.Enum):
@@ -50,11 +55,25 @@ def handle_failure(log_state: LogState, attempt: Attempt, failure: WorkerFailed)
     and does not use up a restart. `blame_size` must know whether the run would otherwise end, so
     the ordinary result is computed first, and is discarded if the size is blamed.
     """
+    if not _may_restart(log_state, attempt, failure):
+        reason = _RESTART_IS_USELESS if failure.fatal else NOT_KNOWN_TO_RESUME
+        return _give_up(log_state, failure, reason)
+
     counted = _count_failure(log_state, attempt, failure)
     would_end_run = counted.attempts.fatal_failure is not None
     if blamed := world_sizes.blame_size(log_state, attempt, failure, would_end_run=would_end_run):
         return blamed
     return counted
+
+
+def _may_restart(log_state: LogState, attempt: Attempt, failure: WorkerFailed) -> bool:
+    """Return whether the script is known to resume, or an elastic job has lost a node."""
+    spec = log_state.settings
+    if spec.known_to_resume:
+        return True
+    node = attempt.members[failure.rank].node
+    has_left = node in attempt.lost or log_state.has_left(node)
+    return spec.may_resize and has_left and not failure.is_script_failure
 
 
 def _count_failure(log_state: LogState, attempt: Attempt, failure: WorkerFailed) -> LogState:
@@ -161,7 +180,7 @@ def _extend_series(log_state: LogState, attempt: Attempt, failure: WorkerFailed)
 def _reason_to_give_up(log_state: LogState, failure: WorkerFailed, blame: _Blame) -> str | None:
     """Return why a failure ends the run, or ``None`` if the ranks restart."""
     if failure.fatal:
-        return "a restart would not help"
+        return _RESTART_IS_USELESS
     spec = log_state.settings
     if spec.stop_on_repeat:
         if reason := _describe_lack_of_progress(log_state, failure, blame):

@@ -179,9 +179,9 @@ def hung_rank(view: View, now: float) -> Iterable[Finding]:
     if hang is None:
         return ()
     if limit := status.spec.stuck_after:
-        remedy = f"the ranks restart when they have waited for {limit:g} s (--stuck-after)"
+        remedy = f"the ranks are stopped when they have waited for {limit:g} s (--stuck-after)"
     else:
-        remedy = "to restart hung jobs automatically, set --stuck-after"
+        remedy = "to end hangs automatically, set --stuck-after"
     suggestion = f"a long evaluation or save looks the same; {remedy}"
     subject = view.job if hang.rank is None else members[hang.rank].worker
     return [Finding(AlertType.RANK_HUNG, subject, hang.description, suggestion, details=hang.stack)]

@@ -202,9 +202,9 @@ class JobSettings:
     )
     max_restarts: NonNegativeInt = _setting(
         100,
-        "Maximum number of restarts in the whole job. If this is not set, restart mode counts "
-        "only restarts without progress in between, and also stops when the same failure repeats "
-        "without progress.",
+        "Maximum number of restarts in the whole job. Set it if the script loads its own "
+        "checkpoints. If it is not set, restart mode restarts only a script that uses "
+        "reknit.State, for as long as the script makes progress.",
         modes=BOTH,
         env_aliases=("PET_MAX_RESTARTS",),
     )

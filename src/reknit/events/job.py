@@ -95,6 +95,9 @@ class JobSubmitted(Event, frozen=True, tag="job.submitted"):
     # Fail the run if a failure repeats without progress. It is set unless `--max-restarts` is
     # given. In restart mode, progress then also resets the count of restarts.
     stop_on_repeat: bool = True
+    # Whether the script continues its work when it is started again. Otherwise, a failure ends the
+    # run. In restart mode, the script's first use of `reknit.State` makes it true later.
+    known_to_resume: bool = True
     # Seconds after which a worker that blocks its peers is evicted. 0 means no limit in restart
     # mode, and 120 seconds in ring mode.
     stuck_after: float = _DEFAULT_STUCK_AFTER
@@ -180,6 +183,11 @@ class JobSubmitted(Event, frozen=True, tag="job.submitted"):
     def permitted_node_counts(self) -> Sequence[int]:
         """The numbers of nodes that may train, in ascending order."""
         return self.node_counts or range(self.min_nodes, self.max_nodes + 1)
+
+    @property
+    def may_resize(self) -> bool:
+        """Whether the ranks may restart when nodes join or leave, or to change their number."""
+        return self.known_to_resume or self.min_nodes < self.max_nodes
 
     @property
     def nnodes(self) -> str:

@@ -58,7 +58,8 @@ class Departure:
             f"{self._stop.reason}: stopping the ranks on this node (they have {self._grace:g} s "
             "to save and exit; pressing Ctrl-C now kills them)"
         )
-        if peers:
+        spec = self._observer.status.spec
+        if peers and spec is not None and spec.may_resize:
             message += "; any nodes that remain restart their ranks when enough nodes are available"
             if self._hosts_broker:
                 message += " and the broker, which runs on this node, is reachable"

@@ -18,10 +18,10 @@ from reknit.job.leases.progress import describe_resumed
 from reknit.job.status.status import Status
 
 from .progress import (
-    MODE_LINES,
     WaitingNotices,
     event_line,
     grace_warning,
+    mode_line,
 )
 
 
@@ -53,7 +53,7 @@ class EventNotices:
             self._warn_if_save_exceeds_grace(event)
         if not self._mode_shown and after.run == spec.run:
             self._mode_shown = True
-            self._screen.note(MODE_LINES[after.mode])
+            self._screen.note(mode_line(spec))
 
         if isinstance(event, WorldChanged):
             if self._is_irrelevant_change(event, spec):

@@ -12,6 +12,7 @@ from reknit.events import (
     CheckpointRestored,
     Event,
     JobScaled,
+    JobSubmitted,
     ReductionSelected,
     RingRepaired,
     SizeLimited,
@@ -46,18 +47,29 @@ _BAR_INCREMENT = 10
 _MIN_BAR_WIDTH = _BAR_INCREMENT
 _MAX_BAR_WIDTH = 30
 
-MODE_LINES = {
-    "restart": (
-        "restart mode: after a failure, all ranks restart from the last checkpoint or State "
-        "snapshot"
-    ),
-    "ring": (
-        "ring mode: after a failure, the other workers finish the current step, and no step is lost"
-    ),
-}
-
 # Alerts whose informational variants are printed too.
 _PRINTED_INFO_ALERTS = frozenset({"straggler"})
+
+
+def mode_line(spec: JobSubmitted) -> str:
+    """Return the first message of a run, which says what follows a failure."""
+    if spec.mode == "ring":
+        return (
+            "ring mode: after a failure, the other workers finish the current step, and no step "
+            "is lost"
+        )
+    if spec.max_restarts == 0:
+        line = "restart mode: a failure ends the job (--max-restarts 0)"
+    elif spec.known_to_resume:
+        line = "restart mode: after a failure, all ranks restart, and the script resumes"
+    else:
+        line = (
+            "restart mode: once the script uses reknit.State, it resumes after a failure; until "
+            "then, a failure ends the job (see --max-restarts)"
+        )
+    if spec.may_resize and not spec.known_to_resume:
+        line += "; the ranks always restart when nodes join or leave"
+    return line
 
 
 def is_in_progress(status: Status) -> bool:

@@ -186,6 +186,7 @@ def _build_submission(
     names_run = resumes and checkpointing.resume != "latest"
     resume_run = checkpointing.resume if names_run else ""
     gossip = job_settings.gossip if job_settings.nnodes.maximum > 1 else "off"
+    requests_restarts = settings.given("max_restarts") and job_settings.max_restarts > 0
 
     spec = JobSubmitted(
         **child_process_env.matching_fields(
@@ -204,6 +205,7 @@ def _build_submission(
         mode=settings.mode,
         # An explicit `--max-restarts` replaces the rule that a persistent failure ends the run.
         stop_on_repeat=not settings.given("max_restarts"),
+        known_to_resume=job_settings.ring or requests_restarts,
         # If the user has set a hang timeout, the run must not continue without enforcing it.
         require_hang_detection=job_settings.stuck_after > 0 or settings.given("hang_alert_after"),
         last_call=flags.last_call,

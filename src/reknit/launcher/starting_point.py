@@ -206,7 +206,12 @@ def _with_lineage(spec: JobSubmitted, lineage: Lineage, last: RunRecord | None) 
         first_run = min(lineage.runs)  # A generated run ID starts with its time of submission.
     saved_size = lineage.latest.workers or None
     return msgspec.structs.replace(
-        spec, resume=True, resume_run=lineage.run, resume_size=saved_size, first_run=first_run
+        spec,
+        resume=True,
+        resume_run=lineage.run,
+        resume_size=saved_size,
+        first_run=first_run,
+        known_to_resume=True,  # Only a script with `State` has a lineage of checkpoints.
     )
 
 

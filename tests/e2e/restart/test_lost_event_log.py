@@ -8,6 +8,7 @@ import time
 
 import msgspec
 
+from harness.job import Job
 from harness.sandbox import WITH_TORCH, Sandbox, kill_control_plane
 from harness.step_log import StepLog
 from reknit.config.child_process_env import Endpoint
@@ -61,3 +62,18 @@ def test_job_repeats_no_step_when_its_events_expire_or_are_lost(sandbox: Sandbox
     assert not repeated_steps(steps, 2)
     assert_resumed_exactly(steps, 2)
     assert sandbox.json("report", "--job=t")["has_lost_events"]
+
+
+def test_script_that_is_not_known_to_resume_runs_to_its_end(sandbox: Sandbox) -> None:
+    sandbox.call("up")
+    script = "echo $RANK >> starts; until [ $RANK = 1 -o -e finish ]; do sleep 0.1; done"
+    job = Job(sandbox, "t")
+    launcher = job.launch("--nproc-per-node=2", "--no-python", "sh", "-c", script)
+    job.wait_for_event("worker.exited")
+
+    restart_control_plane_without_its_events(sandbox)
+    Job(sandbox, "t").wait_for_event("world.changed")  # A new `Job` reads only the new log.
+    sandbox.open("finish")
+    assert launcher.wait() == 0, launcher.shown
+    assert job.json("status")["has_lost_events"]
+    assert sorted((sandbox.directory / "starts").read_text().split()) == ["0", "1"]

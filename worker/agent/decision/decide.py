@@ -32,6 +32,7 @@ from reknit.events import (
     WorkerUnreachable,
     WorldChanged,
 )
+from reknit.job.run.retries import shows_resume
 
 from . import exits, health, membership, ranks, registration, resize, saving, shutdown
 from .actions import Action, Fork, Post, PrintMessage
@@ -158,6 +159,8 @@ def _receive_event(state: AgentState, trigger: EventReceived) -> AgentDecision:
     """
     state = saving.note_event(state, trigger.event)
     state = health.note_event(state, trigger.event)
+    if shows_resume(trigger.event, state.run):
+        state = state.with_restart(known_to_resume=True)
     return resize.on_event(state, trigger, handle=_on_event)
 
 

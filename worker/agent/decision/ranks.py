@@ -79,6 +79,7 @@ def _start_attempt(state: AgentState, world: WorldChanged) -> AgentDecision:
         are_ranks_stopping=False,
         attempt_failed=False,
         has_untrusted_links=has_untrusted_links,
+        exits=(),
     )
     return AgentDecision(state, (StartRanks(world, serve_store=not has_untrusted_links),))
 
@@ -156,7 +157,7 @@ def on_exit(state: AgentState, exited: Exited) -> AgentDecision:
             vacant = replace(vacant, phase="waiting", fork_at=exited.now + pause)
         return AgentDecision(state.with_record(vacant), (post,))
 
-    state = state.with_record(vacant)
+    state = state.with_record(vacant).with_restart(exits=(*state.restart.exits, event))
     if event.expected:
         return AgentDecision(state, (post,))
     return _stop_attempt(state.with_restart(attempt_failed=True), exited.now).preceded_by(post)
@@ -275,6 +276,8 @@ def _supervise(state: AgentState, now: float) -> AgentDecision:
     if state.phase == "running" and wanted != announced:
         return restart(state, now, _resize_reason(state, len(wanted)))
 
+    if not state.restart.known_to_resume:
+        return AgentDecision(state)  # A suspended rank may continue, but a kill would end the job.
     timeout = state.config.unresponsive_timeout
     for record in state.living_ranks:
         if record.phase == "alive" and record.stall.suspended_seconds >= timeout:

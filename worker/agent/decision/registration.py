@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from reknit.events import WorkerStarted
+from reknit.events import WorkerExited, WorkerLeaving, WorkerStarted
 
 from .actions import Post
 from .inputs import Registered, RegistrationSent
@@ -47,4 +47,27 @@ def on_registered(state: AgentState, registered: Registered) -> AgentDecision:
     if state.health is not None and state.health.retry_at is not None:
         state = replace(state, health=replace(state.health, retry_at=registered.now))
     running = [record for record in state.living_records if record.phase != "forking"]
-    return AgentDecision(state, tuple(started(state, record) for record in running))
+    posts = [*_repeat_rank_reports(state), *(started(state, record) for record in running)]
+    return AgentDecision(state, tuple(posts))
+
+
+def _repeat_rank_reports(state: AgentState) -> list[Post]:
+    """Report how the ranks have ended so far, if the new log must decide the attempt's result."""
+    restart = state.restart
+    if restart.known_to_resume:
+        return []  # The ranks restart in any case.
+    if restart.attempt_failed and all(exited.expected for exited in restart.exits):
+        return []  # These exits would look like a success. Without them, the ranks count as lost.
+
+    posts = []
+    if restart.are_ranks_stopping and not restart.attempt_failed:
+        # A stopped rank may exit with code 0, which must not complete the run.
+        ranks: list[WorkerExited | WorkerRecord] = [*restart.exits, *state.living_ranks]
+        for rank in ranks:
+            reason = "the event log was lost while the ranks were stopping"
+            leaving = WorkerLeaving(worker=rank.worker, incarnation=rank.incarnation, reason=reason)
+            posts.append(Post(leaving, f"leaving-again/{rank.worker}/{state.joined_seq}"))
+    posts += [
+        Post(exited, f"exited-again/{exited.worker}/{state.joined_seq}") for exited in restart.exits
+    ]
+    return posts

@@ -165,6 +165,8 @@ class RestartState:
         has_untrusted_links: That attempt spans hosts, although `allow_remote` is not set.
         is_job_running: Whether the latest membership has the status `running`.
         depends_on_rank: Whether the standbys may have read their rank or the world size.
+        known_to_resume: Whether the script continues its work after a restart.
+        exits: The exits of this node's ranks in the latest attempt, for a new event log.
     """
 
     announced_members: tuple[events.Member, ...] = ()
@@ -175,6 +177,8 @@ class RestartState:
     has_untrusted_links: bool = False
     is_job_running: bool = False
     depends_on_rank: bool = False
+    known_to_resume: bool = False
+    exits: tuple[events.WorkerExited, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

@@ -24,7 +24,7 @@ from reknit.events import (
     WorldChanged,
 )
 
-from . import history
+from . import history, retries
 from .numerical_faults import checks_after
 from .sizes import limits_after
 
@@ -39,6 +39,8 @@ def remember(  # noqa: PLR0911 - One case per event type.
     numerical checks and size limits into the membership, and rollbacks and skips into the
     submission.
     """
+    if (spec := retries.spec_after(summary.spec, event)) is not summary.spec:
+        summary = replace(summary, spec=spec)
     match event:
         case JobSubmitted(run=summary.spec.run):
             inherited = None if event.continuation is None else event.continuation.checkpoint

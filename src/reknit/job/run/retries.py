@@ -1,6 +1,9 @@
-"""Decides when a script that keeps failing is started again, and when the job gives up.
+"""Decides whether and when a script that has failed is started again.
 
 All functions are pure.
+
+Only a script that is *known to resume* is restarted. Any other script may start at step 0, and
+overwrite its own checkpoints.
 
 An outage of a data source and a bug both raise the same exception in every attempt. Only waiting
 distinguishes them, and the longer a run has worked, the more waiting it is worth. See
@@ -10,6 +13,16 @@ docs/design/disturbances.md.
 from __future__ import annotations
 
 import math
+
+from msgspec.structs import replace
+
+from reknit.events import Event, JobSubmitted, LastStepReported, MilestoneReached
+
+HOW_TO_ENABLE_RESTARTS = (
+    "to enable restarts, use reknit.State, or pass --max-restarts N if the script loads its own "
+    "checkpoints"
+)
+NOT_KNOWN_TO_RESUME = f"the script is not known to resume ({HOW_TO_ENABLE_RESTARTS})"
 
 # The longest time in seconds for which a repeated failure is retried.
 MAX_RETRY_PERIOD = 600.0
@@ -22,6 +35,23 @@ _SHORTEST_FIRST_PAUSE = 1.0
 _LONGEST_FIRST_PAUSE = 10.0
 # The successive pauses as multiples of that pause. The last factor repeats.
 _PAUSE_FACTORS = (0, 1, 2, 4, 6)
+
+
+def shows_resume(event: Event, run: str) -> bool:
+    """Return whether an event shows that the script of a run resumes after a restart."""
+    match event:
+        case JobSubmitted(known_to_resume=True) | MilestoneReached():
+            return event.run == run
+        case LastStepReported(step=int()):  # The milestones may have been lost with an event log.
+            return event.run == run
+    return False
+
+
+def spec_after(spec: JobSubmitted, event: Event) -> JobSubmitted:
+    """Update `known_to_resume`. Return the same object if the event has no effect."""
+    if not spec.known_to_resume and shows_resume(event, spec.run):
+        return replace(spec, known_to_resume=True)
+    return spec
 
 
 def retry_period(worked: float) -> float:

@@ -52,7 +52,7 @@ from reknit.events import (
     WorldChanged,
 )
 from reknit.job.leases import state as lease_state
-from reknit.job.run import history, lifecycle, sizes
+from reknit.job.run import history, lifecycle, retries, sizes
 
 from . import memberships, progress, ring_progress
 from .alerts import alerts_of, with_alert, with_silence
@@ -110,6 +110,8 @@ def apply_event(
     status = progress.with_event(status, event)
     status = _with_history(status, event, now)
     status = _with_size_limits(status, event)
+    if status.spec is not None and not status.spec.known_to_resume:
+        status = frozen.replace(status, spec=retries.spec_after(status.spec, event))
 
     # An irrelevant event leaves the faults and the leases identical, which saves a copy.
     if (faults := status.numerical_faults.after(event, status.run)) is not status.numerical_faults:

@@ -15,7 +15,7 @@ from reknit.events import (
     JobRestartRequested,
     JobScaled,
 )
-from reknit.job.run import history, sizes
+from reknit.job.run import history, retries, sizes
 
 from .alerts import ALL, NAMES
 from .status import GONE, Status
@@ -29,8 +29,8 @@ def drain(
     With `replace`, the worker leaves only after a replacement has joined.
 
     Raises:
-        UsageError: If the target is unknown or is a worker that the job needs, or if `replace` is
-            used with a node.
+        UsageError: If the target is unknown or is a worker that the job needs, if `replace` is
+            used with a node, or if the ranks may not restart.
     """
     job = status.job
     nodes = [node.node for node in status.nodes.values() if node.up]
@@ -58,6 +58,9 @@ def drain(
         )
     if target not in nodes and not replace:
         _check_worker_can_leave(status, target)
+    is_spare_node = target in nodes and all(worker.node != target for worker in present)
+    if not is_spare_node:
+        _check_may_resize(status, f"drain {target}")
     return DrainRequested(target=target, reason=reason, replace=replace, is_manual=True)
 
 
@@ -86,7 +89,7 @@ def scale(status: Status, workers: int) -> JobScaled:
 
     Raises:
         UsageError: If `workers` is less than 1 or greater than the number of micro-batches per
-            step.
+            step, or if the ranks may not restart.
     """
     if workers < 1:
         raise UsageError(
@@ -101,7 +104,16 @@ def scale(status: Status, workers: int) -> JobScaled:
                 "or add spare workers with --spares"
             ),
         )
+    _check_may_resize(status, f"scale job {status.job!r}")
     return JobScaled(workers=workers)
+
+
+def _check_may_resize(status: Status, action: str) -> None:
+    if status.spec is not None and not status.spec.may_resize:
+        raise UsageError(
+            f"cannot {action}: all ranks would restart, but the script is not known to resume",
+            hint=f"{retries.HOW_TO_ENABLE_RESTARTS}; to end the job, use `reknit stop`",
+        )
 
 
 def checkpoint(status: Status, reason: str) -> CheckpointRequested:

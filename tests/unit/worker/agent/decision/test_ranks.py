@@ -12,16 +12,19 @@ import pytest
 
 from reknit.events import (
     AgentLeft,
+    MilestoneReached,
     NodeReady,
     NodeUnhealthy,
     RankError,
     WorkerExited,
     WorkerFailed,
+    WorkerLeaving,
+    WorkerStarted,
     WorldChanged,
 )
-from reknit.worker.agent.decision.actions import CheckHealth, End, Fork, Kill
+from reknit.worker.agent.decision.actions import CheckHealth, End, Fork, Kill, Post
 from reknit.worker.agent.decision.health import RETRY_SECONDS
-from reknit.worker.agent.decision.inputs import Blocked, HealthChecked, Signaled
+from reknit.worker.agent.decision.inputs import Blocked, HealthChecked, Registered, Signaled
 from reknit.worker.agent.decision.shutdown import REAP_SECONDS
 from reknit.worker.agent.decision.state import Health
 from support.worker.nodes import Node
@@ -175,8 +178,38 @@ def test_unhealthy_node_is_not_announced_until_a_repeated_check_passes() -> None
     assert node.last(NodeReady).checked_generation == 0
 
 
+def test_suspended_rank_is_not_killed_when_that_would_end_the_job() -> None:
+    node = start(idle_node())
+    for _ in range(120):
+        node.tick(1, "T")
+    assert not node.all(Kill)
+
+
+def reports_to_new_log(node: Node) -> list[type]:
+    posts = [action for action in node.feed(Registered(99, node.now)) if isinstance(action, Post)]
+    return [type(post.event) for post in posts if not isinstance(post.event, WorkerStarted)]
+
+
+@pytest.mark.parametrize("code", [0, 1])
+def test_exit_is_repeated_in_a_new_event_log(code: int) -> None:
+    node = start(idle_node())
+    node.exit(0, code)
+    assert reports_to_new_log(node) == [WorkerExited]
+
+
+@pytest.mark.parametrize(
+    ("planned", "reports"), [(True, [WorkerLeaving, WorkerLeaving, WorkerExited]), (False, [])]
+)
+def test_stopped_rank_is_no_success_in_a_new_event_log(planned: bool, reports: list[type]) -> None:
+    node = start(idle_node())
+    pause(node, planned=planned)
+    node.exit(0, 0)
+    assert reports_to_new_log(node) == reports
+
+
 def test_suspended_rank_is_killed_after_the_unresponsive_timeout() -> None:
     node = start(idle_node())
+    node.receive(MilestoneReached("run", 1, "setup", 0))
     for _ in range(60):
         node.tick(1, "T")
     assert not node.all(Kill)
@@ -186,6 +219,7 @@ def test_suspended_rank_is_killed_after_the_unresponsive_timeout() -> None:
 
 def test_suspension_of_the_whole_node_does_not_count_against_its_ranks() -> None:
     node = start(idle_node())
+    node.receive(MilestoneReached("run", 1, "setup", 0))
     node.tick(1, "T")
     node.tick(3600, "T")
     node.tick(1, "R")
