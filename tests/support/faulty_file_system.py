@@ -93,6 +93,10 @@ class FaultyFileSystem:
         """
         self._request({"allocation_error": code})
 
+    def refuse_rename(self) -> None:
+        """Fail to rename files, as some mounted buckets do."""
+        self._request({"refuses_rename": True})
+
     def limit_writes(self, bytes_per_second: float) -> None:
         """Limit the rate of all writers together."""
         self._request({"bytes_per_second": bytes_per_second})

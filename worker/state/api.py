@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar
 from torch import nn
 
 from reknit._utils.errors import UsageError
+from reknit.checkpoint.storage import CHECKPOINT_DIR_HINT
 from reknit.config.child_process_env import WORKER, WorkerContext, from_env
 from reknit.worker.process import agent_channel
 
@@ -25,7 +26,6 @@ from .ddp.bucket_order import ddp_models
 from .ddp.ordered_reduction import OrderedHooks
 from .declared.capture import capture
 from .declared.items import Items
-from .group import report
 from .loops.resizability import Resizable, check_argument, check_declaration
 from .options import DEFAULT_MAX_TRAININGS, Options
 
@@ -203,7 +203,9 @@ class _Runner:
 
     * In restart mode, the process has a socket to its node's agent. :attr:`saves` is true, and the
       loops take snapshots.
-    * Under ``python`` or ``torchrun``, and in a child of a rank, the loops only iterate.
+    * Under ``python`` or ``torchrun``, the loops only iterate.
+    * In a child of a rank, a loop is an error. The constructor is not, because a spawned process
+      imports the script again.
     * In ring mode, ``in_ring_mode`` is true, and callers must not start a loop.
     """
 
@@ -218,16 +220,8 @@ class _Runner:
         self._has_checked_serialization = False
         self._agent = agent_channel.to_agent()
 
-        mode = None
-        if os.environ.get(WORKER):
-            mode = from_env(WORKER, WorkerContext).mode
-        self.in_ring_mode = mode == "ring"
-        if self._agent is None and mode == "restart":
-            report(
-                "warning: State saves nothing in this process. It works in restart mode, in the "
-                "Python process that `reknit run` starts, and not in a child process or with "
-                "--no-python."
-            )
+        self._context = from_env(WORKER, WorkerContext) if os.environ.get(WORKER) else None
+        self.in_ring_mode = self._context is not None and self._context.mode == "ring"
 
         if self._agent is None:
             # "ring" names the default all-reduce algorithm here, and is unrelated to ring mode.
@@ -239,6 +233,7 @@ class _Runner:
     def run(self, iterable: Iterable[T], *, replay: bool, resizable: Resizable) -> Iterator[T]:
         """Return the iterator of a loop. Nothing is restored until its first item is requested."""
         if not self.open_loops:
+            self.check_can_save()
             # The script may have wrapped layers since it declared their model.
             self.items.reject_fsdp1()
         if self.saves:
@@ -251,6 +246,20 @@ class _Runner:
     def saves(self) -> bool:
         """Whether this process is a rank of ``reknit run`` in restart mode."""
         return self._agent is not None
+
+    def check_can_save(self) -> None:
+        """Raise `UsageError` if a job in restart mode would train without saving its state."""
+        if self._context is None or self.in_ring_mode:
+            return
+        if self._context.checkpoint_fault:
+            raise UsageError(self._context.checkpoint_fault, hint=CHECKPOINT_DIR_HINT)
+        if not self.saves:
+            raise UsageError(
+                "State cannot save in this process, because `reknit run` did not start it directly",
+                hint="pass the training script itself to `reknit run`, without --no-python, "
+                "PYTHON_EXEC or a child process; a shell script can prepare the environment and "
+                "then call `reknit run`",
+            )
 
     def trainer_loops(self, resizable: Resizable) -> TrainerLoops:
         """Start a Trainer's training, which looks for its saved state. This is collective."""
@@ -400,6 +409,7 @@ class TrainerHandle:
         self._caller = caller
         if self._runner.in_ring_mode:
             raise UsageError(f"{caller} is not available in ring mode", hint="remove --ring")
+        self._runner.check_can_save()
         self.saves = self._runner.saves
         """Whether the ``State`` is saved.
 

@@ -21,6 +21,10 @@ import errno
 from collections.abc import Iterable, Iterator
 from typing import Protocol
 
+CHECKPOINT_DIR_HINT = (
+    "set --checkpoint-dir to a writable directory that supports renaming, or to an object store "
+    "URL such as s3://bucket/path"
+)
 CLAIMS_DIRECTORY = "numbers"
 # Number of reserved checkpoint numbers to keep. This is more than a stale listing is expected to
 # omit.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import inspect
 import os
@@ -51,7 +52,22 @@ def parser_for(kind: Any) -> Callable[[str | float], Any]:
 
 
 def resolve_and_export_settings(**flags: Any) -> Settings:
-    """Resolve the settings from the flags, environment and config file, and export them."""
+    """Resolve the settings from the flags, environment and config file, and export them.
+
+    If `reknit run` has replaced a state directory that is still unusable, they name its fallback.
+    """
+    settings = _resolve_and_export(flags)
+    with contextlib.suppress(OSError, UsageError):
+        home = Home.at(settings.control.home)
+        if home.fallback.root.exists():
+            from reknit.launcher.storage_checks import usable_home
+
+            os.environ["REKNIT_HOME"] = str(usable_home(home).root)
+            return _resolve_and_export(flags)
+    return settings
+
+
+def _resolve_and_export(flags: dict[str, Any]) -> Settings:
     try:
         directory = Path.cwd()
     except FileNotFoundError:

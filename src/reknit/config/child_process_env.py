@@ -127,6 +127,8 @@ class RunContext(msgspec.Struct, frozen=True, kw_only=True):
 
     # --- Saving ---
     checkpoint_dir: str = ""
+    # Why the run cannot save checkpoints, which makes `State` an error. Empty if it can.
+    checkpoint_fault: str = ""
     checkpoint_every_steps: int = 0
     checkpoint_every_seconds: float = 0.0
     # The `--keep-best` metric. A checkpoint is saved whenever it is evaluated.

@@ -19,11 +19,15 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import errno
 import fcntl
 import hashlib
 import hmac
+import math
 import os
 import secrets
+import struct
+import tempfile
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -39,6 +43,10 @@ from .child_process_env import Endpoint
 
 SECRET_BYTES = 32
 _NOT_RUNNING = -1  # The start time of a process that has exited.
+_FALLBACK_PREFIX = "reknit-fallback-"
+_F_OFD_SETLK = 37  # Builds of Python for old versions of glibc lack this constant of Linux.
+# A `struct flock` that requests an exclusive lock on a whole file.
+_WHOLE_FILE = struct.pack("hhqqi4x", fcntl.F_WRLCK, os.SEEK_SET, 0, 0, 0)
 
 
 class ProcessId(msgspec.Struct, frozen=True, kw_only=True):
@@ -269,7 +277,7 @@ class JobDirectory(ControlDirectory):
     @contextlib.contextmanager
     def _lock_run_file(self) -> Iterator[RunFile]:
         with _open_lock_file(self.path / "run.lock") as fd:
-            fcntl.flock(fd, fcntl.LOCK_EX)
+            lock(fd, math.inf)
             yield self.runs()
 
     def _write_run_file(self, nodes: dict[str, NodeRun], checkpoint_dir: str, ended: str) -> None:
@@ -309,6 +317,17 @@ class Home:
             ) from error
 
     @property
+    def fallback(self) -> Home:
+        """The directory in TMPDIR that replaces this one if it is unusable. It may not exist."""
+        digest = hashlib.sha256(os.fsencode(f"{os.geteuid()} {self.root}")).hexdigest()[:12]
+        return Home(Path(tempfile.gettempdir(), _FALLBACK_PREFIX + digest))
+
+    @property
+    def is_fallback(self) -> bool:
+        """Whether this is the `fallback` of another directory, and must not hold checkpoints."""
+        return self.root.name.startswith(_FALLBACK_PREFIX)
+
+    @property
     def up(self) -> ControlDirectory:
         """The directory of the control plane that `reknit up` runs."""
         return ControlDirectory(self.root / "up")
@@ -345,19 +364,29 @@ def _open_lock_file(path: Path) -> Iterator[int]:
 
 
 def lock(fd: int, wait: float = 0.0) -> bool:
-    """Take an exclusive `flock` on an open file.
+    """Take an exclusive lock on an open file.
 
     Return False if it is not available within `wait` seconds.
     """
     deadline = time.monotonic() + wait
     while True:
         try:
-            fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            _lock_or_raise(fd)
             return True
         except BlockingIOError:
             if time.monotonic() >= deadline:
                 return False
             time.sleep(0.02)
+
+
+def _lock_or_raise(fd: int) -> None:
+    try:
+        fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except OSError as error:
+        if error.errno not in (errno.ENOSYS, errno.ENOTSUP):
+            raise
+        # This kind of lock also belongs to the open file, so a child process can inherit it.
+        fcntl.fcntl(fd, _F_OFD_SETLK, _WHOLE_FILE)
 
 
 def write_lock_holder(fd: int, holder: str) -> None:

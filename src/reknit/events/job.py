@@ -77,6 +77,8 @@ class JobSubmitted(Event, frozen=True, tag="job.submitted"):
 
     # Directory or object store URL under which checkpoints are stored.
     checkpoint_dir: str = ""
+    # Why the run cannot save checkpoints, which makes `State` an error. Empty if it can.
+    checkpoint_fault: str = ""
     # Steps between periodic checkpoints. 0 disables this schedule.
     checkpoint_every_steps: int = 0
     # Seconds between periodic checkpoints. 0 disables this schedule.

@@ -29,6 +29,8 @@ from reknit.config.home import Home
 from reknit.config.resolve import unknown_env
 from reknit.config.settings import Settings, usable_cores
 
+from .storage_checks import HOME_HINT, probe_directory, probe_home
+
 _GIB = 2**30
 _SHM = Path("/dev/shm")  # noqa: S108 - only inspected, never written
 _GPUS = "dev/nvidia[0-9]*"
@@ -277,14 +279,10 @@ def _check_clock() -> CheckResult:
 
 def _check_home(home: Home) -> CheckResult:
     root = home.root
-    try:
-        root.mkdir(parents=True, exist_ok=True, mode=0o700)
-        with tempfile.TemporaryFile(dir=root):
-            pass
-    except OSError as error:
-        return CheckResult(
-            "home", "fail", f"{root}: {error.strerror}", "set REKNIT_HOME to a writable directory"
-        )
+    if home.is_fallback:
+        return CheckResult("home", "fail", f"{root} is only a temporary fallback", HOME_HINT)
+    if problem := probe_home(home) or probe_directory(root, "."):
+        return CheckResult("home", "fail", f"{root}: {problem}", HOME_HINT)
 
     for job in home.jobs():
         file = job.endpoint_file

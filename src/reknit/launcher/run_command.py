@@ -24,6 +24,7 @@ from .credentials import key_for, take_secret
 from .job_name import JobNamer, ReservedName
 from .launcher import Launcher
 from .run_spec import LaunchSpec, build_launch_spec
+from .storage_checks import usable_home
 from .user_script import find
 
 
@@ -32,7 +33,9 @@ def run_node(settings: Settings, script_name: str, args: tuple[str, ...]) -> int
     settings, flags = _interpret_settings(settings)
     script = find(script_name, args, module=flags.module, no_python=flags.ranks.no_python)
     socket_directory.check()
-    home = Home.at(settings.control.home)
+    home = usable_home(Home.at(settings.control.home))
+    if home.is_fallback:
+        os.environ["REKNIT_HOME"] = str(home.root)  # Child processes must use it too.
     secret = take_secret(settings)
 
     with contextlib.ExitStack() as stack:

@@ -21,7 +21,7 @@ import msgspec
 from reknit._utils.errors import UsageError
 from reknit.checkpoint.formats.weight_files import weight_files
 from reknit.checkpoint.object_store import storage_path
-from reknit.checkpoint.storage import is_address
+from reknit.checkpoint.storage import CHECKPOINT_DIR_HINT, is_address
 from reknit.config import child_process_env, labels, scaling_goal
 from reknit.config.child_process_env import RankOptions
 from reknit.config.home import JobDirectory, secret_check
@@ -37,7 +37,7 @@ from reknit.security.key_file import Key
 from .credentials import job_secret
 from .history_options import create_request
 from .preflight import count_workers
-from .storage_checks import check_checkpoint_dir, check_data_dir
+from .storage_checks import check_checkpoint_dir, check_data_dir, default_checkpoint_fault
 from .user_script import Script
 
 _CONVERTED_SETTINGS = (
@@ -134,8 +134,7 @@ def build_launch_spec(
         # Slurm step.
         identity = settings.job.run_id
 
-    checkpoint_dir = str(storage_path(checkpointing.checkpoint_dir or str(directory.checkpoints)))
-    check_checkpoint_dir(checkpoint_dir, job)
+    checkpoint_dir, checkpoint_fault = _locate_checkpoints(settings, directory)
     if node.data_dir:
         check_data_dir(node.data_dir)
     spec = _build_submission(
@@ -146,6 +145,7 @@ def build_launch_spec(
         checkpoint_dir=checkpoint_dir,
         weights=weights,
     )
+    spec = msgspec.structs.replace(spec, checkpoint_fault=checkpoint_fault)
     if key is not None:
         check_torch_connections(node, spec)
 
@@ -246,6 +246,25 @@ def _check_resume(settings: Settings, *, has_name: bool) -> None:
             "also loads weights",
             hint="remove one of the two flags",
         )
+
+
+def _locate_checkpoints(settings: Settings, directory: JobDirectory) -> tuple[str, str]:
+    """Return the run's `checkpoint_dir` and `checkpoint_fault`.
+
+    Raises:
+        UsageError: If the location is unusable, and the command shows that the job needs it.
+    """
+    if settings.checkpoint.checkpoint_dir:
+        location = str(storage_path(settings.checkpoint.checkpoint_dir))
+        check_checkpoint_dir(location, directory.name)
+        return location, ""
+    fault = default_checkpoint_fault(directory)
+    if not fault:
+        return str(storage_path(str(directory.checkpoints))), ""
+    if settings.mode == "ring" or _requests_resume(settings):
+        raise UsageError(fault, hint=CHECKPOINT_DIR_HINT)
+    # A script without `State` saves nothing, but its run still needs a place for its records.
+    return str(directory.path / "records"), fault
 
 
 def _locate_weights(weights: str, directory: JobDirectory) -> str:

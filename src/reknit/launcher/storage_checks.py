@@ -1,4 +1,4 @@
-"""Checks the checkpoint location and the data directory before any process is started.
+"""Checks the checkpoint location and the state and data directories before any process starts.
 
 A *lasting* fault of a checkpoint directory, such as a missing permission, needs a different
 setting. A full disk or an outage is *temporary*. The checks react as follows::
@@ -17,19 +17,23 @@ from __future__ import annotations
 import contextlib
 import os
 import secrets
+import shutil
 import stat
-import tempfile
+from collections.abc import Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-from reknit._utils.atomic_file import make_directory
+from reknit._utils import output
+from reknit._utils.atomic_file import make_directory, own_directory
 from reknit._utils.errors import CheckpointError, StoreUnreachable, UsageError
 from reknit._utils.state_files import is_out_of_space
 from reknit.checkpoint.deadline import call_with_retries, call_within
 from reknit.checkpoint.local_cache import CACHE_PERMISSIONS, local_directory
 from reknit.checkpoint.object_store import ObjectPath
-from reknit.checkpoint.storage import is_address, is_outage
+from reknit.checkpoint.storage import CHECKPOINT_DIR_HINT, is_address, is_outage
+from reknit.config.home import Home, JobDirectory, lock
 
+HOME_HINT = "set REKNIT_HOME to a writable directory that supports file locks and renaming"
 _PROBE_BYTES = 4096  # Bytes written to check for free space.
 _STORE_TIMEOUT = 5.0  # Seconds to wait for an object store.
 
@@ -58,6 +62,50 @@ def check_checkpoint_dir(location: Path | str, job: str) -> None:
     """
     with contextlib.suppress(StoreUnreachable):
         _raise_if_faulty(location, probe_lasting_fault(location, job))
+
+
+def default_checkpoint_fault(directory: JobDirectory) -> str:
+    """Return why a job without `--checkpoint-dir` cannot save, or an empty string if it can."""
+    if Home(directory.home).is_fallback:
+        return f"cannot write checkpoints to the temporary state directory {directory.home}"
+    with contextlib.suppress(StoreUnreachable):
+        if fault := probe_lasting_fault(directory.checkpoints, directory.name):
+            return f"cannot write checkpoints to {directory.checkpoints}: {fault.problem}"
+    return ""
+
+
+def probe_home(home: Home) -> str | None:
+    """Create the state directory, and return its lasting fault, if it has one."""
+    try:
+        # In `jobs`, another command would mistake the probe's directory for a job.
+        _create_and_probe(home.root, ".", 0o700, needs_locks=True)
+    except _LastingFault as error:
+        return str(error)
+    except _TemporaryFault:
+        return None  # A fallback would hide the existing jobs, although they become usable again.
+    jobs = home.root / "jobs"
+    if jobs.exists() and not os.access(jobs, os.W_OK):
+        return f"{jobs} is not writable"
+    return None
+
+
+def usable_home(home: Home) -> Home:
+    """Return `home`, or its fallback with a warning if `home` has a lasting fault.
+
+    Raises:
+        UsageError: If the fallback is unusable too, or would lack the machine's credentials.
+    """
+    problem = probe_home(home)
+    if problem is None:
+        return home
+    message = f"cannot use the state directory {home.root}: {problem}"
+    # `Path.exists` may raise an error in a directory that is not accessible.
+    is_secured = os.path.exists(home.secure)  # noqa: PTH110
+    with contextlib.suppress(OSError):
+        if not is_secured and probe_home(Home(own_directory(home.fallback.root))) is None:
+            output.warn(f"{message}; using {home.fallback.root} for logs and events instead")
+            return home.fallback
+    raise UsageError(message, hint=HOME_HINT)
 
 
 def wait_for_checkpoint_dir(location: str, job: str) -> None:
@@ -149,36 +197,58 @@ def _probe_checkpoint_dir(location: Path | str, job: str) -> StorageFault | None
     try:
         _create_and_probe(Path(location), job)
     except _LastingFault as error:
-        hint = "set --checkpoint-dir to a directory that is writable or can be created"
-        return StorageFault(str(error), hint)
+        return StorageFault(str(error), CHECKPOINT_DIR_HINT)
     return None
 
 
-def _create_and_probe(root: Path, subdirectory: str, mode: int = 0o777) -> None:
+def _create_and_probe(
+    root: Path, subdirectory: str, mode: int = 0o777, *, needs_locks: bool = False
+) -> None:
     """Create `root` and write a test file, or raise `_LastingFault` or `_TemporaryFault`."""
     target = root / subdirectory
     for path in (*reversed(target.parents), target):
         _check_can_be_directory(path)
 
-    try:
+    with _operation("the directory cannot be created"):
         make_directory(root, mode)
-    except OSError as error:
-        raise _classify("the directory cannot be created", error) from error
 
     # `Path.is_dir` may raise an error during an outage.
     directory = target if os.path.isdir(target) else root  # noqa: PTH112
-    try:
+    with _operation(f"{directory} cannot be listed"):
         os.scandir(directory).close()
-    except OSError as error:
-        raise _classify(f"{directory} cannot be listed", error) from error
 
+    _probe_commit(directory, needs_locks=needs_locks)
+
+
+def _probe_commit(directory: Path, *, needs_locks: bool) -> None:
+    """Perform the file operations of a commit in a new subdirectory, and remove it again."""
+    probe = directory / f".probe-{secrets.token_hex(8)}"
     try:
-        with tempfile.TemporaryFile(dir=directory, buffering=0) as probe:
-            if probe.write(bytes(_PROBE_BYTES)) != _PROBE_BYTES:
-                raise _TemporaryFault(f"no space is left in {directory}")
-            os.fsync(probe.fileno())
+        with _operation(f"{directory} is not writable"):
+            make_directory(probe)
+            with (probe / "draft").open("wb") as file:
+                file.write(bytes(_PROBE_BYTES))
+                file.flush()
+                os.fsync(file.fileno())
+        with _operation(f"failed to rename a file in {directory}"):
+            committed = (probe / "draft").rename(probe / "committed")
+        with _operation(f"failed to read a file in {directory}"):
+            committed.read_bytes()
+        if needs_locks:
+            with _operation(f"failed to lock a file in {directory}"), committed.open("ab") as held:
+                lock(held.fileno())
+        with _operation(f"failed to delete a file in {directory}"):
+            committed.unlink()
+    finally:
+        shutil.rmtree(probe, ignore_errors=True)
+
+
+@contextlib.contextmanager
+def _operation(problem: str) -> Iterator[None]:
+    try:
+        yield
     except OSError as error:
-        raise _classify(f"{directory} is not writable", error) from error
+        raise _classify(problem, error) from error
 
 
 def _check_can_be_directory(path: Path) -> None:

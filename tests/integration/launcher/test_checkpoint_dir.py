@@ -15,6 +15,7 @@ from reknit.checkpoint.run_record import RunRecords
 from reknit.events import JobSubmitted
 from reknit.launcher.storage_checks import check_checkpoint_dir, probe_directory
 from reknit.launcher.submission import check_shared_checkpoint_dir
+from support.faulty_file_system import mount_or_skip
 
 
 def test_check_creates_the_directory_and_leaves_it_empty(tmp_path: Path) -> None:
@@ -127,3 +128,14 @@ def test_joining_node_needs_write_access_only_for_periodic_checkpoints(tmp_path:
     assert records.held_term(fine.run, "log") is None
     assert check_shared_checkpoint_dir(fine, "j") is None
     assert check_shared_checkpoint_dir(JobSubmitted(run="r", script="t.py"), "j") is None
+
+
+def test_check_fails_without_rename_but_passes_during_outage(tmp_path: Path) -> None:
+    with mount_or_skip(tmp_path / "bucket") as bucket:
+        bucket.refuse_rename()
+        with pytest.raises(UsageError, match="failed to rename") as raised:
+            check_checkpoint_dir(bucket.outside_path, "j")
+        assert "object store URL" in raised.value.hint
+        assert list(bucket.backing.iterdir()) == []
+        bucket.fail()
+        check_checkpoint_dir(bucket.outside_path, "j")

@@ -31,6 +31,7 @@ class Fault:
     hangs_at: str | None = None
     error: int | None = None
     allocation_error: int | None = None
+    refuses_rename: bool = False
     bytes_per_second: float | None = None
     affected_operations: int = 0
 
@@ -114,6 +115,8 @@ class Mirror(mfusepy.Operations):
         self._reach(path).unlink()
 
     def rename(self, old, new):
+        if self._fault.refuses_rename:
+            raise mfusepy.FuseOSError(errno.ENOSYS)
         self._reach(old).rename(self._reach(new))
 
     def link(self, target, source):

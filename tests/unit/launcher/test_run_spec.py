@@ -80,3 +80,15 @@ def test_invalid_memory_limit_is_rejected(tmp_path: Path, monkeypatch: pytest.Mo
     monkeypatch.setenv("REKNIT_MEMORY_LIMIT", "4G")
     with pytest.raises(UsageError, match="REKNIT_MEMORY_LIMIT=4G"):
         prepare(tmp_path)
+
+
+def test_unusable_checkpoint_directory_fails_only_commands_that_need_it(tmp_path: Path) -> None:
+    job = Home(tmp_path / "home").job("job")
+    job.make()
+    job.checkpoints.touch()
+    _, program = prepare(tmp_path)
+    context = msgspec.json.decode(program.env[child_process_env.AGENT], type=AgentContext)
+    assert "is not a directory" in context.checkpoint_fault
+    for flags in ({"ring": True}, {"checkpoint_dir": str(job.checkpoints)}):
+        with pytest.raises(UsageError, match="is not a directory"):
+            prepare(tmp_path, **flags)

@@ -40,6 +40,11 @@ def init() -> None:
     Brokers that are started on this machine afterwards require credentials.
     """
     home = _home()
+    if home.is_fallback:
+        raise UsageError(
+            f"cannot keep credentials in the temporary state directory {home.root}",
+            hint="set REKNIT_HOME to a writable directory that supports file locks",
+        )
     if not home.secure.exists():
         _check_no_broker_runs(home)
     authority.create(home.secure)

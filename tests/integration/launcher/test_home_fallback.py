@@ -1,0 +1,75 @@
+"""A state directory that cannot be written or has no locks."""
+
+from __future__ import annotations
+
+import errno
+import fcntl
+import os
+import tempfile
+from pathlib import Path
+
+import pytest
+
+from reknit._utils.errors import UsageError
+from reknit.cli.options import resolve_and_export_settings
+from reknit.config.home import Home
+from reknit.launcher import doctor
+from reknit.launcher.storage_checks import default_checkpoint_fault, usable_home
+
+
+@pytest.fixture
+def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Home:
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    monkeypatch.setenv("REKNIT_HOME", str(tmp_path / "home"))
+    return Home(tmp_path / "home")
+
+
+def disable(monkeypatch: pytest.MonkeyPatch, home: Home, call: str) -> None:
+    """Make a system call fail in `home`, as on Lustre with `noflock`."""
+    real = getattr(fcntl, call)
+
+    def limited(fd: int, *args: object) -> object:
+        if Path(f"/proc/self/fd/{fd}").readlink().is_relative_to(home.root):
+            raise OSError(errno.ENOSYS, os.strerror(errno.ENOSYS))
+        return real(fd, *args)
+
+    monkeypatch.setattr(fcntl, call, limited)
+
+
+def test_locks_are_exclusive_without_flock(home: Home, monkeypatch: pytest.MonkeyPatch) -> None:
+    disable(monkeypatch, home, "flock")
+    assert usable_home(home) == home
+    job = home.job("j")
+    job.make()
+    with job.lock_broker("run"):
+        assert job.is_broker_locked
+    assert not job.is_broker_locked
+
+
+def test_home_without_locks_falls_back_unless_secured(
+    home: Home, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    disable(monkeypatch, home, "flock")
+    disable(monkeypatch, home, "fcntl")
+    assert "failed to lock" in doctor._check_home(home).found
+    assert usable_home(home) == home.fallback
+    home.secure.mkdir()
+    with pytest.raises(UsageError, match="failed to lock"):
+        usable_home(home)
+
+
+def test_fallback_serves_later_commands_but_holds_no_checkpoints(home: Home) -> None:
+    home.root.touch()
+    fallback = usable_home(home)
+    assert "temporary" in default_checkpoint_fault(fallback.job("j"))
+    assert resolve_and_export_settings().control.home == str(fallback.root)
+    home.root.unlink()
+    assert usable_home(home) == home
+
+
+def test_fallback_is_refused_when_other_users_can_write_to_it(home: Home) -> None:
+    home.root.touch()
+    home.fallback.root.mkdir()
+    home.fallback.root.chmod(0o777)
+    with pytest.raises(UsageError, match="cannot use the state directory"):
+        usable_home(home)
