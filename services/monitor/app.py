@@ -28,6 +28,7 @@ from reknit.bus.service_runner.service import (
 from reknit.config.child_process_env import ENDPOINT, Endpoint, from_env
 from reknit.config.resolve import from_environment
 from reknit.config.settings import MonitorSettings
+from reknit.deploy.service_health import ServiceWatcher
 from reknit.job.report.incident import FAILURES
 from reknit.job.status.json_report import report
 from reknit.job.status.status import Status
@@ -43,7 +44,7 @@ from .notifications.notification import Notification
 from .providers.provider import ProviderRequest
 from .providers.provision import Provisioner
 from .recovery_trace import RecoveryTrace
-from .state import View, mark_abridged, with_history
+from .state import View, mark_abridged, with_history, with_services
 
 _log = log.get("monitor")
 
@@ -57,6 +58,7 @@ async def _run() -> None:
     settings = from_environment(MonitorSettings, os.environ)
     notifier = Notifier(recipients(settings))
     provisioner = Provisioner(settings)
+    watcher = ServiceWatcher()
     instance_id = f"monitor-{socket.gethostname()}-{os.getpid()}-{secrets.token_hex(3)}"
 
     async def act(bus: Bus, job: str, action: Any) -> None:
@@ -80,7 +82,7 @@ async def _run() -> None:
 
         poller = ProcessStatsPoller()
         collector = MetricsCollector(
-            lambda: runner.states, time.monotonic, poller, notifier.senders
+            lambda: runner.states, time.monotonic, poller, notifier.senders, watcher
         )
         async with (
             notifier.sending(active_alerts),
@@ -89,6 +91,7 @@ async def _run() -> None:
             _dashboard(bus, runner, collector, settings),
         ):
             tasks.start(poller.run(bus))
+            tasks.start(watcher.run(bus))
             yield
 
     service = Service(
@@ -97,7 +100,7 @@ async def _run() -> None:
         initial=lambda job: View(
             Status(job), has_provider=bool(provisioner), instance_id=instance_id
         ),
-        decide=decide,
+        decide=lambda view, item: decide(with_services(view, watcher.health), item),
         history=HistoryHooks(mark_abridged=mark_abridged, merge=with_history),
         tick=0.25,
         is_quiet=is_restart_mode,

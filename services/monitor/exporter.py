@@ -15,6 +15,7 @@ from prometheus_client.registry import Collector
 from reknit._utils import log
 from reknit._utils.errors import ReknitError
 from reknit.bus.bus import Bus
+from reknit.deploy.service_health import ServiceWatcher
 
 from .metrics import (
     MetricSet,
@@ -62,6 +63,7 @@ class MetricsCollector(Collector):
         clock: Returns the monotonic time in seconds.
         poller: Provides the latest statistics of services and brokers.
         senders: The notification senders, whose deliveries are counted.
+        watcher: Provides the health of the services.
     """
 
     def __init__(
@@ -70,11 +72,13 @@ class MetricsCollector(Collector):
         clock: Callable[[], float],
         poller: ProcessStatsPoller | None = None,
         senders: Sequence[Sender] = (),
+        watcher: ServiceWatcher | None = None,
     ) -> None:
         self._views = views
         self._poller = poller or ProcessStatsPoller()
         self._senders = senders
         self._clock = clock
+        self._watcher = watcher or ServiceWatcher()
 
     def collect(self) -> Iterator[Metric]:
         """Yield the Prometheus metric families of all jobs, processes and brokers."""
@@ -86,6 +90,9 @@ class MetricsCollector(Collector):
             add_job(samples, job, view, now)
             add_nodes(samples, job, view.status)
             add_processes(samples, job, processes_of(view.status))
+        for name, is_up in self._watcher.health.items():
+            help_text = "1 if a service replies, 0 if it has not replied for about 20 seconds."
+            samples.gauge("service_up", is_up, help_text, service=name)
         add_processes(samples, "", self._poller.services)
         add_brokers(samples, self._poller.brokers)
         for sender in self._senders:

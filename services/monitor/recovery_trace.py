@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import dataclasses
 
-from reknit.job.report.incident import Incident, PhaseSpan, divide
+from reknit.job.report.incident import Incident, PhaseSpan
 from reknit.job.report.summary import trace_name
 from reknit.job.report.timeline import Timeline
 
@@ -63,7 +63,7 @@ def traces_of(timeline: Timeline, numbers: range) -> tuple[RecoveryTrace, ...]:
     """
     if not numbers:
         return ()
-    spans = list(divide(timeline.incidents, timeline.ended or timeline.last_event_at))
+    spans = list(timeline.phases(timeline.ended or timeline.last_event_at))
     traces = []
     for number in numbers:
         incident = timeline.incidents[number]

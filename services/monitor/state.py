@@ -199,6 +199,13 @@ def with_event(view: View, event: Event, item: ReducerInput) -> View:
     )
 
 
+def with_services(view: View, services: Mapping[str, bool]) -> View:
+    """Return the monitor's state with the current health of the services."""
+    if services == view.status.services:
+        return view
+    return dataclasses.replace(view, status=dataclasses.replace(view.status, services=services))
+
+
 def mark_abridged(view: View) -> View:
     """Mark the history, the timeline and the totals as incomplete until `with_history`."""
     return dataclasses.replace(view, is_abridged=True)

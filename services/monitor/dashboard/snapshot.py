@@ -71,6 +71,7 @@ def snapshot(view: View, now: float | None) -> JsonObject:
     fields = {
         **_select(details, ("job", "run", "script", "mode", "root_worker", "state_hash")),
         "state": state,
+        "services": details["services"],
         "resume": resume,
         "rollbacks": details["numerical_faults"]["rollbacks"],
         "reason": reason,

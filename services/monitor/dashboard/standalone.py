@@ -16,16 +16,24 @@ import sys
 import time
 
 from reknit._utils import log
+from reknit._utils.background_tasks import Tasks
 from reknit.bus.bus import Bus, Received
 from reknit.bus.service_runner.service import run_process, to_reducer_input
 from reknit.config.child_process_env import ENDPOINT, Endpoint, from_env
 from reknit.config.resolve import from_environment
 from reknit.config.settings import MonitorSettings
+from reknit.deploy.service_health import ServiceWatcher
 from reknit.events import AnyHeartbeat
 from reknit.job.status.liveness import with_exited_launchers
 from reknit.job.status.status import Status
 from reknit.services.monitor.exporter import MetricsCollector
-from reknit.services.monitor.state import View, flush_heartbeats, with_event, with_heartbeat
+from reknit.services.monitor.state import (
+    View,
+    flush_heartbeats,
+    with_event,
+    with_heartbeat,
+    with_services,
+)
 
 from .auth import load_policy
 from .routes import Jobs, worker_output
@@ -72,17 +80,20 @@ async def _run(job: str, exited: list[str], *, live: bool) -> None:
 
     connected_bus = bus if live else None
     publish = bus.publish if live else None
+    watcher = ServiceWatcher()
     jobs = Jobs(
-        views=lambda: views,
+        views=lambda: {job: with_services(views[job], watcher.health)},
         clock=time.monotonic,
         publish=publish,
         output=functools.partial(worker_output, connected_bus),
         live=live,
     )
     policy, _ = load_policy(settings, secured=bool(from_env(ENDPOINT, Endpoint).key))
-    collector = MetricsCollector(jobs.views, jobs.clock)
+    collector = MetricsCollector(jobs.views, jobs.clock, watcher=watcher)
     app = application(jobs, collector, ready=lambda: True, policy=policy)
-    async with serving(app, settings, on_listening=lambda _address, _port: None):
+    async with serving(app, settings, on_listening=lambda _address, _port: None), Tasks() as tasks:
+        if live:
+            tasks.start(watcher.run(bus))
         await stopped.wait()
     await bus.close()
 

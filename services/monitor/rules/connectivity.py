@@ -1,4 +1,4 @@
-"""Rules about missed heartbeats, unreachable nodes and links that break repeatedly.
+"""Rules about missed heartbeats, missing services, unreachable nodes and unstable links.
 
 A problem must last for its *hold* time to raise an alert, and be absent for its *release* time to
 clear the alert.
@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable
 
-from reknit.job.status.alerts import AlertType
+from reknit.job.status.alerts import AlertType, describe_missing_service
 from reknit.network.gossip.config import TRAIN
 from reknit.network.gossip.observers import aggregate_reports, observers
 from reknit.services.monitor.alerting import Finding
@@ -128,6 +128,22 @@ def _lost_servers(view: View, now: float) -> Iterable[Finding]:
             yield Finding(AlertType.REDUCTION_SERVER_LOST, name, reason, hint, hold=SERVER_HOLD)
 
 
+# --------------------------------------------------------------------------------- Missing services
+
+
+def _missing_services(view: View, _now: float) -> Iterable[Finding]:
+    """Report the services that are down. An alert remains while a service's health is unknown."""
+    status = view.status
+    if status.spec is None or status.interrupted:
+        return
+    alert = AlertType.SERVICE_MISSING
+    raised = [subject for name, subject in view.raised if name == alert.value.name]
+    unknown = [service for service in raised if service not in status.services]
+    for service in (*status.missing_services, *unknown):
+        problem, hint = describe_missing_service(service)
+        yield Finding(alert, service, problem, hint)
+
+
 # -------------------------------------------------------------------------------- Unreachable nodes
 # These nodes are not evicted, because their heartbeats still reach the broker. Without gossip,
 # however, the failure detector has one source of evidence less when a real failure occurs.
@@ -217,6 +233,7 @@ def _link_errors(view: View, now: float) -> Iterable[Finding]:
 
 
 RULES = (
+    Rule((AlertType.SERVICE_MISSING,), _missing_services, clears_at_end=True),
     Rule((AlertType.HEARTBEATS_MISSED,), _missed_heartbeats, clears_at_end=True),
     Rule(
         (AlertType.REDUCTION_SERVER_LOST,),

@@ -10,6 +10,7 @@ from collections.abc import Iterable
 
 from reknit.job.run import sizes
 from reknit.job.status.alerts import AlertType
+from reknit.job.status.exit_status import describe_worker_exit
 from reknit.job.status.json_report import describe_sync_progress
 from reknit.job.status.worker_counts import ADD_WORKERS_HINT
 from reknit.services.monitor.alerting import Finding
@@ -27,6 +28,8 @@ RECOVERY_STEPS = 3.0
 WAIT_AFTER_FAILURE_SECONDS = 5.0
 # Seconds for which a job may wait for nodes without an alert, if no worker was lost.
 WAIT_SECONDS = 60.0
+# Seconds to wait for the removal of a dead worker, whose reason explains more than the exit does.
+REMOVAL_SECONDS = 2.0
 # Seconds that a joining worker may take to receive the state and catch up.
 SYNC_SECONDS = 120.0
 
@@ -36,6 +39,8 @@ MIN_FLAPPING_BACKOFF = 20.0
 # Seconds for which that alert remains after a quarantine, because the node may flap again.
 FLAPPING_RELEASE = 60.0
 
+_EXIT_HINT = "see how the worker exited with `reknit events --area worker`"
+
 
 def _check_lost_workers(view: View, _now: float) -> Iterable[Finding]:
     """Report workers that were removed from the job unexpectedly and have not been replaced yet.
@@ -43,6 +48,7 @@ def _check_lost_workers(view: View, _now: float) -> Iterable[Finding]:
     If the worker's node is also gone, no agent will replace the worker, so the alert is cleared
     when training resumes.
     """
+    yield from _dead_members(view)
     resumed = view.status.has_running_world and not _is_recovering(view)
     for name, reason in view.status.lost.items():
         worker = view.status.workers.get(name)
@@ -62,12 +68,18 @@ def _check_lost_workers(view: View, _now: float) -> Iterable[Finding]:
                 hint,
             )
         elif not has_resumed_without_node:
-            yield Finding(
-                AlertType.WORKER_LOST,
-                name,
-                reason,
-                "see how the worker exited with `reknit events --area worker`",
-            )
+            yield Finding(AlertType.WORKER_LOST, name, reason, _EXIT_HINT)
+
+
+def _dead_members(view: View) -> Iterable[Finding]:
+    """Report the dead workers that the membership service has not removed, as when it is down."""
+    if not view.status.is_running:
+        return
+    for name, event in view.failures.exited.items():
+        member = view.status.find_member(name)
+        if member is not None and member.incarnation == event.incarnation:
+            reason = f"{name} on {event.node} has died: {describe_worker_exit(event)}"
+            yield Finding(AlertType.WORKER_LOST, name, reason, _EXIT_HINT, hold=REMOVAL_SECONDS)
 
 
 def _sync_stalled(view: View, _now: float) -> Iterable[Finding]:

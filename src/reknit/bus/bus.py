@@ -652,6 +652,14 @@ class Bus:
         """
         return await request_once(self._connection, service, operation, payload, timeout)
 
+    async def is_broker_responding(self, timeout: float) -> bool:
+        """Return whether the broker replies in time. A frozen broker still appears `connected`."""
+        try:
+            await self._connection.round_trip(timeout)
+        except ReknitError:
+            return False
+        return True
+
     # Reconnecting
 
     def _on_reconnect(self) -> None:

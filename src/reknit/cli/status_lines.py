@@ -57,6 +57,9 @@ def _state_lines(report: dict[str, Any]) -> list[tuple[str, str]]:
     lines = [("job", f"{report['job']}  ({script})"), ("state", state)]
     if report["state"] == "unknown":
         lines.append(("note", "the following values are from the event log and may be out of date"))
+    if services := report["services"]:
+        health = [f"{name} {'up' if is_up else 'MISSING'}" for name, is_up in services.items()]
+        lines.append(("services", ", ".join(health)))
     if report["has_lost_events"]:
         text = "the event log was lost; earlier failures, alerts and ledger records are missing"
         lines.append(("history", text))

@@ -12,7 +12,7 @@ import asyncio
 import contextlib
 import dataclasses
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from typing import TypeVar
 
 from reknit._utils import output
@@ -33,6 +33,7 @@ from reknit.events import (
 from reknit.events.subjects import valid_name
 from reknit.job.report import reducer as report_reducer
 from reknit.job.report.timeline import Timeline
+from reknit.job.status.alerts import describe_missing_service
 from reknit.job.status.liveness import (
     ABSENT,
     RUNNING,
@@ -45,6 +46,7 @@ from reknit.security.key_file import ALL_JOBS, read_key
 
 from . import broker_lookup
 from .pings import responding_nodes
+from .service_health import check_services
 
 _HEARTBEAT_WINDOW = 0.8  # Seconds. It covers the longest interval of an agent, which is 0.5 s.
 T = TypeVar("T")
@@ -90,6 +92,10 @@ class JobReader:
         if not self.live:
             return set()
         return await responding_nodes(self.bus, self.job, nodes)
+
+    async def check_services(self) -> dict[str, bool]:
+        """Return whether each service replies. The result is empty without the job's broker."""
+        return await check_services(self.bus) if self.live else {}
 
     def liveness_without_heartbeats(self, status: Status) -> Liveness:
         """Return whether the job can still be running, given that none of its nodes responds."""
@@ -291,12 +297,20 @@ async def read_timeline(bus: Bus, job: str) -> tuple[Timeline, Status]:
 
 
 async def with_heartbeats(reader: JobReader, status: Status) -> tuple[Status, Liveness]:
-    """Add heartbeats to a status from the event log.
+    """Add heartbeats and the health of the services to a status, and warn of missing services.
 
     Also return the liveness of its nodes: `running`, `absent` or `unknown`.
     """
     if status.finished is not None:
         return status, ABSENT
+    # This comes first, because the heartbeats would age during the wait for a missing service.
+    services = await reader.check_services()
+    if status.state == "starting" and services.get("membership"):
+        # A launcher starts the other services only after it has submitted the job.
+        services = {name: is_up for name, is_up in services.items() if is_up}
+    status = dataclasses.replace(status, services=services)
+    warn_of_missing_services(services)
+
     heartbeats = await reader.heartbeats(_HEARTBEAT_WINDOW)
     for heartbeat in heartbeats:
         status = apply_heartbeat(status, heartbeat, time.monotonic())
@@ -306,6 +320,14 @@ async def with_heartbeats(reader: JobReader, status: Status) -> tuple[Status, Li
     if has_live_node or await reader.ping_nodes(list(status.nodes)):
         return status, RUNNING
     return status, reader.liveness_without_heartbeats(status)
+
+
+def warn_of_missing_services(services: Mapping[str, bool]) -> None:
+    """Print a warning for each service that is not up."""
+    for name, is_up in services.items():
+        if not is_up:
+            problem, hint = describe_missing_service(name)
+            output.warn(f"{problem}; {hint}")
 
 
 def unknown_state_error(job: str, liveness: Liveness) -> ControlPlaneUnreachable:

@@ -6,6 +6,8 @@ import asyncio
 import dataclasses
 import signal
 import time
+from collections import Counter
+from collections.abc import Callable, Mapping
 
 from reknit._utils.errors import ControlPlaneUnreachable
 from reknit.bus.bus import Bus
@@ -26,6 +28,11 @@ PING_INTERVAL = 1.0
 HEALTHY_PING_INTERVAL = 3.0
 # Seconds that a service has to reply to a ping.
 _PING_TIMEOUT = 0.8
+# The same limit for the health that users see, which a busy machine must not affect.
+_HEALTH_TIMEOUT = 3.0
+# Consecutive failed checks after which a service is missing. They take about 20 seconds, in which a
+# service can start, restart or reconnect.
+MAX_FAILED_CHECKS = 4
 # Seconds of waiting for an external membership service after which a warning is printed.
 _NOTICE_DELAY = 5.0
 
@@ -50,9 +57,54 @@ class _ServiceHealth:
         return self.has_replied and self.missed_pings >= MAX_MISSED_PINGS
 
 
-async def ping_services(bus: Bus) -> set[str]:
+async def ping_services(bus: Bus, timeout: float = _PING_TIMEOUT) -> set[str]:
     """Ping all services once, and return the names of those that reply."""
-    return await ping_all(bus, {name: (name, PING) for name in SERVICES}, _PING_TIMEOUT)
+    return await ping_all(bus, {name: (name, PING) for name in SERVICES}, timeout)
+
+
+async def check_services(bus: Bus) -> dict[str, bool]:
+    """Return whether each service replies. The result is empty if the broker does not reply."""
+    responding = await ping_services(bus, _HEALTH_TIMEOUT)
+    if responding or await bus.is_broker_responding(_PING_TIMEOUT):
+        return {name: name in responding for name in SERVICES}
+    return {}
+
+
+class ServiceWatcher:
+    """Checks the services repeatedly, and tolerates their short absences.
+
+    Attributes:
+        health: Whether each service is up. It omits a service whose health is not known yet, and
+            all services while the broker is unreachable.
+    """
+
+    def __init__(self) -> None:
+        self.health: Mapping[str, bool] = {}
+        self._failed_checks: Counter[str] = Counter()
+
+    async def run(
+        self, bus: Bus, on_change: Callable[[Mapping[str, bool]], None] | None = None
+    ) -> None:
+        """Keep `health` up to date until the task is canceled."""
+        while True:
+            previous = self.health
+            self.record(await check_services(bus))
+            if on_change is not None and self.health != previous:
+                on_change(self.health)
+            await asyncio.sleep(HEALTHY_PING_INTERVAL)
+
+    def record(self, replies: Mapping[str, bool]) -> None:
+        """Update `health` with one result of `check_services`."""
+        self._failed_checks = Counter(
+            {name: self._failed_checks[name] + 1 for name in replies if not replies[name]}
+        )
+        health = {}
+        for name, has_replied in replies.items():
+            if self._failed_checks[name] >= MAX_FAILED_CHECKS:
+                health[name] = False
+            elif has_replied or name in self.health:
+                health[name] = True
+        self.health = health
 
 
 async def wait_for_services(bus: Bus, timeout: float) -> list[str]:

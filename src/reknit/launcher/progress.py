@@ -163,7 +163,7 @@ def _describe_epoch(status: Status, committed: int) -> str | None:
 def _describe_unusual_state(status: Status, world: WorldChanged) -> str | None:
     if status.state in {"running", "starting"}:
         return None
-    if status.state == "paused":
+    if status.state == "paused" and world.awaiting:
         return f"paused: waiting for {world.awaiting}{_add_workers_hint(status)}"
     if status.state == "degraded" and status.degraded_reason:
         return f"degraded: {status.degraded_reason}"

@@ -10,11 +10,11 @@ const MAX_CHECKPOINTS = 5;
 function alerts() {
   const raised = Object.entries(job.alerts ?? {});
   const list = raised.length ? raised : [["", null]];
-  syncChildren($("alerts"), list, ([key]) => key, ([, alert]) => JSON.stringify(alert), ([, alert]) => alert ? make("li", {},
+  syncChildren($("alerts"), list, ([key]) => key, ([, alert]) => JSON.stringify([alert, job.services?.monitor]), ([, alert]) => alert ? make("li", {},
     make("b", { class: SEVERITY_CLASSES[alert.severity] }, alert.alert), alert.subject && alert.subject !== job.job ? ` ${alert.subject}: ` : ": ", alert.reason,
     alert.silenced_until > Date.now() / 1000 ? make("span", { class: "soft" }, ` (silenced until ${clock(alert.silenced_until)})`) :
     job.live ? make("button", { type: "button", "data-act": "silence", click: () => silence(alert) }, "silence") : null,
-    alert.suggestion ? make("small", {}, alert.suggestion) : null) : make("li", { class: "soft" }, "No active alerts."));
+    alert.suggestion ? make("small", {}, alert.suggestion) : null) : make("li", { class: "soft" }, job.services?.monitor === false ? "Unknown, because the monitor is missing." : "No active alerts."));
 }
 
 function checkpoints() {
@@ -37,6 +37,6 @@ function ledger() {
   setText($("ledger"), committed ? `${count(committed, "step")} recorded, ${count(recomputed, "slot")} recomputed after failures${verified}. To check the ledger, run reknit ledger verify.` : "");
 }
 
-on(["alerts", "live"], alerts);
+on(["alerts", "live", "services"], alerts);
 on(["checkpoints", "checkpoint", "live"], checkpoints);
 on(["progress", "compared"], ledger);

@@ -17,6 +17,13 @@ function header() {
   document.title = state ? `${job.job}: ${state} · reknit` : "reknit";
 }
 
+function services() {
+  const health = Object.entries(job.services ?? {});
+  $("services").hidden = !health.length;
+  $("services").replaceChildren("Services:", ...health.map(([name, isUp]) =>
+    isUp ? make("span", {}, `${name} up`) : make("b", { class: "lost" }, `${name} missing`)));
+}
+
 function jobs() {
   const names = Object.entries(job.jobs ?? {});
   syncChildren($("jobs"), names, ([name]) => name, ([name, state]) => state, ([name, state]) =>
@@ -58,6 +65,10 @@ function stats() {
 }
 
 async function connection(state) {
+  if (state === "lost" && job.live) {
+    job.services = { monitor: false }; // The health of the other services is unknown now.
+    services();
+  }
   setText($("connection"), {
     connected: "",
     lost: "The monitor is not responding. Reconnecting; the data shown may be outdated.",
@@ -74,6 +85,7 @@ $("jobs").addEventListener("change", event => {
 });
 on(["state", "reason", "job"], header);
 on(["mode"], () => { document.body.dataset.mode = job.mode ?? ""; }); // style.css hides the panels of the other mode.
+on(["services"], services);
 on(["jobs", "job"], jobs);
 on(["progress", "world", "live", "latest", "leases", "resume", "rollbacks"], stats);
 connect(new URLSearchParams(location.search).get("job") ?? "", connection);

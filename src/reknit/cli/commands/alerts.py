@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 import functools
 import time
 from typing import Annotated, Any
@@ -15,7 +16,7 @@ from reknit.cli import options
 from reknit.cli.app import app, command_handler
 from reknit.config.settings import Settings
 from reknit.config.value_types import Duration
-from reknit.deploy.job_reader import JobReader, open_job, read_job
+from reknit.deploy.job_reader import JobReader, open_job, read_job, warn_of_missing_services
 from reknit.events import Alert
 from reknit.job.status import requests
 from reknit.job.status.alerts import silenced_until
@@ -72,7 +73,7 @@ def alerts(
             _row(received, alert, _state(alert, status, broker_time)) for received, alert in shown
         ]
         output.table(("time", "state", "severity", "alert", "about", "reason", "suggestion"), rows)
-    else:
+    elif not status.missing_services:
         output.note("no active alerts")
 
 
@@ -165,6 +166,9 @@ async def _read(reader: JobReader) -> tuple[Status, list[tuple[Received, Alert]]
         status = apply_event(status, received.event, now=0.0, wall=received.time, seq=received.seq)
         if isinstance(received.event, Alert):
             log.append((received, received.event))
+    if status.finished is None:
+        status = dataclasses.replace(status, services=await reader.check_services())
+        warn_of_missing_services(status.services)
     return status, log, time.monotonic() + reader.bus.clock_offset
 
 

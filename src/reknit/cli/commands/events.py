@@ -11,6 +11,7 @@ from typing import Annotated, Any
 import typer
 
 from reknit._utils import output
+from reknit._utils.background_tasks import Tasks
 from reknit._utils.errors import UsageError
 from reknit._utils.formatting import did_you_mean
 from reknit.bus.bus import Received
@@ -18,7 +19,8 @@ from reknit.cli import options
 from reknit.cli.app import app, command_handler
 from reknit.config.settings import Settings
 from reknit.config.value_types import Duration, InvalidValueError, convert
-from reknit.deploy.job_reader import JobReader, open_job
+from reknit.deploy.job_reader import JobReader, open_job, warn_of_missing_services
+from reknit.deploy.service_health import ServiceWatcher
 from reknit.events import AREAS, Event, JobFinished, JobSubmitted, kind_of
 
 _MAX_FIELD_LENGTH = 120
@@ -86,7 +88,10 @@ async def for_each_event(
     """
     async with open_job(settings) as reader:
         if follow and reader.live:
-            await _follow(reader, show, areas)
+            # Without a warning, a missing service would look like a job without incidents.
+            async with Tasks() as tasks:
+                tasks.start(ServiceWatcher().run(reader.bus, warn_of_missing_services))
+                await _follow(reader, show, areas)
             return
         for received in await reader.log(areas):
             show(received)

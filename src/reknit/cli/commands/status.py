@@ -24,6 +24,7 @@ from reknit.events import (
     WorldChanged,
 )
 from reknit.job.run import lifecycle
+from reknit.job.status.alerts import describe_missing_service
 from reknit.job.status.json_report import status_report
 from reknit.job.status.node_report import describe_nodes
 from reknit.job.status.reducer import apply_heartbeat
@@ -352,13 +353,26 @@ def _format_time(unix_time: float) -> str:
 
 
 def _show_services(settings: Settings, *, as_json: bool) -> None:
-    rows = list(read_job(settings, _read_services).values())
+    rows = read_job(settings, _read_all_services)
     if as_json:
         output.document(rows)
     elif not rows:
         output.note("no service replied; check that the job is running")
     else:
         output.table(_SERVICE_COLUMNS, map(_service_cells, rows))
+
+
+async def _read_all_services(reader: JobReader) -> list[dict[str, Any]]:
+    """Return a row for each instance that replies, and for each missing service."""
+    services = await reader.check_services()
+    rows = list((await _read_services(reader)).values())
+    listed = {row["name"] for row in rows}
+    for name, is_up in services.items():
+        if not is_up and f"reknit-{name}" not in listed:
+            problem, _ = describe_missing_service(name)
+            empty = dict.fromkeys(("id", *_SERVICE_COLUMNS), "")
+            rows.append(empty | {"name": f"reknit-{name}", "health": "missing", "reason": problem})
+    return rows
 
 
 def _service_cells(row: dict[str, Any]) -> list[object]:

@@ -113,6 +113,13 @@ def _avoidable_costs(
         ),
     )
     yield (
+        seconds("waiting_for_services", {incident["kind"] for incident in incidents}),
+        (
+            "The job waited {} for the membership service. Check `reknit status --services`, and "
+            "restart the service automatically or run a second instance."
+        ),
+    )
+    yield (
         seconds("detection", {"hang"}),
         "Detecting hangs took {}. Set or lower `--stuck-after` to end them sooner.",
     )

@@ -22,6 +22,7 @@ Phase = Literal[
     "stopping",
     "waiting_for_nodes",
     "waiting_to_retry",
+    "waiting_for_services",
     "setup",
     "restoring",
     "repeated_steps",

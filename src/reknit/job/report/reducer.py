@@ -22,7 +22,16 @@ from __future__ import annotations
 
 import dataclasses
 
-from reknit.events import AgentLeft, Alert, AlertSilenced, Event, JobFinished, JobSubmitted
+from reknit.events import (
+    AgentLeft,
+    Alert,
+    AlertSilenced,
+    Event,
+    JobFinished,
+    JobSubmitted,
+    WorkerExited,
+    WorldChanged,
+)
 from reknit.job.status.status import Status
 
 from . import restart_mode, ring_mode
@@ -61,6 +70,7 @@ def apply_event(timeline: Timeline, event: Event, status: Status, at: float) -> 
     else:
         timeline = restart_mode.apply_event(timeline, event, status, at)
 
+    timeline = _track_membership_service(timeline, event, status, at)
     if isinstance(event, JobSubmitted) and event.continuation is not None:
         timeline = dataclasses.replace(timeline, has_lost_events=True)
     # `last_event_at` estimates when the nodes were last alive. Services and users can publish the
@@ -69,6 +79,29 @@ def apply_event(timeline: Timeline, event: Event, status: Status, at: float) -> 
     if is_reported_loss or isinstance(event, Alert | AlertSilenced):
         return timeline
     return dataclasses.replace(timeline, last_event_at=at)
+
+
+def _track_membership_service(
+    timeline: Timeline, event: Event, status: Status, at: float
+) -> Timeline:
+    """Record when the job starts or stops waiting for the membership service.
+
+    An unanswered death of a member shows an outage even if no monitor reports it.
+    """
+    is_waiting = False
+    match event:
+        case WorldChanged() | JobSubmitted() | JobFinished():
+            return timeline.with_reaction(at)
+        case Alert(alert="service-missing", subject="membership"):
+            if event.state == "cleared":
+                return timeline.with_reaction(at)
+            is_waiting = True
+        case WorkerExited(expected=False) if status.has_running_world:
+            member = status.find_member(event.worker)
+            is_waiting = member is not None and member.incarnation == event.incarnation
+    if is_waiting and timeline.unanswered_since is None:
+        return dataclasses.replace(timeline, unanswered_since=at)
+    return timeline
 
 
 def _apply_submission(timeline: Timeline, spec: JobSubmitted, at: float) -> Timeline:

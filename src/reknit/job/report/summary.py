@@ -12,7 +12,7 @@ from reknit.events import WorkerHeartbeat
 from reknit.job.status.status import Status
 
 from .advice import advise
-from .incident import FAILURES, Incident, Phase, PhaseSpan, abandoned_seconds, divide
+from .incident import FAILURES, Incident, Phase, PhaseSpan, abandoned_seconds
 from .timeline import Timeline
 
 LABELS: Mapping[str, str] = {
@@ -22,6 +22,7 @@ LABELS: Mapping[str, str] = {
     "stopping": "stopping",
     "waiting_for_nodes": "waiting for nodes",
     "waiting_to_retry": "waiting to retry",
+    "waiting_for_services": "waiting for services",
     "setup": "the script's setup",
     "restoring": "restoring",
     "repeated_steps": "repeated steps",
@@ -54,7 +55,7 @@ def summarize(timeline: Timeline, status: Status, now: float | None = None) -> d
     heartbeat = _rank_zero_heartbeat(timeline, status)
     step_seconds = heartbeat.step_seconds if heartbeat is not None else None
     incidents_with_spans = list(
-        zip(timeline.incidents, divide(timeline.incidents, until, step_seconds), strict=True)
+        zip(timeline.incidents, timeline.phases(until, step_seconds), strict=True)
     )
     all_spans = [span for _, spans in incidents_with_spans for span in spans]
     seconds_without_nodes = sum(span.seconds for span in all_spans if not span.has_nodes)
@@ -202,7 +203,11 @@ def _failing_nodes(incidents: list[dict[str, Any]]) -> list[dict[str, Any]]:
     for incident in incidents:
         if incident["kind"] in FAILURES and incident["node"]:
             failures[incident["node"]] += 1
-            seconds[incident["node"]] += incident["seconds"]
+            seconds[incident["node"]] += sum(
+                span["seconds"]
+                for span in incident["phases"]
+                if span["phase"] != "waiting_for_services"
+            )
     return [
         {"node": node, "failures": count, "seconds": seconds[node]}
         for node, count in failures.most_common()

@@ -6,9 +6,13 @@ Times are Unix times on the broker's clock.
 from __future__ import annotations
 
 import dataclasses
+from collections.abc import Iterator
 from typing import Any
 
-from .incident import Incident, Kind
+from .incident import Incident, Kind, PhaseSpan, divide
+
+# Seconds within which a working membership service reacts to the death of a worker.
+_MAX_REACTION_SECONDS = 5.0
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -65,6 +69,10 @@ class Timeline:
     step_seconds: float | None = None
     # Ring mode: the cost of the checkpoints that were written during training.
     saving_seconds: float = 0.0
+    # Since when a reaction of the membership service has been outstanding, if one is.
+    unanswered_since: float | None = None
+    # The start and the end of each earlier period in which that service did not react in time.
+    outages: tuple[tuple[float, float], ...] = ()
 
     @property
     def incident(self) -> Incident:
@@ -86,3 +94,33 @@ class Timeline:
         return dataclasses.replace(
             self, incidents=(*self.incidents, Incident(kind, start, noticed, **fields))
         )
+
+    def with_reaction(self, at: float) -> Timeline:
+        """Return the timeline after a reaction of the membership service."""
+        if self.unanswered_since is None:
+            return self
+        outages = self.outages
+        if at - self.unanswered_since > _MAX_REACTION_SECONDS:
+            outages += ((self.unanswered_since, at),)
+        return dataclasses.replace(self, unanswered_since=None, outages=outages)
+
+    def phases(self, until: float, step_seconds: float | None = None) -> Iterator[list[PhaseSpan]]:
+        """Yield the phases of each incident up to a time."""
+        outages = self.with_reaction(until).outages
+        for spans in divide(self.incidents, until, step_seconds):
+            parts = spans
+            for start, end in outages:
+                parts = [part for span in parts for part in _split_at_outage(span, start, end)]
+            yield parts
+
+
+def _split_at_outage(span: PhaseSpan, start: float, end: float) -> list[PhaseSpan]:
+    """Relabel the part of a phase that an outage of the membership service has prolonged."""
+    start = max(start, span.start)
+    end = min(end, span.end)
+    needs_service = span.phase in ("startup", "detection", "stopping", "waiting_for_nodes")
+    if start >= end or not needs_service or not span.has_nodes:
+        return [span]
+    waiting = PhaseSpan("waiting_for_services", start, end)
+    parts = (span._replace(end=start), waiting, span._replace(start=end))
+    return [part for part in parts if part.seconds > 0]

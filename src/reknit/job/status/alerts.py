@@ -146,6 +146,14 @@ class AlertType(enum.Enum):
     )
 
     # Connectivity
+    SERVICE_MISSING = AlertDefinition(
+        name="service-missing",
+        severity="critical",
+        description=(
+            "A service has not replied for about 20 seconds, although the broker is reachable."
+        ),
+        action="Check the service's log, and start it with `reknit service NAME` or `reknit up`.",
+    )
     HEARTBEATS_MISSED = AlertDefinition(
         name="heartbeats-missed",
         severity="warning",
@@ -522,6 +530,21 @@ class AlertType(enum.Enum):
 
 NAMES = tuple(sorted({alert.value.name for alert in AlertType}))
 ALL = "all"  # A silence with this name matches every alert.
+
+_EFFECTS_OF_MISSING_SERVICE = {
+    "membership": "the job cannot start, replace workers, resize or finish",
+    "shards": "micro-batches and leased work items are not reassigned",
+    "checkpoint": "old checkpoints are not deleted",
+    "monitor": "alerts are neither raised nor cleared",
+}
+
+
+def describe_missing_service(name: str) -> tuple[str, str]:
+    """Return what the absence of a service means for a job, and what the user should do."""
+    return (
+        f"the {name} service is not responding, so {_EFFECTS_OF_MISSING_SERVICE[name]}",
+        f"check its log, or start it with `reknit service {name}`",
+    )
 
 
 def alerts_of(status: Status) -> dict[str, Any]:

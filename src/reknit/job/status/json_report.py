@@ -106,6 +106,7 @@ def report(status: Status, now: float | None = None) -> dict[str, Any]:
         "lost": dict(status.lost),
         "inexact": dict(status.inexact),
         "nodes": [_node(node).to_dict() for node in status.nodes.values()],
+        "services": {} if finished else dict(status.services),
         "hosts": _hosts(status),
         "gradient_dtype": gradient_dtype,
         "reduction": {
@@ -266,7 +267,7 @@ def _failure(status: Status) -> dict[str, Any] | None:
     }
 
 
-def _reason(status: Status) -> str:
+def _reason(status: Status) -> str:  # noqa: PLR0911 - One case per explanation.
     """Return the most important explanation of the job's state, or an empty string."""
     if status.finished is not None:
         return status.finished.reason
@@ -280,6 +281,8 @@ def _reason(status: Status) -> str:
         return f"waiting for {status.world.awaiting}"
     if status.stop_reason:
         return status.stop_reason
+    if status.has_only_gone_members:
+        return "no worker is running; waiting for the membership service"
     return status.degraded_reason if status.state == "degraded" else ""
 
 

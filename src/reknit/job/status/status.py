@@ -310,6 +310,8 @@ class Status:
     # The reason for a requested stop, if any.
     stop_reason: str = ""
     finished: JobFinished | None = None
+    # Whether each service is up, as far as the reader's own pings have shown.
+    services: Mapping[str, bool] = dataclasses.field(default_factory=dict)
 
     # --- Membership ---
     # The current membership.
@@ -425,6 +427,27 @@ class Status:
         return self.has_running_world and self.finished is None
 
     @property
+    def has_only_gone_members(self) -> bool:
+        """Whether all processes of the running membership have ended.
+
+        This lasts until the membership service reacts, which it cannot do while it is down.
+        """
+        if self.world is None or not self.has_running_world or not self.world.members:
+            return False
+        return all(self._is_gone(member) for member in self.world.members)
+
+    def _is_gone(self, member: Member) -> bool:
+        worker = self.workers.get(member.worker)
+        if worker is None or worker.incarnation < member.incarnation:
+            return False  # A launcher does not receive the events of each rank.
+        return worker.incarnation > member.incarnation or worker.state in GONE
+
+    @property
+    def missing_services(self) -> list[str]:
+        """The names of the services that are known to be down."""
+        return [name for name, is_up in self.services.items() if not is_up]
+
+    @property
     def completed_steps(self) -> int | None:
         """The number of completed steps, or None if a script in restart mode reports none."""
         if self.mode == "ring":
@@ -476,7 +499,7 @@ class Status:
         return self.terms is None and bool(self.leases.current_leases)
 
     @property
-    def state(self) -> str:
+    def state(self) -> str:  # noqa: PLR0911 - One case per state.
         """The job's state, or the run's outcome once it has finished.
 
         The states are `starting`, `running`, `degraded`, `paused`, `interrupted`, `stopping` and
@@ -493,12 +516,15 @@ class Status:
                 return "paused" if self.world.status == "paused" else "finishing"
         if self.stop_reason:
             return "stopping"
+        if self.has_only_gone_members:
+            have_finished = all(worker.state == "finished" for worker in self.members)
+            return "finishing" if have_finished else "paused"
         return "degraded" if self.degraded_reason else "running"
 
     @property
     def degraded_reason(self) -> str:
-        """The missing workers, delayed restores and alerts that make the job `degraded`."""
-        problems = []
+        """The missing services and workers, delayed restores and alerts that degrade the job."""
+        problems = [f"the {name} service is missing" for name in self.missing_services]
         if self.lost:
             verb = "is" if len(self.lost) == 1 else "are"
             problems.append(f"{format_names(sorted(self.lost), 4)} {verb} missing")
@@ -516,6 +542,8 @@ class Status:
                 continue
             if alert.alert == "insufficient-workers":
                 continue  # The job is running again, so this alert is about to be cleared.
+            if alert.alert == "service-missing" and alert.subject in self.services:
+                continue  # The pings are more recent than the alert.
             subject = "" if alert.subject == self.job else f" ({alert.subject})"
             problems.append(alert.alert + subject)
         return ", ".join(problems)

@@ -12,6 +12,7 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from reknit.config.settings import MonitorSettings
+from reknit.deploy.service_health import ServiceWatcher
 from reknit.events import (
     CheckpointCommitted,
     CheckpointFailed,
@@ -62,7 +63,11 @@ def scrape(job: MonitoredJob) -> str:
     brokers = [{"name": "b", "mem": 1, "connections": 2, "slow_consumers": 0, "jetstream": store}]
     others = ProcessStatsPoller()
     others.services, others.brokers = services, brokers
-    collector = MetricsCollector(lambda: {"j": job.state}, lambda: job.now, others, senders)
+    watcher = ServiceWatcher()
+    watcher.health = {"membership": False, "monitor": True}
+    collector = MetricsCollector(
+        lambda: {"j": job.state}, lambda: job.now, others, senders, watcher
+    )
     return collector.render("")[0].decode()
 
 
@@ -238,3 +243,9 @@ def test_promtool_accepts_metrics() -> None:
 
 def test_histogram_adds_up_the_counts_beyond_its_last_bucket() -> None:
     assert Histogram().merge({998: 2, 999: 3}, 1.0).counts[-1] == 5
+
+
+def test_health_of_each_service_is_exported() -> None:
+    found = samples(scrape(MonitoredJob("a")))
+    assert found["reknit_service_up membership"] == 0
+    assert found["reknit_service_up monitor"] == 1

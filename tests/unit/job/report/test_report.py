@@ -9,6 +9,7 @@ import pytest
 from reknit.events import (
     AgentJoined,
     AgentLeft,
+    Alert,
     CheckpointCommitted,
     Continuation,
     Event,
@@ -433,3 +434,31 @@ def test_summary_explains_an_upper_bound() -> None:
         "no loop of reknit.State has reported its steps"
         in goodput_line(job.timeline, job.status)[0][0]
     )
+
+
+def test_wait_for_membership_service_is_not_charged_to_the_node() -> None:
+    job = training_job()
+    job.exit(120, "b", 100, 1, code=-9)
+    job.exit(121, "a", 100, 2, expected=True)
+    job.fork(122)
+    ongoing = job.report(now=200)
+    assert ongoing["state"] == "paused"
+    job.world(200, "")
+    job.fail(200, "b")
+    job.start(200, setup=(200, 0), restore=(200, 100), first_step=(201, 101))
+
+    for report in (ongoing, job.report(now=300)):
+        assert seconds(report["incidents"][0]) == {"detection": 1, "waiting_for_services": 80}
+        assert report["nodes"] == [{"node": "b", "failures": 1, "seconds": 1}]
+        (advice,) = report["advice"]
+        assert "membership service" in advice
+
+
+def test_missing_membership_service_costs_time_only_after_the_ring_has_stopped() -> None:
+    job = Job("ring")
+    job.start(2)
+    job.at(50, Alert("service-missing", "membership", "raised", "critical", ""))
+    job.commit(102, 0, 99, 1, timed=100)
+    job.world(160, "a", removed=("b",))
+    job.commit(170, 100, 109, 2, timed=10)
+    assert seconds(job.report(now=170))["waiting_for_services"] == 58
