@@ -24,15 +24,14 @@ from typing import NamedTuple
 
 from reknit._utils.errors import CheckpointError
 from reknit.checkpoint.commit import sync_and_clean
-from reknit.checkpoint.delete import delete, has_manifest, remove_directory, remove_leftover_files
+from reknit.checkpoint.delete import delete, delete_uncommitted, has_manifest
 from reknit.checkpoint.lineage import ancestry
 from reknit.checkpoint.listing import Listed, list_manifests
-from reknit.checkpoint.manifest import MANIFEST, PIN
+from reknit.checkpoint.manifest import PIN
 from reknit.checkpoint.naming import parse_directory, run_of, run_of_saver_claim
 from reknit.checkpoint.reports import remove_reports
 from reknit.checkpoint.retention import find_deletable, find_expired_abandoned
 from reknit.checkpoint.run_record import RunRecords
-from reknit.checkpoint.step_record import remove_step_record
 from reknit.checkpoint.storage import StoragePath, exists
 
 from .decide import Catalog
@@ -97,7 +96,7 @@ def clean_up_checkpoints(
         if has_manifest(directory.path):  # The listing has missed a recent commit.
             committed.add(directory.checkpoint)
         elif _is_interrupted_save(directory, run, catalog, ended_runs):
-            _remove_uncommitted(directory.path)
+            delete_uncommitted(directory.path)
 
     missing = [checkpoint for checkpoint in catalog.kept if checkpoint not in committed]
     deleted = dict.fromkeys(missing, "its files are missing")
@@ -175,6 +174,8 @@ def _apply_retention(
     for path, manifest, reason in expired:
         if exists(path / PIN):  # The checkpoint was pinned after it was listed.
             continue
+        if manifest.job != path.parent.name:  # It may be a link to the files of another job.
+            continue
         # `delete` raises this only if the manifest is gone, because another instance was faster.
         with contextlib.suppress(CheckpointError):
             delete(path)
@@ -199,13 +200,3 @@ def _remove_saver_claims(entries: Iterable[StoragePath], runs: Collection[str]) 
     for path in entries:
         if run_of_saver_claim(path.name) in runs:
             path.unlink(missing_ok=True)
-
-
-def _remove_uncommitted(path: StoragePath) -> None:
-    """Delete a save that the job no longer needs, even if its writer is still running."""
-    remove_reports(path)
-    remove_leftover_files(path, frozenset())
-    # If a delayed writer has added a manifest meanwhile, it refers to the files just deleted.
-    (path / MANIFEST).unlink(missing_ok=True)
-    remove_step_record(path)
-    remove_directory(path)

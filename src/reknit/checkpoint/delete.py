@@ -54,6 +54,16 @@ def delete(path: StoragePath) -> None:
     remove_directory(path)
 
 
+def delete_uncommitted(path: StoragePath) -> None:
+    """Delete a save that the job no longer needs, even if its writer is still running."""
+    remove_reports(path)
+    remove_leftover_files(path, frozenset())
+    # If a delayed writer has added a manifest meanwhile, it refers to the files just deleted.
+    (path / MANIFEST).unlink(missing_ok=True)
+    remove_step_record(path)
+    remove_directory(path)
+
+
 def remove_leftover_files(path: StoragePath, keep: set[str] | frozenset[str]) -> None:
     """Remove a checkpoint's temporary files, and the data files that are not in `keep`."""
     try:

@@ -70,6 +70,13 @@ def group_lineages(manifests: Sequence[Manifest]) -> list[Lineage]:
     return sorted(heads, key=lambda lineage: -lineage.latest.number)
 
 
+def latest_lineages(manifests: Sequence[Manifest]) -> list[Lineage]:
+    """Return what `latest` can mean: the last lineage saved, and any that has trained further."""
+    lineages = group_lineages(manifests)
+    further = [lineage for lineage in lineages if lineage.position > lineages[0].position]
+    return lineages[:1] + further
+
+
 def select_lineage(job: str, manifests: Sequence[Manifest], requested: str) -> Lineage | None:
     """Return the lineage to resume from, or None if there are no checkpoints.
 
@@ -82,20 +89,15 @@ def select_lineage(job: str, manifests: Sequence[Manifest], requested: str) -> L
     """
     if requested:
         return _lineage_of(job, manifests, requested)
-    lineages = group_lineages(manifests)
-    if not lineages:
-        return None
-
-    latest, *others = lineages
-    further = [lineage for lineage in others if lineage.position > latest.position]
-    if further:
-        choices = "; ".join(str(lineage) for lineage in (latest, *further))
+    lineages = latest_lineages(manifests)
+    if len(lineages) > 1:
+        choices = "; ".join(str(lineage) for lineage in lineages)
         raise UsageError(
             f"--resume latest is ambiguous for job {job!r}: an earlier run has trained further "
             "than the latest run",
             hint=f"select a run with --resume RUN: {choices}",
         )
-    return latest
+    return lineages[0] if lineages else None
 
 
 def _lineage_of(job: str, manifests: Sequence[Manifest], requested: str) -> Lineage:

@@ -22,6 +22,7 @@ from reknit.job.run.history import RecordedChange
 from reknit.job.run.terms import is_late
 
 from .history_file import RUN_RECORDS, read_changes
+from .lineage import ancestry
 from .manifest import MANIFEST, PIN, Manifest, read_manifest
 from .naming import DirectoryName, parse_directory
 from .storage import StoragePath, exists, find_unlisted, is_outage
@@ -122,7 +123,7 @@ def _list_job_directory(directory: StoragePath, job: str, optional: Container[st
     for name, path in paths.items():
         try:
             if exists(path / MANIFEST):
-                listed.append(_read_listing_entry(path, job))
+                listed.append(_read_listing_entry(path))
         except (CheckpointError, OSError):
             if name not in optional:
                 raise
@@ -132,12 +133,34 @@ def _list_job_directory(directory: StoragePath, job: str, optional: Container[st
         unlisted = [
             directory / name for name in find_unlisted(directory, highest) if name not in paths
         ]
-        listed += [
-            _read_listing_entry(path, job) for path in unlisted if (path / MANIFEST).exists()
-        ]
+        listed += [_read_listing_entry(path) for path in unlisted if (path / MANIFEST).exists()]
 
+    listed = _mark_foreign(listed, job)
     changes = read_changes(directory) if listed else []
     return sorted((_mark_if_abandoned(item, changes) for item in listed), key=recency_key)
+
+
+def _mark_foreign(listed: list[Listed], job: str) -> list[Listed]:
+    """Exclude the copies of other jobs' checkpoints from which this job has not resumed.
+
+    A job without checkpoints of its own can still resume from any copy.
+    """
+    manifests = readable_manifests(listed)
+    own_runs = {manifest.run for manifest in manifests if manifest.job == job}
+    if not own_runs:
+        return listed
+
+    related_runs = {ancestor for run in own_runs for ancestor in ancestry(manifests, run)}
+    adopted_runs = related_runs - own_runs
+    marked = []
+    for item in listed:
+        if item.manifest is None or item.manifest.job == job or item.manifest.run in adopted_runs:
+            marked.append(item)
+        else:
+            problem = f"{item.path.name}: belongs to job {item.manifest.job}"
+            status = CheckpointStatus.FOREIGN
+            marked.append(dataclasses.replace(item, problem=problem, status=status))
+    return marked
 
 
 def _mark_if_abandoned(item: Listed, changes: Sequence[RecordedChange]) -> Listed:
@@ -156,7 +179,7 @@ def _mark_if_abandoned(item: Listed, changes: Sequence[RecordedChange]) -> Liste
     return item
 
 
-def _read_listing_entry(path: StoragePath, job: str) -> Listed:
+def _read_listing_entry(path: StoragePath) -> Listed:
     """Read and classify one checkpoint. Damage is recorded in the entry, but an outage raises."""
     pinned = exists(path / PIN)
     try:
@@ -170,9 +193,6 @@ def _read_listing_entry(path: StoragePath, job: str) -> Listed:
     if was_committed_late(path, manifest):
         problem = f"{path.name}: was committed after a later run or broker had taken over the job"
         return Listed(path, manifest, problem, CheckpointStatus.LATE, pinned=pinned)
-    if manifest.job != job:
-        problem = f"{path.name}: belongs to job {manifest.job}"
-        return Listed(path, manifest, problem, CheckpointStatus.FOREIGN, pinned=pinned)
     return Listed(path, manifest, pinned=pinned)
 
 

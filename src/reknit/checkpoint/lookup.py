@@ -12,8 +12,10 @@ from reknit._utils.formatting import format_names
 from reknit.config.home import Home, JobDirectory
 from reknit.config.resolve import resolve
 
+from .deadline import call_with_retries
 from .latest import candidates, read_latest
-from .listing import CheckpointStatus, Listed
+from .lineage import latest_lineages
+from .listing import CheckpointStatus, Listed, usable_manifests
 from .local_cache import fetch, list_checkpoints
 from .manifest import MANIFEST
 from .naming import parse_directory
@@ -56,6 +58,7 @@ def find(
     location, name = target
     if name != LATEST:
         return read(fetch(_find_by_name(location, name).path)), ()
+    _check_latest_is_unambiguous(location)
     result, skipped = read_latest(*location, read)
     if result is None:
         raise _no_checkpoint_error(location)
@@ -78,10 +81,24 @@ def find_listed(reference: str, job: Callable[[], JobLocation]) -> Listed:
     location, name = target
     if name != LATEST:
         return _find_by_name(location, name)
+    _check_latest_is_unambiguous(location)
     for item in candidates(list_checkpoints(*location)):
         if item.manifest is not None and item.manifest.finite:
             return item
     raise _no_checkpoint_error(location)
+
+
+def _check_latest_is_unambiguous(location: JobLocation) -> None:
+    checkpoint_dir, job = location
+    listed = call_with_retries(lambda: list_checkpoints(checkpoint_dir, job), checkpoint_dir)
+    lineages = latest_lineages(usable_manifests(listed))
+    if len(lineages) > 1:
+        paths = [f"{checkpoint_dir}/{job}/{lineage.latest.directory}" for lineage in lineages]
+        raise UsageError(
+            f"the latest checkpoint of job {job!r} is ambiguous: an earlier run has trained "
+            "further than the latest run",
+            hint=f"pass one of these checkpoints: {format_names(paths, 10)}",
+        )
 
 
 def _parse_reference(
@@ -168,14 +185,6 @@ def _locate_job(directory: Path) -> JobLocation:
         return job.checkpoint_dir(), job.name
 
     if _holds_checkpoints(directory):
-        listed = list_checkpoints(str(directory.parent), directory.name)
-        if listed and all(item.is_excluded for item in listed):
-            raise UsageError(
-                f"{directory} contains checkpoints of a job whose name differs from the directory "
-                "name",
-                hint="rename the directory to the job's name, or pass a checkpoint's path: "
-                f"{max(str(item.path) for item in listed)}",
-            )
         return str(directory.parent), directory.name
 
     # The root of a volume has an unreadable `lost+found`.

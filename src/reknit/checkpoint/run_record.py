@@ -81,7 +81,12 @@ class RunRecords:
     @classmethod
     def of(cls, spec: JobSubmitted, job: str) -> RunRecords:
         """Return the records in a run's checkpoint directory."""
-        return cls(storage_path(spec.checkpoint_dir, timeout=_TIMEOUT), job)
+        return cls.at(spec.checkpoint_dir, job)
+
+    @classmethod
+    def at(cls, checkpoint_dir: str, job: str) -> RunRecords:
+        """Return the records in a checkpoint directory or object store."""
+        return cls(storage_path(checkpoint_dir, timeout=_TIMEOUT), job)
 
     def latest_term(self) -> int:
         """Return the number of the latest term, or 0 if none has been claimed."""

@@ -15,7 +15,7 @@ from typer.core import TyperCommand, TyperGroup
 from reknit.config.settings import NAMES, RESTART, RING, group_of, modes_of
 
 COMMAND_SECTIONS = {
-    "Training": ("run", "stop", "restart", "scale", "drain", "checkpoints"),
+    "Training": ("run", "stop", "restart", "scale", "drain", "checkpoints", "rm"),
     "Monitoring": ("status", "report", "dashboard", "alerts", "events"),
     "Data": ("ledger", "shards"),
     "Cluster": ("up", "down", "secure", "service"),

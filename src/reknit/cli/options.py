@@ -23,7 +23,13 @@ _REPEATABLE_SETTINGS = ("labels",)
 JobFlag = Annotated[
     str | None,
     typer.Option(
-        "--job", "-j", metavar="NAME", help="Name of the job. Default: the most recent job."
+        "--job",
+        "-j",
+        metavar="NAME",
+        help=(
+            "Name of the job. By default, a command shows the most recent job, but changes or "
+            "exports a job only if it is the only running job, or the only job."
+        ),
     ),
 ]
 NatsFlag = Annotated[

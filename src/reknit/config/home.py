@@ -290,6 +290,11 @@ class JobDirectory(ControlDirectory):
         return any(node.launcher.alive for node in self.runs().nodes.values())
 
     @property
+    def is_in_use(self) -> bool:
+        """Whether a launcher runs on this machine, or on another one that shares this directory."""
+        return self.running or bool(self.claimed())
+
+    @property
     def last_used_at(self) -> float:
         """The Unix time at which a run of this job last started or ended on this machine."""
         for file in (self.run_file, self.endpoint_file, self.path):

@@ -17,7 +17,7 @@ from typing import TypeVar
 
 from reknit._utils import output
 from reknit._utils.errors import ControlPlaneUnreachable, UsageError
-from reknit._utils.formatting import did_you_mean
+from reknit._utils.formatting import did_you_mean, format_names
 from reknit.bus.bus import Bus, Received
 from reknit.config.child_process_env import Endpoint
 from reknit.config.home import Home, JobDirectory
@@ -117,23 +117,24 @@ def _sender_of(heartbeat: AnyHeartbeat) -> str:
 
 
 @contextlib.asynccontextmanager
-async def open_job(settings: Settings) -> AsyncIterator[JobReader]:
+async def open_job(settings: Settings, *, strict: bool = False) -> AsyncIterator[JobReader]:
     """Connect to the broker of the job that `--job` selects, and yield a `JobReader` for it.
 
     If no job is specified, the most recent job is used and its name is printed to stderr.
+    A command that changes a job passes `strict`, which refuses to choose among several jobs.
     """
     home = Home.at(settings.control.home)
     if settings.control.nats or _is_remote_job(home, settings.job.job):
-        opening = _open_remote_job(home, settings)
+        opening = _open_remote_job(home, settings, strict=strict)
     else:
-        opening = _open_local_job(home, settings.job.job)
+        opening = _open_local_job(home, settings.job.job, strict=strict)
     async with opening as reader:
         yield reader
 
 
 @contextlib.asynccontextmanager
-async def _open_local_job(home: Home, name: str) -> AsyncIterator[JobReader]:
-    directory = local_job_directory(home, name)
+async def _open_local_job(home: Home, name: str, *, strict: bool) -> AsyncIterator[JobReader]:
+    directory = local_job_directory(home, name, strict=strict)
     with broker_lookup.open_broker_for_reading(home, directory) as (local_broker, live):
         endpoint = local_broker.acting_as(role=_OWN_ROLE, job=directory.name)
         async with _connected(endpoint) as bus:
@@ -141,7 +142,9 @@ async def _open_local_job(home: Home, name: str) -> AsyncIterator[JobReader]:
 
 
 @contextlib.asynccontextmanager
-async def _open_remote_job(home: Home, settings: Settings) -> AsyncIterator[JobReader]:
+async def _open_remote_job(
+    home: Home, settings: Settings, *, strict: bool
+) -> AsyncIterator[JobReader]:
     """Look up the job on the broker of `--nats`, or else on that of `reknit up`."""
     control = settings.control
     name = settings.job.job
@@ -158,14 +161,14 @@ async def _open_remote_job(home: Home, settings: Settings) -> AsyncIterator[JobR
     # the latest job first.
     if broker.key and not name:
         async with _connected(broker) as bus:
-            name = await _resolve_on_broker(bus, name, permitted_job)
+            name = await _resolve_on_broker(bus, name, permitted_job, strict=strict)
     if name:
         name = valid_name(name, "job")
 
     endpoint = broker.acting_as(role=_OWN_ROLE, job=name)
     async with _connected(endpoint) as bus:
         # Check that the job exists, or select the latest job if there is still no name.
-        job = await _resolve_on_broker(bus, name, endpoint.job)
+        job = await _resolve_on_broker(bus, name, endpoint.job, strict=strict)
         yield JobReader(bus, job, home.job(job), live=True, endpoint=endpoint)
 
 
@@ -194,8 +197,8 @@ def needs_broker_lookup(settings: Settings) -> bool:
     return not is_local or settings.is_from_flag("nats")
 
 
-def local_job_directory(home: Home, name: str) -> JobDirectory:
-    """Return a job's local directory. Without a name, select and print the most recent job."""
+def local_job_directory(home: Home, name: str, *, strict: bool) -> JobDirectory:
+    """Return a job's local directory. Without a name, select a job as `open_job` does."""
     jobs = home.jobs()
     if name:
         directory = home.job(name)
@@ -212,8 +215,19 @@ def local_job_directory(home: Home, name: str) -> JobDirectory:
         raise UsageError(
             "no jobs have been run on this machine", hint="start one with: reknit run script.py"
         )
-    output.note(f"job {jobs[0].name}")
-    return jobs[0]
+    running = [job for job in jobs if job.is_in_use] if strict else []
+    return home.job(_default_job([job.name for job in running or jobs], strict=strict))
+
+
+def _default_job(candidates: Sequence[str], *, strict: bool) -> str:
+    """Print and return the first candidate. With `strict`, it must be the only one."""
+    if strict and len(candidates) > 1:
+        raise UsageError(
+            f"the command is ambiguous: it could apply to {len(candidates)} jobs",
+            hint=f"select a job with --job NAME: {format_names(candidates, 10)}",
+        )
+    output.note(f"job {candidates[0]}")
+    return candidates[0]
 
 
 def _is_remote_job(home: Home, name: str) -> bool:
@@ -225,16 +239,16 @@ def _is_remote_job(home: Home, name: str) -> bool:
     return not home.jobs()
 
 
-async def _resolve_on_broker(bus: Bus, name: str, scope: str) -> str:
+async def _resolve_on_broker(bus: Bus, name: str, scope: str, *, strict: bool) -> str:
     """Return `name` after checking that the broker has a job of that name.
 
     An empty name selects the latest job. `scope` limits the search to the jobs that `bus` may read.
     """
-    jobs: dict[str, None] = {}  # An ordered set, with the most recently active job last.
+    jobs: dict[str, bool] = {}  # Whether each job has an open run. The most recent job is last.
     for received in await bus.backlog(job=scope, areas=["job"]):
         if isinstance(received.event, JobSubmitted | JobFinished):
             jobs.pop(received.job, None)
-            jobs[received.job] = None
+            jobs[received.job] = isinstance(received.event, JobSubmitted)
 
     if name:
         if name not in jobs:
@@ -245,9 +259,8 @@ async def _resolve_on_broker(bus: Bus, name: str, scope: str) -> str:
             "no jobs have been submitted to this broker",
             hint="start one with: reknit run script.py",
         )
-    latest = list(jobs)[-1]
-    output.note(f"job {latest}")
-    return latest
+    running = [job for job in reversed(jobs) if jobs[job]] if strict else []
+    return _default_job(running or list(reversed(jobs)), strict=strict)
 
 
 def _unknown_job_error(name: str, jobs: Sequence[str]) -> UsageError:
@@ -361,7 +374,7 @@ async def open_active_job(
             its nodes is running.
         ControlPlaneUnreachable: If `require_running` is set and the job's state is unknown.
     """
-    async with open_job(settings) as reader:
+    async with open_job(settings, strict=True) as reader:
         status, liveness = await build_status(reader)
         if status.spec is None:
             raise UsageError(f"job {reader.job!r} was never submitted")

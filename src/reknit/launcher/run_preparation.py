@@ -25,7 +25,7 @@ from reknit.job.run.join_policy import StartDecision
 from reknit.job.run.resume import RunRecord
 
 from .run_spec import LaunchSpec
-from .starting_point import choose_starting_point, with_weights
+from .starting_point import check_previous_directory, choose_starting_point, with_weights
 from .storage_checks import wait_for_checkpoint_dir
 from .term_lease import wait_for_next_term
 
@@ -84,6 +84,10 @@ def _build_submission(
     may_resume = decision.is_fresh_already_applied or not decision.spec.fresh
     automatic = launch.auto_resume and may_resume
     spec, notice = choose_starting_point(decision.spec, launch.job, previous, automatic=automatic)
+    logged = resume.previous_run(run_state, record=None)
+    if run_state.spec is not None and logged is not None and not logged.completed:
+        moved = check_previous_directory(spec, launch.job, run_state.spec, automatic=automatic)
+        notice = moved or notice
     return with_weights(spec), notice
 
 

@@ -6,9 +6,9 @@ from collections.abc import Sequence
 
 import msgspec
 
-from reknit._utils.errors import CheckpointError, UsageError
-from reknit._utils.formatting import format_count
-from reknit.checkpoint.deadline import call_with_retries
+from reknit._utils.errors import CheckpointError, StoreUnreachable, UsageError
+from reknit._utils.formatting import format_count, format_names
+from reknit.checkpoint.deadline import call_with_retries, list_within
 from reknit.checkpoint.formats.weight_files import weight_files
 from reknit.checkpoint.latest import (
     RunSelection,
@@ -17,7 +17,7 @@ from reknit.checkpoint.latest import (
     run_of_listed,
 )
 from reknit.checkpoint.lineage import Lineage, group_lineages, select_lineage
-from reknit.checkpoint.listing import Listed, readable_manifests
+from reknit.checkpoint.listing import Listed, readable_manifests, usable_manifests
 from reknit.checkpoint.local_cache import list_checkpoints
 from reknit.events import JobSubmitted
 from reknit.job.run import resume
@@ -67,6 +67,8 @@ def choose_starting_point(
     eligible = [checkpoint for checkpoint in all_checkpoints if not checkpoint.is_excluded]
     # Check the formats first, so that an unsupported format is not mistaken for damage.
     check_formats(_possible_sources(eligible, spec, last, automatic=automatic))
+    if automatic and not spec.resume and not spec.fresh:
+        _refuse_copied_checkpoints(spec, job, eligible)
 
     def find_unfinished_run() -> str:
         previous = resume.run_to_resume(job, spec, last, runs_with_checkpoints)
@@ -80,8 +82,47 @@ def choose_starting_point(
     elif spec.fresh:
         notice = ""
     else:
-        notice = _unused_checkpoints_message(group_lineages(readable_manifests(eligible)))
+        notice = _unused_checkpoints_message(all_checkpoints)
     return history_options.with_history(spec, job, all_checkpoints, notice)
+
+
+def _refuse_copied_checkpoints(spec: JobSubmitted, job: str, eligible: Sequence[Listed]) -> None:
+    manifests = readable_manifests(eligible)
+    if manifests and all(manifest.job != job for manifest in manifests):
+        raise UsageError(
+            f"{spec.checkpoint_dir}/{job} contains checkpoints of job {manifests[0].job!r}, the "
+            f"latest at step {manifests[0].step}",
+            hint=f"add --resume latest to resume from that checkpoint, or {FRESH_START_HINT}",
+        )
+
+
+def check_previous_directory(
+    spec: JobSubmitted, job: str, unfinished: JobSubmitted, *, automatic: bool
+) -> str:
+    """Return a notice if a run starts at step 0 in another directory than an unfinished run.
+
+    Raises:
+        UsageError: If the command resumes automatically, and that run still has checkpoints.
+    """
+    directory = unfinished.checkpoint_dir
+    if spec.resume or spec.fresh or directory in ("", spec.checkpoint_dir):
+        return ""
+    try:
+        listed = list_within(directory, job)
+    except (StoreUnreachable, UsageError):
+        listed = []  # The user may have changed the directory because it is unavailable.
+
+    message = (
+        f"the unfinished run {unfinished.run} of job {job!r} used the checkpoint directory "
+        f"{directory}, not {spec.checkpoint_dir}"
+    )
+    runs = RunRecord.of(unfinished).runs
+    if automatic and any(run_of_listed(checkpoint) in runs for checkpoint in listed):
+        raise UsageError(
+            message,
+            hint=f"pass --checkpoint-dir {directory} to resume that run, or {FRESH_START_HINT}",
+        )
+    return f"starting at step 0; {message}"
 
 
 def _run_after_rollback(all_checkpoints: Sequence[Listed], run: str) -> str:
@@ -215,10 +256,14 @@ def _with_lineage(spec: JobSubmitted, lineage: Lineage, last: RunRecord | None) 
     )
 
 
-def _unused_checkpoints_message(lineages: Sequence[Lineage]) -> str:
-    """List the checkpoints from which a new run could have resumed. The text may be empty."""
-    if not lineages:
+def _unused_checkpoints_message(listed: Sequence[Listed]) -> str:
+    """List the checkpoints that a run from step 0 ignores. The text may be empty."""
+    if not listed:
         return ""
+    lineages = group_lineages(usable_manifests(listed))
+    if not lineages:
+        problems = format_names([checkpoint.problem for checkpoint in listed], 3)
+        return f"starting at step 0, because no checkpoint is usable: {problems}"
     if len(lineages) == 1:
         step = lineages[0].latest.step
         return (

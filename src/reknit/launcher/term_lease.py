@@ -90,7 +90,7 @@ async def wait_for_next_term(
     started = time.monotonic()
     has_notified = False
     while True:
-        read = functools.partial(_read_leases, spec, launch.job)
+        read = functools.partial(_read_leases, spec.checkpoint_dir, launch.job)
         latest, leases = await in_thread(call_with_retries, read, spec.checkpoint_dir)
         waited = time.monotonic() - started
         watch = watch.with_reading(leases, waited)
@@ -118,6 +118,20 @@ async def wait_for_next_term(
         await asyncio.sleep(_POLL_INTERVAL)
 
 
+def has_live_term(checkpoint_dir: str, job: str, notify: Callable[[str], None]) -> bool:
+    """Wait until the leases of a job are renewed or expire, and return whether one was renewed."""
+    watch = LeaseWatch()
+    while True:
+        _, leases = _read_leases(checkpoint_dir, job)
+        if leases and watch.read_at is None:
+            notify(f"checking for up to {EXPIRY_SECONDS:g} s whether job {job} is still running")
+        watch = watch.with_reading(leases, time.monotonic())
+        verdict = watch.verdict(broker="", awaits_survivors=False)
+        if verdict != "wait":
+            return verdict == "refuse"
+        time.sleep(_POLL_INTERVAL)
+
+
 async def read_own_record(spec: JobSubmitted, job: str) -> RunRecord | None:
     """Return a run's latest record, or None if it has none or the storage is slow to respond."""
     with contextlib.suppress(ReknitError, OSError):
@@ -129,9 +143,9 @@ async def read_own_record(spec: JobSubmitted, job: str) -> RunRecord | None:
     return None
 
 
-def _read_leases(spec: JobSubmitted, job: str) -> tuple[int, dict[str, LauncherLease | None]]:
+def _read_leases(checkpoint_dir: str, job: str) -> tuple[int, dict[str, LauncherLease | None]]:
     """Return the latest term and its leases, except those of local launchers that have died."""
-    records = RunRecords.of(spec, job)
+    records = RunRecords.at(checkpoint_dir, job)
     # A launcher writes its lease before it claims a term. Reading the term first therefore
     # guarantees that the lease of a newly claimed term is found.
     latest = records.latest_term()

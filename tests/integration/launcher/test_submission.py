@@ -103,3 +103,10 @@ async def test_run_has_no_live_launcher_when_only_a_launcher_of_another_run_repl
                 JobSubmitted(run=run, script="train.py"), participants={"a": Participation(1)}
             )
             assert await has_live_launcher(bus, "job", "a", run_state) == is_live
+
+
+async def test_term_is_live_until_its_lease_is_released(tmp_path: Path) -> None:
+    launch, _ = command(tmp_path)
+    async with running(launch) as spec:
+        assert await asyncio.to_thread(term_lease.has_live_term, spec.checkpoint_dir, "job", print)
+    assert not term_lease.has_live_term(spec.checkpoint_dir, "job", print)

@@ -5,15 +5,18 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from reknit._utils.errors import CheckpointError, UsageError
 from reknit.checkpoint.latest import Resume, RunSelection, candidates, read_latest
 from reknit.checkpoint.lineage import ancestry, group_lineages, select_lineage
-from reknit.checkpoint.listing import Listed
+from reknit.checkpoint.listing import Listed, list_manifests
 from reknit.checkpoint.manifest import Manifest, StoredFile, write_manifest
 from reknit.events import JobSubmitted
 from reknit.job.run.resume import RunRecord
-from reknit.launcher.starting_point import choose_starting_point
+from reknit.launcher.starting_point import check_previous_directory, choose_starting_point
+from reknit.services.checkpoint.cleanup import clean_up_checkpoints
+from reknit.services.checkpoint.decide import Catalog
 
 INDEX = StoredFile(number=-1, bytes=0, hash="", worker="w")
 CHUNKS = (StoredFile(number=0, bytes=0, hash="", worker="w"),)
@@ -191,6 +194,40 @@ def test_resume_fails_when_all_checkpoints_of_the_unfinished_run_are_damaged(
     spec = JobSubmitted(run="new", script="s.py", checkpoint_dir=str(tmp_path))
     with pytest.raises(CheckpointError, match=r"failed to resume run d: .*step-00000050-d-50"):
         choose_starting_point(spec, "j", RunRecord(run="d", script="s.py"), automatic=True)
+
+
+def test_copy_of_another_job_is_resumed_only_on_request(tmp_path: Path) -> None:
+    where = place(tmp_path, [replace(manifest, job="other") for manifest in ONE_LINEAGE])
+    spec = JobSubmitted(run="new", script="s.py", checkpoint_dir=where)
+    with pytest.raises(UsageError, match="checkpoints of job 'other', the latest at step 40"):
+        choose_starting_point(spec, "j", automatic=True)
+    assert choose_starting_point(replace(spec, resume=True), "j")[0].resume_run == "c"
+
+
+def test_adopted_copies_stay_usable_and_never_expire(tmp_path: Path) -> None:
+    *copies, own = ONE_LINEAGE
+    place(tmp_path, [*(replace(manifest, job="other") for manifest in copies), own])
+    for path in tmp_path.glob("j/*"):
+        for stored in own.files:
+            (path / stored.file).touch()
+    clean_up_checkpoints(tmp_path, "j", "c", keep=1, catalog=Catalog())
+    assert len(candidates(list_manifests(tmp_path, "j"))) == len(ONE_LINEAGE)
+
+
+def test_unfinished_run_in_another_directory_is_named(tmp_path: Path) -> None:
+    old = JobSubmitted(run="c", script="s.py", checkpoint_dir=str(tmp_path))
+    new = replace(old, run="new", checkpoint_dir="/typo")
+    assert "unfinished run c" in check_previous_directory(new, "j", old, automatic=True)
+    place(tmp_path, ONE_LINEAGE)
+    with pytest.raises(UsageError, match="unfinished run c"):
+        check_previous_directory(new, "j", old, automatic=True)
+    assert not check_previous_directory(replace(new, fresh=True), "j", old, automatic=True)
+
+
+def test_start_at_step_0_names_unusable_checkpoints(tmp_path: Path) -> None:
+    spec = JobSubmitted(run="new", script="s.py", checkpoint_dir=place(tmp_path, ONE_LINEAGE[:1]))
+    next(tmp_path.glob("j/*/manifest.json")).write_text("{")
+    assert "a-10" in choose_starting_point(spec, "j", automatic=True)[1]
 
 
 def test_ambiguous_resume_is_rejected_before_submission(tmp_path: Path) -> None:

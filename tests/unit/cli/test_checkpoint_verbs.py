@@ -113,7 +113,8 @@ def test_checkpoint_argument_is_resolved_or_rejected(root: Path) -> None:
     assert "run-b-2" in call_for_job("show", "2", code=2).stderr
     assert "no checkpoint matching '9'" in call_for_job("show", "9", code=2).stderr
     assert "no such directory" in call_for_job("show", "else/where", code=2).stderr
-    assert call_json("show")["checkpoint"] == "run-b-2", (
+    save(root / "saved", 3, run="run-b")
+    assert call_json("show")["checkpoint"] == "run-b-3", (
         "the default must be the last checkpoint committed"
     )
 
@@ -145,7 +146,7 @@ def test_rm_deletes_corrupt_checkpoint_but_not_foreign_files(root: Path) -> None
     moved = root / "saved" / "other"
     moved.mkdir()
     foreign = next(root.glob("saved/job/*-run-a-3")).rename(moved / "step-00000003-run-a-3")
-    assert "cannot delete" in call("rm", str(foreign), code=2).stderr
+    assert "could not resume" in call("rm", str(foreign), code=2).stderr
     assert (site / "manifest.json").exists()
     assert (foreign / "manifest.json").exists()
 
@@ -167,11 +168,13 @@ def test_lookup_ignores_unreadable_directory(root: Path, monkeypatch: pytest.Mon
     # Permissions do not apply to root. A lookup that reads the directory finds a second job.
     (root / "saved" / "lost+found" / "step-00000002-run-a-2").mkdir(parents=True)
     monkeypatch.setattr(os, "access", lambda path, _mode: Path(path).name != "lost+found")
+    save(root / "saved", 3, run="run-b")
     call("show", "saved")
 
 
 def test_lookup_accepts_parent_directory(root: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(next(root.glob("saved/job/*-run-a-1")))
+    save(root / "saved", 3, run="run-b")
     call("show", "..")
     call("rm", "../step-00000002-run-a-2")
 
@@ -183,4 +186,12 @@ def test_export_of_file_rejects_empty_directory(root: Path) -> None:
 
 def test_diff_ignores_file_named_latest(root: Path) -> None:
     (root / "latest").write_text("global_step1")
-    assert call_json("diff", "latest", "run-b-2")["equal"]
+    save(root / "saved", 3, run="run-b")
+    assert call_json("diff", "latest", "run-b-3")["equal"]
+
+
+@pytest.mark.parametrize("command", ["export --to m.pt", "pin", "rm latest"])
+def test_latest_is_refused_when_earlier_run_trained_further(root: Path, command: str) -> None:
+    error = call_for_job(*command.split(), code=2).stderr
+    assert "run-a-3" in error
+    assert "run-b-2" in error

@@ -142,7 +142,7 @@ def silence(
 
 async def _silence(settings: Settings, name: str, about: str, seconds: float, reason: str) -> None:
     # A job that has already failed can still have an active alert, so accept finished jobs too.
-    async with open_job(settings) as reader:
+    async with open_job(settings, strict=True) as reader:
         broker_time = time.monotonic() + reader.bus.clock_offset
         request = requests.silence(name, about, seconds=seconds, now=broker_time, reason=reason)
         await reader.bus.publish(reader.job, request)

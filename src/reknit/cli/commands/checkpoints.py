@@ -6,7 +6,7 @@ import asyncio
 import functools
 from collections.abc import Callable
 from pathlib import Path
-from typing import Annotated, Any, TypeVar
+from typing import Annotated, Any, Protocol, TypeVar
 
 import typer
 
@@ -37,8 +37,6 @@ from reknit.events import JobSubmitted
 from reknit.job.status import requests
 
 T = TypeVar("T")
-JobLocator = Callable[[], JobLocation]
-"""A function that returns the checkpoint directory and the name of the selected job."""
 CheckpointArgument = Annotated[
     str,
     typer.Argument(
@@ -67,7 +65,17 @@ group = typer.Typer(
 app.add_typer(group, name="checkpoints")
 
 
-def read_selected(reference: str, read: Callable[[Path], T], locate_job: JobLocator) -> T:
+class JobLocator(Protocol):
+    """A function that returns the checkpoint directory and the name of the selected job."""
+
+    def __call__(self, *, strict: bool = False) -> JobLocation:
+        """Locate the job. With `strict`, refuse to choose among several jobs."""
+        ...
+
+
+def read_selected(
+    reference: str, read: Callable[[Path], T], locate_job: Callable[[], JobLocation]
+) -> T:
     """Find the checkpoint that the user named and load it with `read`.
 
     Warn if newer checkpoints were skipped.
@@ -78,16 +86,16 @@ def read_selected(reference: str, read: Callable[[Path], T], locate_job: JobLoca
     return result
 
 
-def locate_checkpoints(settings: Settings) -> JobLocation:
+def locate_checkpoints(settings: Settings, *, strict: bool) -> JobLocation:
     """Return the checkpoint directory or object store URL of the selected job, and its name."""
     name = settings.job.job
     directory = settings.checkpoint.checkpoint_dir
     # With both values given, the job does not need to be known on this machine.
     if not (name and directory):
         if needs_broker_lookup(settings):
-            name, recorded_directory = asyncio.run(_locate_via_broker(settings))
+            name, recorded_directory = asyncio.run(_locate_via_broker(settings, strict=strict))
         else:
-            name, recorded_directory = _locate_locally(settings)
+            name, recorded_directory = _locate_locally(settings, strict=strict)
         directory = directory or recorded_directory
 
     if not is_address(directory):
@@ -106,23 +114,25 @@ def with_job_flags(function: Callable[..., int | None]) -> Callable[..., int | N
     @functools.wraps(function)
     def wrapper(**arguments: Any) -> int | None:
         selection = {name: arguments.pop(name) for name in flags}
-        return function(
-            lambda: locate_checkpoints(options.resolve_and_export_settings(**selection)),
-            **arguments,
-        )
+
+        def locate_job(*, strict: bool = False) -> JobLocation:
+            settings = options.resolve_and_export_settings(**selection)
+            return locate_checkpoints(settings, strict=strict)
+
+        return function(locate_job, **arguments)
 
     options.expose_flags(wrapper, function, flags)
     return wrapper
 
 
-def _locate_locally(settings: Settings) -> tuple[str, str]:
-    directory = local_job_directory(Home.at(settings.control.home), settings.job.job)
+def _locate_locally(settings: Settings, *, strict: bool) -> tuple[str, str]:
+    directory = local_job_directory(Home.at(settings.control.home), settings.job.job, strict=strict)
     return directory.name, directory.checkpoint_dir()
 
 
-async def _locate_via_broker(settings: Settings) -> tuple[str, str]:
+async def _locate_via_broker(settings: Settings, *, strict: bool) -> tuple[str, str]:
     """Read the job's name and its latest run's checkpoint directory from the event log."""
-    async with open_job(settings) as reader:
+    async with open_job(settings, strict=strict) as reader:
         for received in reversed(await reader.log(["job"])):
             if isinstance(received.event, JobSubmitted):
                 return reader.job, received.event.checkpoint_dir
@@ -297,7 +307,9 @@ def export(
 
     output_format = formats.infer_format(to, form, what)
     formats.check_destination(to, output_format)
-    state = read_selected(checkpoint, lambda path: formats.read(path, what), locate_job)
+    state = read_selected(
+        checkpoint, lambda path: formats.read(path, what), lambda: locate_job(strict=True)
+    )
     written = formats.export(state, to, output_format, what)
     if as_json:
         output.document(written)
@@ -386,7 +398,7 @@ def unpin(locate_job: JobLocator, checkpoint: CheckpointArgument) -> None:
 
 
 def _set_pinned(reference: str, locate_job: JobLocator, *, pinned: bool) -> None:
-    listed = find_listed(reference, locate_job)
+    listed = find_listed(reference, lambda: locate_job(strict=True))
     # A checkpoint that was damaged after it was pinned must be unpinned before `rm` accepts it.
     removes_pin = listed.pinned and not pinned
     if listed.manifest is None and not removes_pin:
@@ -427,7 +439,7 @@ def rm(
 
     Files in the checkpoint's directory that reknit did not write are kept.
     """
-    listed = find_listed(checkpoint, locate_job)
+    listed = find_listed(checkpoint, lambda: locate_job(strict=True))
     parsed = parse_directory(listed.path.name)
     if not listed.is_visible or parsed is None:
         raise UsageError(f"cannot delete {listed.path}: it is not a reknit checkpoint of a job")

@@ -11,7 +11,7 @@ import typer
 
 from reknit._utils import output
 from reknit._utils.errors import UsageError
-from reknit.cli import options, status_lines
+from reknit.cli import job_files, options, status_lines
 from reknit.cli.app import app, command_handler
 from reknit.config.home import Home, JobDirectory
 from reknit.config.settings import Settings
@@ -166,8 +166,9 @@ def _show_jobs(settings: Settings, *, as_json: bool) -> None:
     for row in rows:
         state = row["ended"] or f"running on {', '.join(row['nodes'])}"
         last_used = time.strftime("%F %T", time.localtime(row["used"]))
-        cells.append((row["job"], state, last_used, row["path"]))
-    output.table(("job", "state on this machine", "last used", "directory"), cells)
+        size = job_files.format_size(row["bytes"])
+        cells.append((row["job"], state, last_used, size, row["path"]))
+    output.table(("job", "state on this machine", "last used", "size on disk", "directory"), cells)
 
 
 def _describe_job(directory: JobDirectory) -> dict[str, Any]:
@@ -184,6 +185,7 @@ def _describe_job(directory: JobDirectory) -> dict[str, Any]:
         "ended": ended,
         "script": script,
         "used": directory.last_used_at,
+        "bytes": job_files.size_on_disk(directory),
         "path": str(directory.path),
     }
 

@@ -286,10 +286,10 @@ def _unique_node_name(job: str, joining: JoiningNode, live_nodes: Collection[str
                 f"job {job!r} already has a node named {node!r}",
                 hint="choose another name with --node",
             )
-        number = 2
-        while f"{node}-{number}" in live_nodes:
+        number = 2  # The separator is not a hyphen, because `host-2` is a worker of `host`.
+        while f"{node}_{number}" in live_nodes:
             number += 1
-        node = f"{node}-{number}"
+        node = f"{node}_{number}"
     return node
 
 

@@ -29,8 +29,8 @@ def drain(
     With `replace`, the worker leaves only after a replacement has joined.
 
     Raises:
-        UsageError: If the target is unknown or is a worker that the job needs, if `replace` is
-            used with a node, or if the ranks may not restart.
+        UsageError: If the target is unknown, ambiguous or a worker that the job needs, if
+            `replace` is used with a node, or if the ranks may not restart.
     """
     job = status.job
     nodes = [node.node for node in status.nodes.values() if node.up]
@@ -45,6 +45,15 @@ def drain(
     if target not in targets:
         hint = did_you_mean(target, targets, "available")
         raise UsageError(f"job {job!r} has no node or worker {target!r}", hint=hint)
+    namesake = status.workers.get(target)
+    if target in nodes and namesake is not None and namesake.state not in GONE:
+        raise UsageError(
+            f"{target} is ambiguous: it names a node, and a worker of node {namesake.node}",
+            hint=(
+                f"to drain the node, send SIGTERM to `reknit run` on {target}; start that node "
+                "with another --node NAME to make the names distinct"
+            ),
+        )
     if replace and target in nodes:
         example = next(
             (worker.worker for worker in status.members if worker.node == target), "WORKER"

@@ -82,7 +82,8 @@ def test_commit_during_a_removal_leaves_no_manifest(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(
-        cleanup, "remove_leftover_files", lambda path, _keep: (path / MANIFEST).touch()
+        "reknit.checkpoint.delete.remove_leftover_files",
+        lambda path, _keep: (path / MANIFEST).touch(),
     )
     write_files(tmp_path, 1, f"{RUN}-1")
     save(tmp_path, 2)

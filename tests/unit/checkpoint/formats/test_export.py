@@ -285,12 +285,11 @@ def test_corrupt_checkpoint_is_skipped_or_reported(tmp_path: Path) -> None:
             assert reknit.load(directory)["reknit"]["step"] == 1
 
 
-def test_renamed_job_directory_is_reported(tmp_path: Path) -> None:
+def test_renamed_job_directory_can_be_loaded(tmp_path: Path) -> None:
     net, optimizer = trained()
     path = save(tmp_path, 1, tracked=Tracked(model=net, optimizer=optimizer))
     backup = path.parent.rename(tmp_path / "backup")
-    with pytest.raises(UsageError, match="of a job whose name differs"):
-        reknit.load(backup)
+    assert reknit.load(backup)["reknit"]["step"] == 1
     assert reknit.load(backup / path.name)["reknit"]["step"] == 1
 
 

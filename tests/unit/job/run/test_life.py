@@ -253,9 +253,9 @@ def test_interrupted_run_is_resumed_under_same_node_name() -> None:
 
 def test_duplicate_node_name_is_numbered_if_default_and_rejected_if_explicit() -> None:
     live = (spec("r1", max_nodes=4), joined("n"))
-    found = decision(*live, alive="n n-2")
+    found = decision(*live, alive="n n_2")
     assert isinstance(found, JoinDecision)
-    assert found.node == "n-3"
+    assert found.node == "n_3"
     with pytest.raises(UsageError, match="job 'j' already has a node named 'n'"):
         decision(*live, alive="n", asked=True)
 

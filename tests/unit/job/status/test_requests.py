@@ -46,6 +46,12 @@ def test_valid_request_returns_event() -> None:
     assert requested == CheckpointRequested(at_step=1, reason="before lunch")
 
 
+def test_drain_refuses_name_of_both_node_and_worker() -> None:
+    joined = AgentJoined(node="n-1", run="r1", host="h", pid=1, nproc=1)
+    with pytest.raises(UsageError, match="n-1 is ambiguous"):
+        requests.drain(apply_event(job("n-0", "n-1"), joined, 0.0), "n-1")
+
+
 def test_invalid_request_raises_usage_error() -> None:
     status = job("n-0")
     with pytest.raises(UsageError, match="n-0: it is the last worker of job j"):
