@@ -74,7 +74,9 @@ def test_restart_job_fails_after_one_restart_when_script_rejects_its_arguments(
         "import argparse\np = argparse.ArgumentParser()\np.add_argument('--rate', "
         "required=True)\np.parse_args()"
     )
-    run = sandbox.call("run", "--job", "j", str(sandbox.script("s.py", source)), code=1)
+    run = sandbox.call(
+        "run", "--max-restarts=1", "--job", "j", str(sandbox.script("s.py", source)), code=1
+    )
     assert "--rate" in "\n".join(run.err[-12:])
     assert len(events(sandbox, "j", "worker.failed")) == 2
     sandbox.assert_no_processes()
@@ -144,7 +146,7 @@ def recorded_pids(sandbox: Sandbox) -> set[int]:
 
 
 def test_launcher_restarts_broker_services_and_agent(sandbox: Sandbox) -> None:
-    run = sandbox.start("run", "--job", "j", str(sandbox.script("s.py", GATED)))
+    run = sandbox.start("run", "--max-restarts=3", "--job", "j", str(sandbox.script("s.py", GATED)))
     wait_for_scripts(run)
     for name in ("reknit.services.shards", "nats-server", "reknit.services.membership"):
         killed = sandbox.pids(name)[0]

@@ -80,7 +80,7 @@ def test_restarted_ranks_of_two_nodes_have_the_fsdp_settings(sandbox: Sandbox) -
     configure(sandbox, CONFIGS["fsdp"] + "\nnum_machines: 2")
     [port] = free_ports(1)
     flags = ["--nnodes=2", "--rdzv-backend=c10d", f"--rdzv-endpoint=localhost:{port}"]
-    flags.append(f"--accelerate-config={default_file(sandbox.env)}")
+    flags += ["--max-restarts=1", f"--accelerate-config={default_file(sandbox.env)}"]
     for node in [sandbox.start("run", *flags, "train.py", "restarted") for _ in range(2)]:
         assert node.wait() == 0, node.shown
     assert environments(sandbox, "restarted") == expected

@@ -42,7 +42,13 @@ def assert_closed(url: str) -> None:
 def test_url_in_the_log_shows_the_job_and_only_the_access_token_controls_it(
     sandbox: Sandbox,
 ) -> None:
-    command = ("run", "--job=t", str(sandbox.script("train.py", SCRIPT)), SECRET)
+    command = (
+        "run",
+        "--max-restarts=1",
+        "--job=t",
+        str(sandbox.script("train.py", SCRIPT)),
+        SECRET,
+    )
     run = sandbox.start(*command)
     url = until(lambda: re.search(r"http://\S+", run.shown), "the dashboard's URL", TIMEOUT, 0.1)[0]
     token = (sandbox.home / "jobs/t/monitor.token").read_text().strip()

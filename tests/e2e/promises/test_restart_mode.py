@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from harness.job import reknit_run, torchrun
 from harness.sandbox import WITH_TORCH, Command, Sandbox
 from harness.waiting import TIMEOUT
 from support.launcher_comparison import forking_torchrun
@@ -20,6 +21,19 @@ from support.promises.ring_job import Json
 
 DDP_SCRIPT = str(Path(workload.__file__).with_name("ddp_script.py"))
 STATE_SCRIPT = str(Path(workload.__file__).with_name("state_script.py"))
+# This script never loads its checkpoint, so a restart would overwrite it. It crashes once.
+OVERWRITES_ITS_CHECKPOINT = """
+import os, signal
+from pathlib import Path
+
+for step in range(1, 41):
+    if step % 10 == 0:
+        Path("best").write_text(str(step))
+        print("saved", step, flush=True)
+    if step == 35 and not Path("crashed").exists():
+        Path("crashed").touch()
+        os.kill(os.getpid(), signal.SIGKILL)
+"""
 
 
 def results(directory: Path) -> list[Json]:
@@ -40,9 +54,11 @@ def run_torchrun(directory: Path, script: str, ranks: int) -> list[Json]:
     return results(directory)
 
 
-def run_with_kill(sandbox: Sandbox, script: str, ranks: int, kill_at: int) -> list[Json]:
+def run_with_kill(
+    sandbox: Sandbox, script: str, ranks: int, *flags: str, kill_at: int
+) -> list[Json]:
     env = sandbox.env | {"OMP_NUM_THREADS": "1", "KILL_AT": str(kill_at)}
-    sandbox.call("run", "--standalone", f"--nproc-per-node={ranks}", script, env=env)
+    sandbox.call("run", "--standalone", f"--nproc-per-node={ranks}", *flags, script, env=env)
     events = [row["event"] for row in sandbox.json("events", "--area", "worker")]
     assert -signal.SIGKILL in [
         event["code"] for event in events if event["kind"] == "worker.exited"
@@ -56,6 +72,19 @@ def ddp_under_torchrun(tmp_path_factory: pytest.TempPathFactory) -> list[Json]:
     return run_torchrun(tmp_path_factory.mktemp("torchrun"), DDP_SCRIPT, 2)
 
 
+def test_failure_ends_a_script_that_is_not_known_to_resume(sandbox: Sandbox) -> None:
+    sandbox.script("train.py", OVERWRITES_ITS_CHECKPOINT)
+    for launcher in torchrun(1), reknit_run(1):
+        job = sandbox.spawn([*launcher, "train.py"])
+        assert job.wait() == 1, job.shown
+        assert job.out == ["saved 10", "saved 20", "saved 30"]
+        assert (sandbox.directory / "best").read_text() == "30"
+        for name in "best", "crashed":
+            (sandbox.directory / name).unlink()
+    assert "to enable restarts, use reknit.State, or pass --max-restarts" in job.err[-1], job.shown
+    sandbox.assert_no_processes()
+
+
 def test_unchanged_script_restarts_from_its_own_checkpoint_when_a_rank_is_killed(
     sandbox: Sandbox, ddp_under_torchrun: list[Json]
 ) -> None:
@@ -63,7 +92,7 @@ def test_unchanged_script_restarts_from_its_own_checkpoint_when_a_rank_is_killed
 
     The kill is in the second of three epochs, so the second attempt trains for two.
     """
-    actual = run_with_kill(sandbox, DDP_SCRIPT, 2, kill_at=15)
+    actual = run_with_kill(sandbox, DDP_SCRIPT, 2, "--max-restarts=1", kill_at=15)
     assert actual == [expected | {"restarts": 1, "steps": 20} for expected in ddp_under_torchrun]
 
 

@@ -113,9 +113,8 @@ def debug(sandbox: Sandbox, terminal: Terminal, debugger_command: str) -> int:
     the launcher.
     """
     sandbox.env |= WITH_TORCH
-    process = start(
-        sandbox, terminal.attach(reknit_run(2)), "distributed_breakpoint", "actual", BREAK_AT="30"
-    ).process
+    launcher = terminal.attach(reknit_run(2, "--max-restarts=1"))
+    process = start(sandbox, launcher, "distributed_breakpoint", "actual", BREAK_AT="30").process
     until(
         lambda: "(Pdb)" in terminal.read() or process.poll() is not None,
         "the debugger's prompt",

@@ -14,7 +14,13 @@ from support.restart_jobs import JOB, READY, RestartJob
 def test_each_kind_of_failure_is_attributed_to_its_rank(sandbox: Sandbox) -> None:
     job = RestartJob(sandbox)
     node = job.start_node(
-        "--nproc-per-node", "3", "--stuck-after", "8", "--unresponsive-timeout", "3"
+        "--max-restarts=10",
+        "--nproc-per-node",
+        "3",
+        "--stuck-after",
+        "8",
+        "--unresponsive-timeout",
+        "3",
     )
     ranks = job.ranks(0, 3)
     status = until(
@@ -64,7 +70,14 @@ def test_ranks_keep_running_during_hang_and_control_plane_failure(sandbox: Sandb
     The restarted control plane then handles the failure of a rank.
     """
     job = RestartJob(sandbox)
-    node = job.start_node("--nproc-per-node", "2", "--hang-alert-after", "1", env=WITHOUT_OPTIMIZER)
+    node = job.start_node(
+        "--max-restarts=3",
+        "--nproc-per-node",
+        "2",
+        "--hang-alert-after",
+        "1",
+        env=WITHOUT_OPTIMIZER,
+    )
     job.ranks(0, 2)
     events = job_events(sandbox, JOB, follow=True)
     job.command(0, "long_evaluation()")
@@ -93,9 +106,14 @@ def test_ranks_keep_running_during_hang_and_control_plane_failure(sandbox: Sandb
 def test_repeated_failure_ends_job_and_is_named_last(sandbox: Sandbox) -> None:
     sandbox.script(
         "train.py",
-        "import os\nprint('attempt', os.environ['TORCHELASTIC_RESTART_COUNT'])\nopen('data.bin')",
+        """
+import os, reknit
+print("attempt", os.environ["TORCHELASTIC_RESTART_COUNT"])
+for step in reknit.State(value=0).loop(range(5)):
+    open("data.bin")
+""",
     )
-    run = sandbox.call("run", "train.py", code=1)
+    run = sandbox.call("run", "train.py", code=1, variables=WITHOUT_OPTIMIZER)
     assert run.out == ["attempt 0", "attempt 1"]
     assert "FileNotFoundError" in run.err[-1]
     assert "data.bin" in run.err[-1]
@@ -113,7 +131,7 @@ while rank == "1" and not pathlib.Path(f"ran-{attempt}-0").exists():
 sys.exit(3 if (rank, attempt) == ("1", "0") else 0)
 """,
     )
-    sandbox.call("run", "--job", JOB, "--nproc-per-node", "2", "train.py")
+    sandbox.call("run", "--max-restarts=1", "--job", JOB, "--nproc-per-node", "2", "train.py")
     assert sorted(file.name for file in sandbox.directory.glob("ran-*")) == [
         "ran-0-0",
         "ran-0-1",

@@ -30,7 +30,7 @@ def damaged_script(sandbox: Sandbox, damage: str) -> str:
 
 def test_hung_rank_is_named_and_restarted(sandbox: Sandbox) -> None:
     job = RestartJob(sandbox)
-    node = job.start_node("--nproc-per-node", "2", "--stuck-after", "8")
+    node = job.start_node("--max-restarts=3", "--nproc-per-node", "2", "--stuck-after", "8")
     job.ranks(0, 2)
     job.command(1, "long_evaluation()")
     job.ranks(1, 2)
@@ -45,7 +45,13 @@ def test_hung_rank_is_named_and_restarted(sandbox: Sandbox) -> None:
 def test_job_without_flight_recorder_warns_once_and_survives_a_failure(sandbox: Sandbox) -> None:
     job = RestartJob(sandbox)
     node = sandbox.start(
-        "run", "--job", JOB, "--nproc-per-node", "2", damaged_script(sandbox, "missing")
+        "run",
+        "--max-restarts=3",
+        "--job",
+        JOB,
+        "--nproc-per-node",
+        "2",
+        damaged_script(sandbox, "missing"),
     )
     job.ranks(0, 2)
     until(lambda: WARNING in node.shown, "the warning", TIMEOUT)
@@ -59,7 +65,14 @@ def test_job_without_flight_recorder_warns_once_and_survives_a_failure(sandbox: 
 def test_explicit_flag_without_flight_recorder_ends_job_without_restart(sandbox: Sandbox) -> None:
     script = damaged_script(sandbox, "changed")
     node = sandbox.call(
-        "run", "--job", JOB, "--nproc-per-node=2", "--stuck-after=30", script, code=1
+        "run",
+        "--max-restarts=3",
+        "--job",
+        JOB,
+        "--nproc-per-node=2",
+        "--stuck-after=30",
+        script,
+        code=1,
     )
     assert "need hang detection" in node.shown
     assert DAMAGE["changed"][1] in node.shown

@@ -18,13 +18,13 @@ def node_flags(node: str) -> list[str]:
 
 def test_spare_replaces_unhealthy_node(sandbox: Sandbox) -> None:
     job = RestartJob(sandbox, IDLE_SCRIPT)
-    job.start_node(*node_flags("a"))
+    job.start_node("--max-restarts=3", *node_flags("a"))
     wait_for_worker_process(sandbox, JOB, "a-0")
     events = job_events(sandbox, JOB, follow=True)
     events.wait_for("node.ready", node="a")
-    job.start_node(*node_flags("b"))
+    job.start_node("--max-restarts=3", *node_flags("b"))
     ranks = job.ranks(0, 2)
-    job.start_node(*node_flags("c"))
+    job.start_node("--max-restarts=3", *node_flags("c"))
     events.wait_for("node.ready", node="c")
 
     sandbox.open("broken-b")

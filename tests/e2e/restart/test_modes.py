@@ -8,7 +8,7 @@ from harness.sandbox import WITHOUT_TORCH, Sandbox
 
 def test_ring_api_fails_without_restart_when_ring_flag_is_missing(sandbox: Sandbox) -> None:
     sandbox.script("train.py", "import reknit\nreknit.join()")
-    run = sandbox.call("run", "--job", "j", "train.py", "--lr", "1", code=1)
+    run = sandbox.call("run", "--max-restarts=3", "--job", "j", "train.py", "--lr", "1", code=1)
     assert "reknit run --ring [FLAGS] train.py --lr 1" in run.shown
     (failure,) = job_events(sandbox, "j").of("worker.failed")
     assert failure["fatal"]

@@ -11,7 +11,9 @@ def test_spare_preloads_and_replaces_a_drained_node(sandbox: Sandbox) -> None:
     job = RestartJob(sandbox)
 
     def start(name: str) -> Command:
-        return job.start_node("--nnodes=2", f"--node={name}", "--last-call=0", env={"NODE": name})
+        return job.start_node(
+            "--max-restarts=3", "--nnodes=2", f"--node={name}", "--last-call=0", env={"NODE": name}
+        )
 
     first = start("a")
     wait_for_worker_process(sandbox, JOB, "a-0")

@@ -63,7 +63,11 @@ def test_ranks_and_standbys_are_bound_before_their_imports(
         return [json.loads(file.read_text()) for file in files]
 
     job = sandbox.start(
-        "run", "--nproc-per-node=2", "--numa-binding=exclusive", str(sandbox.script("x.py", SCRIPT))
+        "run",
+        "--max-restarts=1",
+        "--nproc-per-node=2",
+        "--numa-binding=exclusive",
+        str(sandbox.script("x.py", SCRIPT)),
     )
     job.until(READY)
     os.kill(ranks(0)[0]["pid"], signal.SIGKILL)

@@ -153,6 +153,7 @@ def test_command_starts_new_run_after_interruption_and_completion(
 def test_returning_host_joins_the_run_in_which_another_node_waits(
     sandbox: Sandbox, port: int
 ) -> None:
+    sandbox.env["PET_MAX_RESTARTS"] = "100"
     host = on_loopback(sandbox, port, "gate", "--rdzv-conf=is_host=1", home="-a")
     other = on_loopback(sandbox, port, "gate", "--rdzv-conf=is_host=0", home="-b")
     host.until("of 2 gate")
@@ -184,6 +185,7 @@ def test_node_fails_when_host_does_not_return(sandbox: Sandbox, port: int) -> No
 def test_node_whose_agent_keeps_dying_reports_the_cause_while_the_job_continues(
     sandbox: Sandbox, port: int
 ) -> None:
+    sandbox.env["PET_MAX_RESTARTS"] = "100"
     on_loopback(sandbox, port, "gate", "--rdzv-conf=is_host=1", "--node=host")
     other = on_loopback(sandbox, port, "gate", "--rdzv-conf=is_host=0", "--node=other", home="-b")
     other.until("of 2 gate")

@@ -201,6 +201,7 @@ def test_replacement_with_another_script_does_not_join_the_run(
 ) -> None:
     job = RendezvousJob(sandbox, hosts, "restart", "static", shared=False)
     del job.variables["REKNIT_PRELOAD_MODULES"]
+    job.variables["PET_MAX_RESTARTS"] = "3"
     sandbox.script("train.py", IDLE_SCRIPT)
     for node in job.start(0, "first"), job.start(1, "survivor"):
         node.until("rank started")

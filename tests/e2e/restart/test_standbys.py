@@ -122,7 +122,9 @@ def test_restarted_ranks_see_what_they_see_under_torchrun(
     peer = sandbox.spawn(command, env=environment | {"OUT": "torchrun"})
     expected = [rank["seen"] for rank in ranks(sandbox, peer, 0, 2, "torchrun")]
     assert peer.wait(TIMEOUT) == 0, peer.shown
-    job = sandbox.start("run", "--nproc-per-node=2", "train.py", "--x", env=environment)
+    job = sandbox.start(
+        "run", "--max-restarts=10", "--nproc-per-node=2", "train.py", "--x", env=environment
+    )
     running = ranks(sandbox, job, 0, 2)
     assert [(rank["seen"], rank["preloaded"]) for rank in running] == [
         (seen, []) for seen in expected
@@ -214,7 +216,9 @@ def test_standby_imports_torch_itself_if_the_script_configures_it(
         'seen = {"threads": torch.get_num_threads(),',
     )
     sandbox.script("train.py", script)
-    job = sandbox.start("run", "train.py", env=environment | {"OMP_NUM_THREADS": "1"})
+    job = sandbox.start(
+        "run", "--max-restarts=10", "train.py", env=environment | {"OMP_NUM_THREADS": "1"}
+    )
     (first,) = running = ranks(sandbox, job, 0, 1)
     for attempt in (1, 2):
         until(lambda: sandbox.pids("reknit standby"), "a standby", TIMEOUT, 0.2)
@@ -230,7 +234,7 @@ def test_import_that_fails_in_a_standby_is_left_to_the_script(
 ) -> None:
     sandbox.script("train.py", SCRIPT_WITHOUT_TORCH)
     sandbox.open("fail-in-standby")
-    job = sandbox.start("run", "train.py", env=environment)
+    job = sandbox.start("run", "--max-restarts=10", "train.py", env=environment)
     job.until("a standby process cannot import eager: KeyError: 'MASTER_PORT'")
     job.until(READY)
     os.kill(ranks(sandbox, job, 0, 1)[0]["pid"], signal.SIGKILL)
@@ -248,7 +252,7 @@ def test_import_that_fails_in_a_standby_is_left_to_the_script(
 def test_standbys_can_be_off(
     sandbox: Sandbox, environment: dict[str, str], setting: dict[str, str], message: str
 ) -> None:
-    job = sandbox.start("run", "train.py", env=environment | setting)
+    job = sandbox.start("run", "--max-restarts=10", "train.py", env=environment | setting)
     (first,) = ranks(sandbox, job, 0, 1)
     if message:
         job.until(message)

@@ -65,7 +65,14 @@ def test_blocked_rank_is_killed_while_another_rank_runs_its_handler(sandbox: San
     """Like a rank under NCCL, rank 0 gets no error, because the rank that it waits for is alive."""
     sandbox.env |= WITH_TORCH
     script = sandbox.script("train.py", BLOCKED)
-    sandbox.call("run", "--nproc-per-node=3", "--grace=10000", "--failure-grace=10000", str(script))
+    sandbox.call(
+        "run",
+        "--max-restarts=1",
+        "--nproc-per-node=3",
+        "--grace=10000",
+        "--failure-grace=10000",
+        str(script),
+    )
     assert (sandbox.directory / "saved").exists()
     sandbox.assert_no_processes()
 
@@ -99,7 +106,14 @@ def test_node_stays_and_waits_when_a_killed_rank_and_a_child_are_slow_to_exit(
     sandbox: Sandbox, freeze: Callable[[int], Callable[[], object]]
 ) -> None:
     script = sandbox.script("train.py", SLOW_TO_EXIT)
-    job = sandbox.start("run", "--job=slow", "--nproc-per-node=2", "--failure-grace=0", str(script))
+    job = sandbox.start(
+        "run",
+        "--max-restarts=1",
+        "--job=slow",
+        "--nproc-per-node=2",
+        "--failure-grace=0",
+        str(script),
+    )
     files = [sandbox.directory / f"pids-{rank}" for rank in range(2)]
     until(lambda: all(file.exists() for file in files), "both ranks")
     (failing, child), (other, _) = (map(int, file.read_text().split()) for file in files)

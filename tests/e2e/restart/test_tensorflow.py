@@ -28,9 +28,8 @@ pytestmark = [
 def train(sandbox: Sandbox, job: str, **variables: str) -> list[dict[str, Any]]:
     """Train with two ranks and return the result of each rank."""
     env = sandbox.env | {"PYTHON_EXEC": PYTHON, "CHECKPOINT": f"{job}.json"} | variables
-    run = sandbox.call(
-        "run", "--job", job, "--nproc-per-node", "2", "--tf-config", str(SCRIPT), env=env
-    )
+    flags = "--nproc-per-node=2", "--max-restarts=1", "--tf-config"
+    run = sandbox.call("run", "--job", job, *flags, str(SCRIPT), env=env)
     return [
         json.loads(line.removeprefix("RESULT ")) for line in run.out if line.startswith("RESULT ")
     ]

@@ -63,7 +63,7 @@ def test_job_avoids_reported_and_failed_sizes(sandbox: Sandbox) -> None:
     script = sandbox.script("train.py", WITHOUT_STATE)
 
     def start(node: str) -> Command:
-        flags = "--nnodes=1:4", "--last-call=0", "--max-restarts=0", "--grow-after=0"
+        flags = "--nnodes=1:4", "--last-call=0", "--max-restarts=1", "--grow-after=0"
         return sandbox.start("run", "--job", JOB, "--node", node, *flags, str(script))
 
     first = start("a")

@@ -11,7 +11,12 @@ from reknit.events import (
     DrainRequested,
     JobScaled,
     JobSubmitted,
+    Member,
+    MilestoneReached,
+    NodeReady,
     RunConfiguration,
+    WorkerStarted,
+    WorldChanged,
 )
 from reknit.job.status import requests
 from reknit.job.status.reducer import apply_event
@@ -66,3 +71,44 @@ def test_invalid_request_raises_usage_error() -> None:
         requests.scale(status, 5)
     with pytest.raises(UsageError, match="no checkpoint directory"):
         requests.checkpoint(Status("j"), "")
+
+
+def job_that_is_not_known_to_resume(max_nodes: int = 1) -> Status:
+    """Return a job with two ranks on node a, and the spare node b."""
+    members = tuple(
+        Member(worker=worker, incarnation=1, node=worker[0], pid=1, address="h:1")
+        for worker in ("a-0", "a-1", "b-0", "b-1")
+    )
+    status = Status("j")
+    for event in (
+        JobSubmitted("r1", "t.py", mode="restart", max_nodes=max_nodes, known_to_resume=False),
+        *(AgentJoined(node=node, run="r1", host="h", pid=1, nproc=2) for node in "ab"),
+        *(WorkerStarted(worker=m.worker, incarnation=1, node=m.node, pid=1) for m in members),
+        WorldChanged(generation=1, run="r1", mode="restart", status="running", members=members[:2]),
+        NodeReady(node="b", run="r1", members=members[2:]),
+    ):
+        status = apply_event(status, event, 0.0)
+    return status
+
+
+def test_resize_is_refused_when_the_script_is_not_known_to_resume() -> None:
+    status = job_that_is_not_known_to_resume()
+    with pytest.raises(UsageError, match="not known to resume"):
+        requests.scale(status, 1)
+    for target, replace in ("a", False), ("a-1", False), ("a-1", True):
+        with pytest.raises(UsageError, match="not known to resume"):
+            requests.drain(status, target, replace=replace)
+
+
+def test_spare_node_can_be_drained_when_the_script_is_not_known_to_resume() -> None:
+    assert requests.drain(job_that_is_not_known_to_resume(), "b").target == "b"
+
+
+def test_resize_is_permitted_with_state_or_with_several_sizes() -> None:
+    uses_state = MilestoneReached("r1", 1, "setup", 0)
+    for status in (
+        apply_event(job_that_is_not_known_to_resume(), uses_state, 0.0),
+        job_that_is_not_known_to_resume(max_nodes=2),
+    ):
+        assert requests.scale(status, 1) == JobScaled(workers=1)
+        assert requests.drain(status, "a-1").target == "a-1"
