@@ -21,7 +21,7 @@ import subprocess
 import sys
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Self
+from typing import Literal, Self
 
 _SERVER = Path(__file__).parent / "servers" / "fuse_mirror.py"
 
@@ -93,9 +93,9 @@ class FaultyFileSystem:
         """
         self._request({"allocation_error": code})
 
-    def refuse_rename(self) -> None:
-        """Fail to rename files, as some mounted buckets do."""
-        self._request({"refuses_rename": True})
+    def refuse(self, operation: Literal["rename", "truncate"]) -> None:
+        """Fail one kind of operation, as some mounted buckets do."""
+        self._request({"unsupported": operation})
 
     def limit_writes(self, bytes_per_second: float) -> None:
         """Limit the rate of all writers together."""

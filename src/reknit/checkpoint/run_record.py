@@ -307,8 +307,9 @@ def _overwrite(path: StoragePath, data: bytes) -> None:
         return
     make_directory(path.parent)
     with os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT, 0o666), "wb") as file:
-        file.write(data)  # Without truncating first, this also works on a full disk.
-        file.truncate()
+        # Truncating first would lose the file's block on a full disk, and a mounted bucket cannot
+        # truncate afterward. JSON permits trailing spaces.
+        file.write(data.ljust(os.fstat(file.fileno()).st_size))
 
 
 def _encode(record: RunRecord) -> bytes:

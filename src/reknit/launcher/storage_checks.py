@@ -232,6 +232,12 @@ def _probe_commit(directory: Path, *, needs_locks: bool) -> None:
                 os.fsync(file.fileno())
         with _operation(f"failed to rename a file in {directory}"):
             committed = (probe / "draft").rename(probe / "committed")
+        # A commit needs the launcher's lease, which is renewed in place.
+        with (
+            _operation(f"failed to overwrite a file in {directory}"),
+            os.fdopen(os.open(committed, os.O_WRONLY), "wb") as file,
+        ):
+            file.write(bytes(_PROBE_BYTES))
         with _operation(f"failed to read a file in {directory}"):
             committed.read_bytes()
         if needs_locks:

@@ -13,6 +13,7 @@ import pytest
 from reknit._utils.errors import UsageError
 from reknit.checkpoint.run_record import RunRecords
 from reknit.events import JobSubmitted
+from reknit.job.run.terms import LauncherLease
 from reknit.launcher.storage_checks import check_checkpoint_dir, probe_directory
 from reknit.launcher.submission import check_shared_checkpoint_dir
 from support.faulty_file_system import mount_or_skip
@@ -132,10 +133,22 @@ def test_joining_node_needs_write_access_only_for_periodic_checkpoints(tmp_path:
 
 def test_check_fails_without_rename_but_passes_during_outage(tmp_path: Path) -> None:
     with mount_or_skip(tmp_path / "bucket") as bucket:
-        bucket.refuse_rename()
+        bucket.refuse("rename")
         with pytest.raises(UsageError, match="failed to rename") as raised:
             check_checkpoint_dir(bucket.outside_path, "j")
         assert "object store URL" in raised.value.hint
         assert list(bucket.backing.iterdir()) == []
         bucket.fail()
         check_checkpoint_dir(bucket.outside_path, "j")
+
+
+def test_lease_can_shrink_when_file_system_cannot_truncate(tmp_path: Path) -> None:
+    with mount_or_skip(tmp_path / "bucket") as bucket:
+        bucket.refuse("truncate")
+        records = RunRecords(bucket.outside_path, "j")
+        for node in ("a-long-name", "short"):
+            lease = LauncherLease(
+                node=node, broker="b", machine=None, pid=1, started=1, renewals=1, state="running"
+            )
+            records.renew(1, "0" * 16, lease)
+            assert list(records.leases(1).values()) == [lease]

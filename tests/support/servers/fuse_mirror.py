@@ -31,7 +31,7 @@ class Fault:
     hangs_at: str | None = None
     error: int | None = None
     allocation_error: int | None = None
-    refuses_rename: bool = False
+    unsupported: str | None = None
     bytes_per_second: float | None = None
     affected_operations: int = 0
 
@@ -115,7 +115,7 @@ class Mirror(mfusepy.Operations):
         self._reach(path).unlink()
 
     def rename(self, old, new):
-        if self._fault.refuses_rename:
+        if self._fault.unsupported == "rename":
             raise mfusepy.FuseOSError(errno.ENOSYS)
         self._reach(old).rename(self._reach(new))
 
@@ -136,6 +136,8 @@ class Mirror(mfusepy.Operations):
         os.utime(self._reach(path), ns=times or (now, now))
 
     def truncate(self, path, length, fh=None):
+        if self._fault.unsupported == "truncate":
+            raise mfusepy.FuseOSError(errno.ENOTSUP)
         os.truncate(self._reach(path), length)
 
     def create(self, path, mode, flags):
