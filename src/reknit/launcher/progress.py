@@ -68,7 +68,7 @@ def mode_line(spec: JobSubmitted) -> str:
             "then, a failure ends the job (see --max-restarts)"
         )
     if spec.may_resize and not spec.known_to_resume:
-        line += "; the ranks always restart when nodes join or leave"
+        line += "; the ranks restart when nodes join or leave"
     return line
 
 
