@@ -119,7 +119,7 @@ def _verification_lines(summary: RunSummary) -> list[tuple[str, Color]]:
     proof = summary.proof
     if proof is not None and proof.steps:
         checks.append(f"ledger: {proof.text().splitlines()[0]}")
-        if not proof.ok:
+        if proof.problems:
             color = "red"
 
     finished = summary.status.finished

@@ -42,7 +42,7 @@ def verify(
 ) -> int:
     """Verify that each sample was used once per epoch.
 
-    The check reads the job's event log, and exits with code 1 if it fails.
+    The check reads the job's event log, and exits with code 1 if it fails or records were lost.
     """
     proof = exactly_once.prove(
         _read_ledger(options.resolve_and_export_settings(job=job, nats=nats))

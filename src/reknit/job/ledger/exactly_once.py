@@ -8,7 +8,8 @@ Example::
 The input is the run's history of committed steps, which `run_histories` builds from
 `shards.committed` events (*records*). The history must have no gaps or contradictions, and the
 sample order of each epoch must not repeat a sample, unless a custom sampler does so. Steps that
-a checkpoint lists as already verified need no records.
+a checkpoint lists as already verified need no records. A ledger that was replaced or is full lacks
+its oldest records, so the steps before the first record are reported as *not verified*.
 
 If the event log does not fit in memory, use `run_histories.read` and `prove` instead of `verify`.
 """
@@ -72,7 +73,8 @@ def prove(history: StepHistory | None, max_counted: int = MAX_COUNTED) -> Proof:
     if history is None:
         return Proof()
     problems = history.problems + [conflict.text for conflict in history.steps.contradictions]
-    problems += [*_find_gaps(history), *_find_stale_records(history)]
+    lost = _steps_before_first_record(history)
+    problems += [*_find_gaps(history, lost), *_find_stale_records(history)]
     notes = []  # Steps that the proof does not cover. Unlike problems, they do not make it fail.
     epochs: tuple[EpochProof, ...] = ()
     schedule = history.schedule
@@ -87,7 +89,7 @@ def prove(history: StepHistory | None, max_counted: int = MAX_COUNTED) -> Proof:
             if proof.has_faulty_order
         ]
         completion = _check_completion(history, schedule)
-        if completion.problem:
+        if completion.problem and (history.steps.spans or not lost):
             problems.append(completion.problem)
         if completion.note:
             notes.append(completion.note)
@@ -112,6 +114,7 @@ def prove(history: StepHistory | None, max_counted: int = MAX_COUNTED) -> Proof:
         duplicates=history.steps.duplicates,
         problems=_truncate(problems),
         untruncated_problem_count=untruncated_problem_count,
+        unverified=_describe_steps(lost) if lost else "",
         missing="; ".join(notes),
         claim=_claim(schedule, epochs, history),
     )
@@ -179,20 +182,28 @@ def _claim(
     return "every sample"
 
 
-def _find_gaps(history: StepHistory) -> Iterator[str]:
+def _steps_before_first_record(history: StepHistory) -> range:
+    """Return the steps that precede all records, unless a restored state accounts for them."""
+    first = max(history.script_loaded_steps, history.verified_steps)
+    if history.problems:
+        return range(0)  # These steps may have records, which were rejected as invalid.
+    if history.steps.spans:
+        return range(first, history.steps.spans[0].first)
+    if history.schedule is not None and history.finished is not None:
+        return range(first, history.finished.step)
+    return range(0)
+
+
+def _describe_steps(steps: range) -> str:
+    return f"step {steps[0]}" if len(steps) == 1 else f"steps {steps[0]}..{steps[-1]}"
+
+
+def _find_gaps(history: StepHistory, lost: range) -> Iterator[str]:
     next_step = history.script_loaded_steps
     for span in _proven_spans(history):
-        if next_step < span.first:
-            if next_step + 1 == span.first:
-                steps = f"step {next_step}"
-            else:
-                steps = f"steps {next_step}..{span.first - 1}"
-            problem = f"no record of {steps}, although step {span.first} is committed"
-            if next_step == 0:
-                problem += (
-                    ": the earlier part of the event log was lost, or the sample ledger is full"
-                )
-            yield problem
+        gap = range(next_step, span.first)
+        if gap and gap != lost:
+            yield f"no record of {_describe_steps(gap)}, although step {span.first} is committed"
         next_step = span.end
 
 

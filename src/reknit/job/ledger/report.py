@@ -97,6 +97,8 @@ class Proof:
     duplicates: int = 0
     # One sentence for each violation that was found.
     problems: tuple[str, ...] = ()
+    # The steps whose records were lost with the start of the ledger, such as "steps 0..57".
+    unverified: str = ""
     # Description of the steps that have not run, if any.
     missing: str = ""
     # Phrase for the data that was used exactly once per epoch.
@@ -106,8 +108,8 @@ class Proof:
 
     @property
     def ok(self) -> bool:
-        """Whether the verification found no violations."""
-        return not self.problems
+        """Whether the verification found no violations and lacks no records."""
+        return not self.problems and not self.unverified
 
     def to_dict(self) -> dict[str, Any]:
         """Return the result as a JSON-serializable dict, including `ok`."""
@@ -157,6 +159,11 @@ class Proof:
         if self.problems:
             count = self.untruncated_problem_count or len(self.problems)
             return f"VERIFICATION FAILED, {format_count(count, 'problem')}"
+        if self.unverified:
+            return (
+                f"{self.unverified} not verified, because the oldest records were lost or the "
+                f"sample ledger is full; {format_count(self.steps, 'other step')} verified"
+            )
         if not self.steps and not self.rollbacks:
             return "no step was committed, so there is nothing to verify"
         # The event log has only sample indices. Contents are checked only where two workers

@@ -253,10 +253,23 @@ def test_resumed_run_continues_history_of_earlier_run(more_epochs: int) -> None:
     )
     assert verify(events, run="r1").steps == 8
     # The first steps cannot be verified without the records of the earlier run.
-    causes = "the earlier part of the event log was lost, or the sample ledger is full"
-    assert verify([e for e in events if getattr(e, "run", "r2") == "r2"]).problems == (
-        f"no record of steps 0..4, although step 5 is committed: {causes}",
-    )
+    assert verify([e for e in events if getattr(e, "run", "r2") == "r2"]).unverified == "steps 0..4"
+
+
+@pytest.mark.parametrize("lost", [3, 10])
+def test_steps_before_the_first_record_are_not_verified(lost: int) -> None:
+    events = baseline_events()
+    proof = verify(events[:4] + events[4 + lost :])
+    assert not proof.problems
+    assert not proof.ok
+    assert proof.text().startswith(f"run r1: steps 0..{lost - 1} not verified")
+    assert proof.steps == 10 - lost
+
+
+def test_lost_first_records_do_not_excuse_a_later_gap() -> None:
+    events = baseline_events()
+    proof = verify(events[:4] + events[6:8] + events[9:])
+    assert proof.problems == ("no record of step 4, although step 5 is committed",)
 
 
 @pytest.mark.parametrize(("step", "verified"), [(7, 7), (10, 10), (7, 4)])
@@ -273,7 +286,7 @@ def test_checkpoint_proves_earlier_steps_when_event_log_is_new(step: int, verifi
     )
     proof = verify([*events[:4], restored, *events[4 + step :]])
     if verified < step:
-        assert proof.problems == ("no record of steps 4..6, although step 7 is committed",)
+        assert proof.unverified == "steps 4..6"
         return
     assert proof.ok, proof.text()
     assert (proof.steps, proof.from_checkpoint, proof.samples) == (10, step, 100)
