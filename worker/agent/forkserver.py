@@ -28,10 +28,11 @@ from contextlib import suppress
 from dataclasses import dataclass
 from multiprocessing.connection import Connection, wait
 from multiprocessing.context import ForkServerProcess
-from pathlib import Path
 from time import monotonic, sleep
 
 from reknit._compat import stdlib_internals
+from reknit._utils import memfd
+from reknit.config import socket_directory
 from reknit.events import Mode
 from reknit.worker.process.preloading.record import TORCH
 from reknit.worker.process.script_runner import WorkerSpec
@@ -41,7 +42,7 @@ from reknit.worker.ring.training import process_main
 from .last_will import LastWill
 from .orphan_guard import AGENT_PID, AGENT_SCRATCH, AGENT_WILL, sweep
 from .preload import HIDDEN_NAMES_VARIABLE, MODULES_VARIABLE
-from .shared_forkserver import SharedForkservers
+from .shared_forkserver import SharedForkservers, SocketFile
 
 _PRELOAD_MODULE = "reknit.worker.agent.preload"
 _GUARD_EXIT_TIMEOUT = 10.0
@@ -81,6 +82,8 @@ class Forkserver:
         self._context = multiprocessing.get_context("forkserver")
         self._context.set_forkserver_preload([_PRELOAD_MODULE])
         self._stopped = False
+        self._listener: SocketFile | None = None
+        self._sources = memfd.create("reknit-sources")
         self._shared = SharedForkservers(self._context)
         self._lost = False
 
@@ -96,8 +99,8 @@ class Forkserver:
 
     @property
     def sources(self) -> str:
-        """Path of the snapshot of the script's source, in the agent's temporary directory."""
-        return str(Path(stdlib_internals.temp_dir(), "sources"))
+        """Path of the snapshot of the script's source, which is a file in the agent's memory."""
+        return f"/proc/{os.getpid()}/fd/{self._sources}"
 
     def ensure_running(self) -> None:
         """Start the orphan guard and the forkserver if necessary, without waiting for them.
@@ -112,6 +115,8 @@ class Forkserver:
         finally:
             for name in variables:
                 del os.environ[name]
+        self._listener = SocketFile(stdlib_internals.forkserver_address())
+        stdlib_internals.switch_forkserver(self._listener.address)
 
     def _startup_environment(self) -> dict[str, str]:
         """Return the variables that configure the orphan guard and the base forkserver."""
@@ -119,7 +124,7 @@ class Forkserver:
         variables = {
             AGENT_PID: str(os.getpid()),
             AGENT_WILL: will,
-            AGENT_SCRATCH: stdlib_internals.temp_dir(),
+            AGENT_SCRATCH: socket_directory.restore(),
         }
         if self._mode != "ring" and MODULES_VARIABLE not in os.environ:
             # A script may set environment variables before it imports torch, so its first start
@@ -271,6 +276,7 @@ class Forkserver:
         if self._stopped:
             return not self.is_guard_alive()
         self._stopped = True
+        os.close(self._sources)
         if self.guard_pid:
             with suppress(ProcessLookupError):
                 os.kill(self.guard_pid, signal.SIGUSR1)

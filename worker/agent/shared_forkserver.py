@@ -12,6 +12,7 @@ import importlib
 import os
 import secrets
 import socket
+import weakref
 from collections.abc import Sequence
 from contextlib import suppress
 from multiprocessing.connection import Connection
@@ -22,10 +23,26 @@ from typing import NoReturn
 from reknit._compat import stdlib_internals
 from reknit._utils import process_title
 from reknit._utils.prctl import die_with_parent
+from reknit.config import socket_directory
 from reknit.worker.process import sigterm
 from reknit.worker.process.preloading.record import TORCH
 
 from . import procfs
+
+
+class SocketFile:
+    """Keeps the file of a Unix socket open, so that a cleanup of TMPDIR cannot make it unreachable.
+
+    An abstract socket would need no file, but every user of the machine could connect to it.
+
+    Attributes:
+        address: Where this process can connect to the socket for as long as this object exists.
+    """
+
+    def __init__(self, path: str) -> None:
+        descriptor = os.open(path, os.O_PATH)
+        weakref.finalize(self, os.close, descriptor)
+        self.address = f"/proc/self/fd/{descriptor}"
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -33,12 +50,11 @@ class SharedForkserver:
     """The agent's handle of a forkserver that is the child of another forkserver.
 
     Attributes:
-        address: The Unix socket, which accepts connections immediately and serves them after the
-            imports.
+        listener: Accepts connections immediately, and serves them after the imports.
         status: Becomes readable when the imports are complete. Closing it stops the forkserver.
     """
 
-    address: str
+    listener: SocketFile
     process: ForkServerProcess
     status: Connection
 
@@ -66,11 +82,12 @@ class SharedForkservers:
         if self.is_running(modules):
             return
 
-        address = str(Path(stdlib_internals.temp_dir(), f"sock-{secrets.token_hex(6)}"))
+        address = str(Path(socket_directory.restore(), f"sock-{secrets.token_hex(6)}"))
         status, child_status = self._context.Pipe()
         with socket.socket(socket.AF_UNIX) as listener, child_status:
             listener.bind(address)
             Path(address).chmod(0o600)
+            socket_file = SocketFile(address)
             listener.listen()
             arguments = modules, listener, child_status, stdlib_internals.forkserver_key()
             process = self._context.Process(target=main, args=arguments)
@@ -82,7 +99,7 @@ class SharedForkservers:
             row = procfs.entry(process.pid)
             if row is not None:
                 self._base_pid = row.parent
-        self._servers[modules] = SharedForkserver(address, process, status)
+        self._servers[modules] = SharedForkserver(socket_file, process, status)
 
     def is_running(self, modules: tuple[str, ...]) -> bool:
         """Return whether a forkserver for ``modules`` runs. It may still be importing them.
@@ -106,7 +123,7 @@ class SharedForkservers:
             process.start()
             return
         self.ensure_running(shared)
-        base = stdlib_internals.switch_forkserver(self._servers[shared].address)
+        base = stdlib_internals.switch_forkserver(self._servers[shared].listener.address)
         try:
             process.start()
         finally:

@@ -14,12 +14,14 @@ import pkgutil
 import signal
 import sys
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from types import CodeType, FrameType, ModuleType
 from typing import Any
 
 from reknit._compat import stdlib_internals
+from reknit.config import socket_directory
 
 from .liveness_lock import LivenessLock
 from .preloading.standby import StandbyPlan
@@ -32,10 +34,15 @@ def become_main_process() -> None:
     would be forked by the agent's forkserver and outlive the script.
     """
     multiprocessing.set_start_method(None, force=True)
-    # The agent's temporary directory is kept, because its path is short enough for sockets and the
-    # agent removes it.
     stdlib_internals.reset_current_process()
     stdlib_internals.forget_forkserver()
+    if socket_directory.is_fallback(stdlib_internals.temp_dir()):
+        # TMPDIR is unsuitable for sockets, so the script uses the agent's directory.
+        with suppress(OSError):
+            socket_directory.restore()
+    else:
+        # As under torchrun, each loader worker creates a directory, even after a cleanup of TMPDIR.
+        stdlib_internals.set_temp_dir(None)
 
 
 def reseed() -> None:

@@ -11,6 +11,7 @@ package.
 
 from __future__ import annotations
 
+import fcntl
 import functools
 import importlib.util
 import inspect
@@ -86,17 +87,13 @@ def digests(sources: Mapping[str, bytes]) -> dict[str, str]:
 
 
 def save(file: Path, sources: Mapping[str, bytes]) -> None:
-    """Atomically write the source snapshot, unless another worker has already written it."""
-    draft = file.with_name(f"{file.name}.{os.getpid()}")
-    # If the disk is full, later workers load the current files, and their digests are compared.
-    with suppress(OSError):
-        draft.write_bytes(
-            msgpack_codec.pack({os.fsencode(name): text for name, text in sources.items()})
-        )
-        with suppress(FileExistsError):
-            os.link(draft, file)
-    with suppress(OSError):
-        draft.unlink()
+    """Write the source snapshot, unless another worker has already written it."""
+    data = msgpack_codec.pack({os.fsencode(name): text for name, text in sources.items()})
+    # Without a complete snapshot, workers load the current files, and their digests are compared.
+    with suppress(OSError), file.open("ab") as snapshot:
+        fcntl.lockf(snapshot, fcntl.LOCK_EX)
+        if snapshot.seek(0, os.SEEK_END) == 0:
+            snapshot.write(data)
 
 
 def save_loaded(file: Path) -> dict[str, str]:

@@ -39,8 +39,11 @@ def temp_dir() -> str:
     return util.get_temp_dir()
 
 
-def set_temp_dir(path: str) -> None:
-    """Set the temporary directory of ``multiprocessing`` for this process and its descendants."""
+def set_temp_dir(path: str | None) -> None:
+    """Set the temporary directory of ``multiprocessing`` for this process and its descendants.
+
+    With None, each process creates its own directory on demand.
+    """
     process.current_process()._config["tempdir"] = path
 
 
@@ -98,9 +101,15 @@ def forkserver_key() -> bytes:
     return getattr(forkserver._forkserver, "_forkserver_authkey", None) or b""
 
 
+def forkserver_address() -> str:
+    """Return the address to which fork requests are sent."""
+    address: str = forkserver._forkserver._forkserver_address
+    return address
+
+
 def switch_forkserver(address: str) -> str:
     """Send fork requests to the forkserver at ``address``, and return the previous address."""
-    previous: str = forkserver._forkserver._forkserver_address
+    previous = forkserver_address()
     forkserver._forkserver._forkserver_address = address
     return previous
 

@@ -11,6 +11,8 @@ import os
 import tempfile
 from pathlib import Path
 
+from reknit._compat import stdlib_internals
+from reknit._utils.atomic_file import own_directory
 from reknit._utils.errors import UsageError
 
 # Maximum length of a socket path in bytes, excluding the terminating NUL.
@@ -40,6 +42,28 @@ def make() -> str:
         hint=f"set TMPDIR to a writable directory with free space "
         f"and a path of at most {_MAX_SOCKET_PATH - _SUFFIX_LENGTH} characters",
     )
+
+
+def restore() -> str:
+    """Return the socket directory of `multiprocessing`, and recreate it if it was deleted.
+
+    Raises:
+        OSError: If no directory can be created.
+    """
+    try:
+        own_directory(Path(stdlib_internals.temp_dir()))
+    except OSError:  # Its parent was deleted too, or another user has taken the name.
+        try:
+            stdlib_internals.set_temp_dir(make())
+        except UsageError as error:
+            raise OSError(str(error)) from error
+    return stdlib_internals.temp_dir()
+
+
+def is_fallback(directory: str) -> bool:
+    """Return whether a result of `make` is outside of TMPDIR."""
+    # `tempfile.gettempdir` caches its result, so a script could no longer set TMPDIR afterward.
+    return Path(directory).parent != Path(os.environ.get("TMPDIR") or _FALLBACKS[0]).absolute()
 
 
 def check() -> str:

@@ -6,6 +6,7 @@ raising that limit, run tests/integration/deploy/test_broker_storage.py, includi
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from pathlib import Path
 
 
@@ -28,6 +29,12 @@ def log_files(directory: Path) -> list[Path]:
             blocks += [file for file in _entries(stream / "msgs") if file.suffix == ".blk"]
     blocks.sort(key=lambda file: int(file.stem))
     return [file.relative_to(directory) for file in (*metadata, *blocks)]
+
+
+def newest_blocks(files: Iterable[Path]) -> list[Path]:
+    """Return the block to which each stream appends, given files in the order of `log_files`."""
+    by_stream = {file.parent: file for file in files if file.suffix == ".blk"}
+    return list(by_stream.values())
 
 
 def _entries(directory: Path) -> list[Path]:

@@ -24,7 +24,7 @@ from reknit._utils.background_writer import BackgroundWriter
 from reknit.bus.streams import LEDGER
 from reknit.config.home import lock
 
-from ._nats_server_compat import has_known_layout, log_files
+from ._nats_server_compat import has_known_layout, log_files, newest_blocks
 from .broker_files import SERVER_LOG
 
 _POINTER_FILE = "working-directory"
@@ -74,7 +74,7 @@ class _WorkingDirectory:
         self.path = path
         self._pointer_file = store / _POINTER_FILE
         self._has_pointer = has_pointer
-        self._copy = LogCopy(path, store)
+        self.copy = LogCopy(path, store)
         self._descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         # systemd-tmpfiles does not delete old files in a locked directory.
         with contextlib.suppress(OSError):
@@ -91,9 +91,9 @@ class _WorkingDirectory:
 
     def copy_to_store(self) -> None:
         """Copy any new events, or raise `OSError`."""
-        if self._copy.is_outdated():
+        if self.copy.is_outdated():
             self.claim_store()
-            self._copy.update()
+            self.copy.update()
 
     def unlock(self) -> None:
         """Release the lock, and keep the files."""
@@ -134,6 +134,12 @@ class BrokerStorage:
         """Where nats-server works: a directory in TMPDIR, or the store itself."""
         working = self._working  # Other threads read this property while the storage closes.
         return self._store if working is None else working.path
+
+    @property
+    def has_lost_files(self) -> bool:
+        """Whether TMPDIR was cleaned, so that nats-server must restart from the copy."""
+        working = self._working
+        return working is not None and (working.copy.has_lost_source or not working.path.exists())
 
     def open(self) -> None:
         """Select and prepare the directory for nats-server.
@@ -179,12 +185,13 @@ class BrokerStorage:
         self._writer.submit(self._reserve_file.delete)  # This frees space for the last copy.
         self._writer.submit(self._copy_events)
         has_finished = self._writer.flush(_FINAL_COPY_TIMEOUT)
+        has_lost_files = self.has_lost_files
         self._release()
         if works_in_store:
             return None
 
         cause = self.copy_error if has_finished else "the file system is not responding"
-        if not has_known_layout(path):
+        if not has_lost_files and not has_known_layout(path):
             return (
                 f"the event log remains in {path}, because this nats-server uses an unknown "
                 "file layout"
@@ -203,6 +210,7 @@ class BrokerStorage:
         self._working = None
         if working is not None:
             working.unlock()
+            self._writer.submit(working.copy.close)  # A copy may still be in progress.
 
     def _find_previous_directory(self) -> Path | None:
         """Return the working directory of the store's previous broker, if it still exists."""
@@ -232,7 +240,8 @@ class BrokerStorage:
                 return None
             path = Path(tempfile.mkdtemp(prefix=self._prefix, dir=parent))
             on_failure.callback(shutil.rmtree, path, ignore_errors=True)
-            LogCopy(self._store, path).update()
+            with contextlib.closing(LogCopy(self._store, path)) as copy:
+                copy.update()
             if shutil.disk_usage(path).free >= _MIN_LOCAL_BYTES and _has_space(path):
                 on_failure.pop_all()
                 return path
@@ -272,12 +281,12 @@ class _Contents:
         return cls(len(data), xxhash.xxh3_128_intdigest(data))
 
 
-def _metadata_key(metadata_file: Path) -> tuple[bool, str]:
+def _kind_of(log_file: Path) -> tuple[bool, str]:
     """Return a key that also matches the file's counterpart in a recreated stream."""
     # A recreated stream has a new random directory name, so the key only distinguishes the two
     # kinds of stream: the event log and the sample ledger.
-    is_ledger = metadata_file.parent.name.startswith(LEDGER.prefix)
-    return is_ledger, metadata_file.name
+    is_ledger = any(part.startswith(LEDGER.prefix) for part in log_file.parts)
+    return is_ledger, log_file.suffix
 
 
 class LogCopy:
@@ -286,14 +295,22 @@ class LogCopy:
     The server appends to numbered block files. They are copied in order, so an interrupted copy
     resembles the disk of a server that has crashed. The server rebuilds its indexes from the
     blocks, and discards an incomplete last event.
+
+    The newest block of each stream stays open until `close`. If a cleanup of TMPDIR deletes it, the
+    events that the server has appended since the last update can therefore still be copied.
+
+    Attributes:
+        has_lost_source: Whether the last update found that another program has deleted files.
     """
 
     def __init__(self, source: Path, destination: Path) -> None:
         self.source = source
+        self.has_lost_source = False
         self._destination = destination
         # The size and modification time of each copied file.
         self._versions: dict[Path, tuple[int, int]] = {}
         self._contents: dict[Path, _Contents] = {}
+        self._open_blocks: dict[Path, int] = {}
 
     def is_outdated(self) -> bool:
         """Return whether the source has changed since the last update. Reads only the source."""
@@ -302,21 +319,45 @@ class LogCopy:
     def update(self) -> None:
         """Copy what has changed since the last update. Raise `OSError` at the first failure."""
         versions = self._current_versions()
-        removed = self._versions.keys() - versions.keys()
-        # A replaced stream has new metadata files. Metadata that disappears without a replacement
-        # indicates a cleanup of TMPDIR, which must not be propagated to the lasting copy.
-        remaining = {_metadata_key(name) for name in versions}
-        if any(name.stem == "meta" and _metadata_key(name) not in remaining for name in removed):
-            raise OSError(errno.ENOENT, f"another program has deleted files in {self.source}")
+        # The server may have replaced a stream before the first update, so `_versions` does not
+        # name all the files that the destination has.
+        removed = set(log_files(self._destination)) - versions.keys()
+        # The server replaces the streams and blocks that it deletes. A file that disappears without
+        # a replacement indicates a cleanup, which must not be propagated to the lasting copy.
+        remaining = {_kind_of(name) for name in versions}
+        if any(_kind_of(name) not in remaining for name in removed):
+            self._copy_open_blocks()
+            self.has_lost_source = True
+            return
 
+        self.has_lost_source = False
         for name in removed:
             (self._destination / name).unlink(missing_ok=True)
+        for name in self._versions.keys() - versions.keys():
             self._contents.pop(name, None)
             del self._versions[name]
         for name, version in versions.items():
             if self._versions.get(name) != version:
-                self._copy_file(name)
+                self._write(name, (self.source / name).read_bytes())
                 self._versions[name] = version
+
+        self.close()
+        for name in newest_blocks(versions):
+            self._open_blocks[name] = os.open(self.source / name, os.O_RDONLY)
+
+    def close(self) -> None:
+        """Close the blocks that the last update has opened."""
+        for descriptor in self._open_blocks.values():
+            os.close(descriptor)
+        self._open_blocks.clear()
+
+    def _copy_open_blocks(self) -> None:
+        for name, descriptor in self._open_blocks.items():
+            data = os.pread(descriptor, os.fstat(descriptor).st_size, 0)
+            target = self._destination / name
+            # Only append, in case the server has truncated the block after a failed write.
+            if target.exists() and data.startswith(target.read_bytes()):
+                self._write(name, data)
 
     def _current_versions(self) -> dict[Path, tuple[int, int]]:
         versions = {}
@@ -326,9 +367,8 @@ class LogCopy:
                 versions[name] = (status.st_size, status.st_mtime_ns)
         return versions
 
-    def _copy_file(self, name: Path) -> None:
+    def _write(self, name: Path, data: bytes) -> None:
         """Append to the copy if it is a prefix of the source, and replace it atomically if not."""
-        data = (self.source / name).read_bytes()
         target = self._destination / name
         present = self._contents.pop(name, None)  # After a failed write, the contents are unknown.
         if present is None and target.exists():

@@ -107,11 +107,11 @@ class BrokerWatchdog:
         elif failure.has_space:
             broker.stop()
             broker.start()
-            self._notify(
-                "restarted the broker, which has space again after a failed write to "
-                f"{failure.cause}",
-                warning=True,
-            )
+            if failure.has_lost_files:
+                action = "restarted the broker from its copy of"
+            else:
+                action = "restarted the broker, which has space again after a failed write to"
+            self._notify(f"{action} {failure.cause}", warning=True)
         elif self.storage_problem is None:
             self.storage_problem = f"the broker cannot store events in {failure.cause}"
             self._notify(

@@ -86,6 +86,7 @@ class StorageFailure:
 
     cause: str
     has_space: bool
+    has_lost_files: bool = False
 
 
 class PortInUseError(UsageError):
@@ -276,10 +277,16 @@ class Broker:
         events are not lost.
         """
         files = self._working_files
-        cause = self._write_errors.check(files)
+        has_lost_files = self.storage.has_lost_files
+        if has_lost_files:
+            cause: str | None = "another program has deleted files"
+        else:
+            cause = self._write_errors.check(files)
         if cause is None:
             return None
-        return StorageFailure(f"{files.path}: {cause}", self.storage.reclaim_space())
+        return StorageFailure(
+            f"{files.path}: {cause}", self.storage.reclaim_space(), has_lost_files
+        )
 
     def _select_port_and_launch(
         self, program: Path, credentials: BrokerCredentials, lock: int

@@ -109,6 +109,7 @@ if __name__ == "__main__":
     second.start()
     first = compat.switch_forkserver(listener.getsockname())
     assert os.path.dirname(first) == directory
+    assert compat.forkserver_address() == listener.getsockname()
     assert parent_of_next_fork() == second.pid
     keep_alive.close()
     second.join()

@@ -4,16 +4,20 @@ copy.
 
 from __future__ import annotations
 
+import contextlib
 import os
 import shutil
 import tempfile
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
+import nats
 import pytest
 
+from harness.waiting import until
 from reknit.bus.bus import Bus
-from reknit.deploy._nats_server_compat import has_known_layout
+from reknit.bus.streams import EVENT_LOG, LEDGER, Stream
+from reknit.deploy._nats_server_compat import has_known_layout, log_files
 from reknit.deploy.broker_storage import LogCopy
 from reknit.deploy.embedded_broker import Broker
 from reknit.events import Alert
@@ -89,7 +93,8 @@ async def test_broker_continues_with_the_working_directory_of_a_killed_one(start
 async def test_broker_uses_the_store_when_the_working_directory_lacks_a_block(start: Start) -> None:
     broker = start()
     await publish(broker, "ab")
-    LogCopy(broker.storage.directory, broker.store).update()
+    with contextlib.closing(LogCopy(broker.storage.directory, broker.store)) as copy:
+        copy.update()
     broker.kill()
     (block,) = broker.storage.directory.rglob("REKNIT-[0-9a-f]*/msgs/*.blk")
     block.unlink()
@@ -104,8 +109,9 @@ async def test_interrupted_copy_of_a_running_broker_holds_the_earlier_events(sta
         copy.update()
     broker.kill()
     shutil.rmtree(broker.storage.directory / "jetstream")
-    with pytest.raises(OSError, match="deleted"):
-        copy.update()
+    copy.update()
+    copy.close()
+    assert copy.has_lost_source
     _first, *_, last = sorted(broker.store.rglob("REKNIT-[0-9a-f]*/msgs/*.blk"))
     os.truncate(last, last.stat().st_size - 100)
     assert await publish(start(), "z") == "abcdefghijz"
@@ -122,6 +128,52 @@ async def test_store_is_consistent_when_brokers_alternate_between_the_directorie
         broker.stop()
         monkeypatch.setattr(tempfile, "tempdir", str(broker.store if is_local else tmp_path))
     assert await publish(start()) == "abcde"
+
+
+@pytest.mark.parametrize("pattern", ["reknit-broker-*", "jetstream", "*.*", "meta.*", "*.blk"])
+async def test_cleanup_of_tmpdir_loses_no_event(start: Start, tmp_path: Path, pattern: str) -> None:
+    broker = start()
+    await publish(broker, "ab")
+    broker.storage.maintain()
+    until((broker.store / "reserve").exists, "the first copy has ended")
+    await publish(broker, "c")
+    for path in list(tmp_path.rglob(pattern)):
+        if path.is_dir():
+            shutil.rmtree(path)
+        else:
+            path.unlink()
+
+    def needs_restart() -> bool:
+        broker.storage.maintain()
+        failure = broker.check_storage()
+        return failure is not None and failure.has_lost_files
+
+    until(needs_restart, "the broker notices the cleanup")
+    assert broker.stop() is None
+    broker.start()
+    assert broker.check_storage() is None
+    await publish(broker, "d")
+    assert broker.stop() is None
+    assert not list(tmp_path.iterdir())
+    assert await publish(start()) == "abcd"
+
+
+@pytest.mark.parametrize("stream", [EVENT_LOG, LEDGER], ids=["events", "ledger"])
+async def test_stream_that_is_replaced_before_the_first_copy_leaves_the_store(
+    start: Start, stream: Stream
+) -> None:
+    for name in (f"{stream.prefix}-old", f"{stream.prefix}-new"):
+        broker = start()
+        endpoint = broker.endpoint
+        client = await nats.connect(endpoint.url, user=endpoint.user, password=endpoint.password)
+        jetstream = client.jetstream()
+        for previous in await jetstream.streams_info():
+            await jetstream.delete_stream(previous.config.name)
+        await jetstream.add_stream(name=name, subjects=["records"])
+        await jetstream.publish("records", b"record")
+        await client.close()
+        assert broker.stop() is None
+        assert {file.parts[3] for file in log_files(broker.store)} == {name}
 
 
 def test_unknown_layout_of_the_store_is_detected(tmp_path: Path) -> None:
