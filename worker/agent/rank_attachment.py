@@ -100,6 +100,7 @@ class AttachmentState:
             generation=NO_ATTEMPT,
             files=self._snapshots.paths(),
             address=address,
+            snapshot_steps=attempt.spec.snapshot_every or None,
             checkpoint_steps=0,
             checkpoint_seconds=0.0,
             servers=tuple(self._servers.values()),

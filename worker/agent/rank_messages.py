@@ -22,6 +22,10 @@ from .rank_output import RankOutput
 from .rank_stop import StopPhase
 from .snapshot_store import SnapshotStore
 
+# With `--attach`, a rank without a Trainer causes a warning after this time. The rank itself cannot
+# notice that it has started the training in a subprocess.
+_UNATTACHED_MINUTES = 5
+
 
 class RankMessageHandler:
     """Turns each message into an update of a `RankProcess`, a reducer input or an event.
@@ -139,6 +143,11 @@ class RankMessageHandler:
     def _on_progress(self, worker: str, message: agent_channel.Progress) -> None:
         process = self._group.processes[worker]
         process.observe_progress(message, time.monotonic())
+        if self._group.started_attempt.spec.attach and not process.attached:
+            assert process.started_at is not None
+            if time.monotonic() - process.started_at > _UNATTACHED_MINUTES * 60:
+                situation = f"the script has run for {_UNATTACHED_MINUTES} minutes"
+                self._output.warn_once(agent_channel.unattached_warning(situation))
         # Only a report after the signal counts, because the rank may have left the
         # collective since its previous report.
         if message.blocked and process.stop.phase is StopPhase.SIGNALED:

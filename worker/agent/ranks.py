@@ -258,6 +258,7 @@ class Ranks:
             stall_after=attempt.stall_after,
             require_hang_detection=attempt.spec.require_hang_detection,
             cpus=numa_binding.cpus_of(self._cpus_by_gpu, local_rank),
+            attach=attempt.spec.attach,
         )
 
         process = self._group.processes[worker]
@@ -303,6 +304,8 @@ class Ranks:
 
         attempt = self._group.started_attempt
         if exited.code == 0 and not process.attached:
+            if attempt.spec.attach:
+                self.output.warn_once(agent_channel.unattached_warning("the script has finished"))
             for flag in _flags_that_need_state(attempt.spec):
                 self.output.warn_once(
                     f"{flag} had no effect, because the script has not run a loop of reknit.State"
@@ -339,6 +342,7 @@ def _flags_that_need_state(spec: JobSubmitted) -> list[str]:
         "--autoscale": spec.autoscale,
         "--predict-failures act": spec.predict_failures == "act",
         "--keep-best": spec.keep_best,
+        "--snapshot-every": spec.snapshot_every,
         "--keep-every": spec.keep_every,
         "--checkpoint-every-steps": spec.checkpoint_every_steps,
         "--checkpoint-every-seconds": spec.checkpoint_every_seconds,

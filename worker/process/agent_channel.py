@@ -68,6 +68,8 @@ class Start(msgspec.Struct, frozen=True, tag=True):
     require_hang_detection: bool = False
     # The CPUs of `--numa-binding`.
     cpus: tuple[int, ...] = ()
+    # Whether to attach each Trainer that trains.
+    attach: bool = False
 
 
 class Connecting(msgspec.Struct, frozen=True, tag=True):
@@ -93,9 +95,17 @@ class Progress(msgspec.Struct, frozen=True, tag=True):
 
 
 class FeatureDisabled(msgspec.Struct, frozen=True, tag=True):
-    """To the agent: warn that a feature does not work with the installed torch."""
+    """To the agent: warn that a feature does not work with this script or the installed torch."""
 
     warning: str
+
+
+def unattached_warning(situation: str) -> str:
+    """Return the warning for a rank in which ``--attach`` has found no Trainer."""
+    return (
+        f"--attach has had no effect: {situation}, but no Trainer of transformers or Lightning has "
+        "trained in the rank's own process; see docs/how-to/training-tools.md"
+    )
 
 
 class Raised(msgspec.Struct, frozen=True, tag=True):
@@ -162,6 +172,8 @@ class Attached(msgspec.Struct, frozen=True, tag=True):
     reached_step: int = 0
     # The agent's `Bus.event_log_id`, without which a commit is not fenced.
     event_log: str = ""
+    # The value of `--snapshot-every`, which applies unless the script sets its own interval.
+    snapshot_steps: int | None = None
     # The generation and step of this run's latest checkpoint, if the event log has one.
     latest_checkpoint: tuple[int, int] | None = None
     history: History = History()

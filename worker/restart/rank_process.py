@@ -364,6 +364,11 @@ def _run_script(
     # A standby was seeded before its imports, which may draw random numbers.
     if spec.standby is None:
         seed_generators(from_env(WORKER, WorkerContext))
+    if start.attach:
+        # Only these ranks should pay for the import of wrapt.
+        from reknit.worker.integrations.auto_attach import AutoAttach  # noqa: PLC0415
+
+        AutoAttach().install()
     if recording is not None:
         directory = script_runner.script_directory(spec.script, module=spec.module)
         recorder.start(recording.channel, directory, recording.inherited)

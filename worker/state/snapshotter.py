@@ -61,6 +61,7 @@ class RankSnapshotter:
     ) -> None:
         self._group = group
         self._generation = attached.generation
+        self._default_steps = attached.snapshot_steps
         self._memory = memory
         self._checkpoints = checkpoints
         self._counter = counter
@@ -92,7 +93,8 @@ class RankSnapshotter:
 
     def start_training(self, snapshot_every: int | None) -> None:
         """Set the snapshot interval of the next training (an outermost loop or a Trainer call)."""
-        self.intervals = dataclasses.replace(self.intervals, snapshot_steps=snapshot_every)
+        steps = snapshot_every or self._default_steps
+        self.intervals = dataclasses.replace(self.intervals, snapshot_steps=steps)
         # The costs of the previous training do not apply, and an unknown cost causes a snapshot
         # after the first step.
         self._durations.clear()

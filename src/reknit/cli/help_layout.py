@@ -39,6 +39,7 @@ OPTION_SECTIONS: dict[str, tuple[str, ...]] = {
         "module",
         "max_restarts",
         "job",
+        "attach",
         "ring",
         "checkpoint_dir",
         "checkpoint_every_steps",

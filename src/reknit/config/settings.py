@@ -195,6 +195,12 @@ class JobSettings:
         "Scripts that call `reknit.join()` or `reknit.lease()` need this flag.",
         modes=BOTH,
     )
+    attach: bool = _setting(
+        False,
+        "Make each Trainer of transformers or Lightning resume after a failure, without an edit "
+        "of the script.",
+        modes=RESTART,
+    )
     tf_config: bool = _setting(
         False,
         "Set TF_CONFIG in every rank, for TensorFlow's MultiWorkerMirroredStrategy.",
@@ -534,6 +540,12 @@ class CheckpointSettings:
         "s3://bucket/runs. Default: a subdirectory of the job's state directory.",
         modes=BOTH,
         metavar="DIR",
+    )
+    snapshot_every: NonNegativeInt = _setting(
+        0,
+        "Take a snapshot in memory every N steps, unless the script sets its own interval. With 0, "
+        "snapshots take about 1.5% of the training time.",
+        modes=RESTART,
     )
     checkpoint_every_steps: NonNegativeInt = _setting(
         0, "Save a checkpoint every N steps. 0 disables this schedule.", modes=BOTH

@@ -111,6 +111,10 @@ class JobSubmitted(Event, frozen=True, tag="job.submitted"):
     # Restart mode: seconds after which a rank that blocks its peers causes an alert.
     hang_alert_after: float = 30.0
 
+    # Restart mode: attach each Trainer of transformers or Lightning that trains.
+    attach: bool = False
+    # Restart mode: steps between snapshots, unless the script sets them. 0 follows their cost.
+    snapshot_every: int = 0
     # Restart mode: restart the ranks on purpose, to test that `reknit.State` resumes exactly.
     test_resume: bool = False
     # Restart mode: the step of a further resume test. 0 disables it.

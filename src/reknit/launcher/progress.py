@@ -63,8 +63,9 @@ def mode_line(spec: JobSubmitted) -> str:
     elif spec.known_to_resume:
         line = "restart mode: after a failure, all ranks restart, and the script resumes"
     else:
+        condition = "a Trainer is attached" if spec.attach else "the script uses reknit.State"
         line = (
-            "restart mode: once the script uses reknit.State, it resumes after a failure; until "
+            f"restart mode: once {condition}, it resumes after a failure; until "
             "then, a failure ends the job (see --max-restarts)"
         )
     if spec.may_resize and not spec.known_to_resume:

@@ -182,6 +182,11 @@ def _build_submission(
     """Return the event that describes the run if this command starts a new one."""
     job_settings = settings.job
     checkpointing = settings.checkpoint
+    if job_settings.attach and (flags.ranks.no_python or os.environ.get("PYTHON_EXEC")):
+        raise UsageError(
+            "--attach cannot reach the Trainer of a program that --no-python or PYTHON_EXEC starts",
+            hint="run the program's training module with -m; see docs/how-to/training-tools.md",
+        )
     resumes = _requests_resume(settings)
     names_run = resumes and checkpointing.resume != "latest"
     resume_run = checkpointing.resume if names_run else ""

@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable
+import weakref
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from typing import Any
 
 from reknit._utils.errors import UsageError
+from reknit.worker.integrations.auto_attach import announce
 from reknit.worker.state.api import State, TrainerHandle
+from reknit.worker.state.group import report
 from reknit.worker.state.loops.resizability import Resizable
 
 from . import _compat, topology
@@ -22,6 +26,10 @@ _REJECTED_CALLBACKS = {
         "it replaces the schedulers during training; use WeightAveraging instead"
     ),
 }
+
+_declared_world_sizes: weakref.WeakKeyDictionary[Any, int | None] = weakref.WeakKeyDictionary()
+# The Trainers that are in an attached call of `fit`.
+_fitting: set[Any] = set()
 
 
 def attach(
@@ -54,43 +62,70 @@ def attach(
         reknit.lightning.attach(trainer)
         trainer.fit(model, loader)
     """
-    package = _compat.package_of(trainer)
+    _compat.package_of(trainer)  # This rejects any object that is not a Trainer.
     handle = TrainerHandle(state, _CALLER, resizable=resizable)
     if not handle.saves:
         return
 
-    _compat.probe(trainer)
-    _check_strategy(trainer, package)
-    declared_world_size = topology.match_world_size(trainer)
-    check = functools.partial(_check_callbacks, trainer, package)
+    _prepare(trainer)
     original: Callable[..., None] = trainer.fit
-
     # The script attaches before each call, perhaps with another State.
     if isinstance(original, _AttachedFit):
-        # The first call has replaced the declared layout, so the Trainer already matches the job.
-        declared_world_size = original.declared_world_size
         original = original.original
 
     def fit(*args: Any, **kwargs: Any) -> None:
-        with Fit(trainer, handle, check, declared_world_size, replay=replay).installed():
+        with _attached(trainer, handle, replay=replay):
             original(*args, **kwargs)
 
-    trainer.fit = _AttachedFit(fit, original, declared_world_size)
+    trainer.fit = _AttachedFit(fit, original)
+
+
+def train_attached(trainer: Any, fit: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    """Call the base class's ``fit`` for ``--attach``, and attach the Trainer if necessary."""
+    if trainer in _fitting:  # The script has called `attach`.
+        return fit(*args, **kwargs)
+
+    callbacks = _compat.package_of(trainer).callbacks
+    for callback in trainer.callbacks:
+        # The Tuner calls `fit` with these callbacks. A restart repeats its search.
+        if isinstance(callback, callbacks.BatchSizeFinder | callbacks.LearningRateFinder):
+            if trainer.is_global_zero:
+                report(f"warning: --attach does not protect a fit with {type(callback).__name__}")
+            return fit(*args, **kwargs)
+
+    handle = TrainerHandle(None, "--attach")
+    _prepare(trainer)
+    announce(trainer)
+    with _attached(trainer, handle, replay=False):
+        return fit(*args, **kwargs)
+
+
+def _prepare(trainer: Any) -> None:
+    """Reject an unsupported version or strategy, and match the Trainer to the world size."""
+    _compat.probe(trainer)
+    _check_strategy(trainer, _compat.package_of(trainer))
+    # Only the first call sees the size that the script has declared, because it replaces that size.
+    _declared_world_sizes.setdefault(trainer, topology.match_world_size(trainer))
+
+
+@contextmanager
+def _attached(trainer: Any, handle: TrainerHandle, *, replay: bool) -> Iterator[None]:
+    check = functools.partial(_check_callbacks, trainer, _compat.package_of(trainer))
+    with Fit(trainer, handle, check, _declared_world_sizes[trainer], replay=replay).installed():
+        _fitting.add(trainer)
+        try:
+            yield
+        finally:
+            _fitting.discard(trainer)
 
 
 class _AttachedFit:
     """The replacement of ``Trainer.fit``, which another call of :func:`attach` replaces in turn."""
 
-    def __init__(
-        self,
-        fit: Callable[..., None],
-        original: Callable[..., None],
-        declared_world_size: int | None,
-    ) -> None:
+    def __init__(self, fit: Callable[..., None], original: Callable[..., None]) -> None:
         functools.update_wrapper(self, original)
         self._fit = fit
         self.original = original
-        self.declared_world_size = declared_world_size
 
     def __call__(self, *args: Any, **kwargs: Any) -> None:
         self._fit(*args, **kwargs)

@@ -14,6 +14,7 @@ from transformers import Trainer, TrainerCallback
 from transformers.trainer_utils import get_last_checkpoint
 
 from reknit._utils.errors import UsageError
+from reknit.worker.integrations.auto_attach import announce
 from reknit.worker.integrations.own_checkpoints import RequestedCheckpoint
 from reknit.worker.process.metrics import log_scalars
 from reknit.worker.state.api import State, TrainerHandle
@@ -67,18 +68,40 @@ def attach(
     handle = TrainerHandle(state, "reknit.transformers.attach", resizable=resizable)
     if not handle.saves:
         return
-    if any(isinstance(callback, _Attachment) for callback in trainer.callback_handler.callbacks):
+    attachment = _find_attachment(trainer) or _add_attachment(trainer, handle)
+    if attachment.is_explicit:
         raise UsageError(
             "reknit.transformers.attach was called twice for this Trainer",
             hint="remove the second call; the first one applies to every call of train()",
         )
+    attachment.make_explicit(handle, replay=replay)
 
+
+def train_attached(
+    trainer: Trainer, train: Callable[..., Any], /, *args: Any, **kwargs: Any
+) -> Any:
+    """Call the base class's ``train`` for ``--attach``, and attach the Trainer if necessary."""
+    attachment = _find_attachment(trainer)
+    if attachment is None:
+        attachment = _add_attachment(trainer, TrainerHandle(None, "--attach"))
+        announce(trainer)
+    return attachment.train(train, *args, **kwargs)
+
+
+def _find_attachment(trainer: Trainer) -> _Attachment | None:
+    callbacks = trainer.callback_handler.callbacks
+    return next((callback for callback in callbacks if isinstance(callback, _Attachment)), None)
+
+
+def _add_attachment(trainer: Trainer, handle: TrainerHandle) -> _Attachment:
     _compat.probe_methods()
     _compat.probe_generation_buffers(trainer)
     settings.reject_unsupported(trainer)
+    attachment = _Attachment(trainer, handle)
     # It comes first, so that the other callbacks see the restored step, as they do when the Trainer
     # itself resumes.
-    trainer.callback_handler.callbacks.insert(0, _Attachment(trainer, handle, replay=replay))
+    trainer.callback_handler.callbacks.insert(0, attachment)
+    return attachment
 
 
 class _Attachment(TrainerCallback):  # type: ignore[misc]
@@ -86,7 +109,7 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
 
     Each ``trainer.train()`` calls the methods in this order::
 
-        _train                      Withholds the Trainer's checkpoint if a saved state exists.
+        train                       Withholds the Trainer's checkpoint if a saved state exists.
         _adapt_accumulation         Adapts the accumulation to the world size.
         on_train_begin              Creates the Training, to which the later methods delegate.
         for each epoch:
@@ -96,10 +119,13 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
         _finish                     Saves the final state.
     """
 
-    def __init__(self, trainer: Any, handle: TrainerHandle, *, replay: bool) -> None:
+    def __init__(self, trainer: Any, handle: TrainerHandle) -> None:
+        # Whether the script has called `attach`, as opposed to the user passing `--attach`.
+        self.is_explicit = False
+        self._is_training = False
         self._trainer = trainer
         self._handle = handle
-        self._replay = replay
+        self._replay = False
         self._requested_checkpoint = RequestedCheckpoint(RESUME_ARGUMENT, None, is_withheld=False)
         self._latest_training: Training | None = None
         # Only the Trainer's first computation of its steps in `train()` adapts the accumulation.
@@ -127,11 +153,20 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
         )
         _compat.wrap_epoch(trainer, self._run_epoch)
         _compat.before_finalizing(trainer, self._finish)
-        train = functools.partial(self._train, trainer.train)
-        trainer.train = functools.update_wrapper(train, trainer.train)
 
-    def _train(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    def make_explicit(self, handle: TrainerHandle, *, replay: bool) -> None:
+        """Use the script's ``State`` and options in each later call of ``trainer.train()``."""
+        self.is_explicit = True
+        self._handle = handle
+        self._replay = replay
+        train = functools.partial(self.train, self._trainer.train)
+        self._trainer.train = functools.update_wrapper(train, self._trainer.train)
+
+    def train(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """Keep the Trainer from loading its own checkpoint if reknit has a saved state."""
+        if self._is_training:  # Both `attach` and `--attach` have wrapped this call.
+            return original(*args, **kwargs)
+
         is_positional = bool(args) and _takes_checkpoint_first(original)
         value = args[0] if is_positional else kwargs.get(RESUME_ARGUMENT)
         path = value
@@ -150,10 +185,12 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
                 kwargs[RESUME_ARGUMENT] = None
 
         self._must_adapt = True
+        self._is_training = True
         try:
             with self._until_train_ends, self._until_first_epoch:
                 return original(*args, **kwargs)
         finally:
+            self._is_training = False
             self._must_adapt = False
 
     def _adapt_accumulation(

@@ -130,7 +130,7 @@ def _avoidable_costs(
             "enough for a final checkpoint, or lower `--checkpoint-every`."
         ),
     )
-    remedy = "Take snapshots more often with `State(snapshot_every=...)`."
+    remedy = "Take snapshots more often with `--snapshot-every` or `State(snapshot_every=...)`."
     if is_ring:
         remedy = "Lower `--checkpoint-every`."
     yield seconds("repeated_steps", FAILURES), "Repeating steps after failures took {}. " + remedy
