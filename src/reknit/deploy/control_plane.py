@@ -2,7 +2,7 @@
 
 The process that starts a broker also runs the four services. That process is either `reknit up` or
 one of the job's launchers, and all other launchers only connect. If no launcher runs the broker,
-each launcher also reports the services that do not respond.
+each launcher also reports missing services while the monitor cannot.
 """
 
 from __future__ import annotations
@@ -30,7 +30,13 @@ from .dashboard_reader import DashboardMessage, DashboardReader
 from .hosted_broker import BrokerAddress, HostedBroker
 from .notify import Notify
 from .process_supervisor import ProcessSupervisor
-from .service_health import SERVICES, ServiceMonitor, wait_for_membership_service
+from .service_health import (
+    SERVICES,
+    ServiceMonitor,
+    ServiceWatcher,
+    wait_for_membership_service,
+    warn_if_unmonitored,
+)
 from .service_starter import ServiceStarter
 
 # Seconds between checks of the broker while the connection to it is down.
@@ -53,7 +59,7 @@ class _PeerBroker(NamedTuple):
 
 
 class _ExternalBroker(NamedTuple):
-    """A broker that no launcher runs. This process only warns of unresponsive services."""
+    """A broker that no launcher runs. This process only warns if the monitor is missing."""
 
     endpoint: Endpoint
 
@@ -190,22 +196,23 @@ class ControlPlane:
     async def watch(self, bus: Bus, on_broker_restart: Callable[[], None]) -> None:
         """Restart the broker and the services whenever they fail, until the task is canceled.
 
-        With an external broker, this only warns of unresponsive services. With a peer's broker, it
-        returns immediately. `on_broker_restart` is called each time a new broker process starts.
+        With an external broker, this only warns if the monitor is missing. With a peer's broker,
+        it returns immediately. `on_broker_restart` is called whenever a new broker process starts.
         """
         if isinstance(self._selected, _ExternalBroker):
-            await self._supervise(bus, ServiceMonitor(supervisor=None, notify=self._notify))
+            await ServiceWatcher().run(
+                bus, lambda health: warn_if_unmonitored(health, self._notify)
+            )
         elif self._hosted is not None:
             watchdog = self._hosted.attach_watchdog(self._notify, on_broker_restart)
             async with Tasks() as tasks:
                 if self.endpoint.key:
                     tasks.start(watchdog.reload_certificates_forever())
-                await self._supervise(bus, ServiceMonitor(self._supervisor, self._notify), watchdog)
+                await self._supervise(bus, watchdog)
 
-    async def _supervise(
-        self, bus: Bus, services: ServiceMonitor, watchdog: BrokerWatchdog | None = None
-    ) -> None:
+    async def _supervise(self, bus: Bus, watchdog: BrokerWatchdog) -> None:
         """Poll the local broker and the services until the supervisor stops."""
+        services = ServiceMonitor(self._supervisor, self._notify)
         # A broker that exits breaks the connection, so a disconnect triggers an immediate check.
         disconnected = asyncio.Event()
         bus.add_connection_lost_callback(disconnected.set)
@@ -218,8 +225,7 @@ class ControlPlane:
             if self._supervisor.stopping():
                 return
 
-            if watchdog is not None:
-                await watchdog.poll()
+            await watchdog.poll()
             await services.poll(bus)
 
     def stop(self) -> None:

@@ -12,6 +12,7 @@ from collections.abc import Callable, Mapping
 from reknit._utils.errors import ControlPlaneUnreachable
 from reknit.bus.bus import Bus
 from reknit.bus.service_runner.service import PING
+from reknit.job.status.alerts import describe_missing_service
 
 from .notify import Notify
 from .pings import ping_all
@@ -19,8 +20,8 @@ from .process_supervisor import ProcessSupervisor
 
 SERVICES = ("membership", "shards", "checkpoint", "monitor")
 
-# Consecutive pings without a reply after which a service is restarted, or reported if it is
-# external. A duration would also count the time for which the launcher itself was suspended.
+# Consecutive pings without a reply after which a local service is restarted. A duration would also
+# count the time for which the launcher itself was suspended.
 MAX_MISSED_PINGS = 10
 # Seconds between pings while a service is not replying.
 PING_INTERVAL = 1.0
@@ -28,7 +29,7 @@ PING_INTERVAL = 1.0
 HEALTHY_PING_INTERVAL = 3.0
 # Seconds that a service has to reply to a ping.
 _PING_TIMEOUT = 0.8
-# The same limit for the health that users see, which a busy machine must not affect.
+# The timeout of `check_services`. It is longer, so that a busy service is not reported as missing.
 _HEALTH_TIMEOUT = 3.0
 # Consecutive failed checks after which a service is missing. They take about 20 seconds, in which a
 # service can start, restart or reconnect.
@@ -107,6 +108,15 @@ class ServiceWatcher:
         self.health = health
 
 
+def warn_if_unmonitored(health: Mapping[str, bool], notify: Notify) -> None:
+    """Warn of the missing services if the monitor, which would raise alerts, is one of them."""
+    missing = [name for name, is_up in health.items() if not is_up]
+    if "monitor" in missing:
+        for name in missing:
+            problem, hint = describe_missing_service(name)
+            notify(f"{problem}; {hint}", warning=True)
+
+
 async def wait_for_services(bus: Bus, timeout: float) -> list[str]:
     """Wait up to `timeout` seconds for all services to reply.
 
@@ -140,21 +150,16 @@ async def wait_for_membership_service(
 
 
 class ServiceMonitor:
-    """Kills a hung local service, so that its supervisor restarts it, or reports an external one.
+    """Kills a hung local service, so that its supervisor restarts it."""
 
-    Args:
-        supervisor: The supervisor of the services, or None if they are external.
-        notify: Prints a message.
-    """
-
-    def __init__(self, supervisor: ProcessSupervisor | None, notify: Notify) -> None:
+    def __init__(self, supervisor: ProcessSupervisor, notify: Notify) -> None:
         self._supervisor = supervisor
         self._notify = notify
         self._services = {name: _ServiceHealth() for name in SERVICES}
         self._pinged_at = time.monotonic()
 
     async def poll(self, bus: Bus) -> None:
-        """Ping the services if that is due, and kill or report the unresponsive ones."""
+        """Ping the services if that is due, and kill the unresponsive ones."""
         are_healthy = all(service.is_healthy for service in self._services.values())
         interval = HEALTHY_PING_INTERVAL if are_healthy else PING_INTERVAL
         if time.monotonic() - self._pinged_at < interval or not bus.connected:
@@ -170,17 +175,7 @@ class ServiceMonitor:
                 state.missed_pings = 0
             else:
                 state.missed_pings += 1
-                self._kill_or_report(name, state)
-
-    def _kill_or_report(self, name: str, state: _ServiceHealth) -> None:
-        if self._supervisor is None:
-            if state.missed_pings == MAX_MISSED_PINGS:
-                self._notify(
-                    f"the {name} service is not responding; check that `reknit up` or `reknit "
-                    f"service {name}` runs",
-                    warning=True,
-                )
-        elif state.is_hung and self._supervisor.pid(name):
-            self._notify(f"the {name} service is not responding; restarting it", warning=True)
-            state.has_replied = False
-            self._supervisor.signal(name, signal.SIGKILL)
+            if state.is_hung and self._supervisor.pid(name):
+                self._notify(f"the {name} service is not responding; restarting it", warning=True)
+                state.has_replied = False
+                self._supervisor.signal(name, signal.SIGKILL)

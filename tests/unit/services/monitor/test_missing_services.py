@@ -4,7 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from reknit.deploy.service_health import MAX_FAILED_CHECKS, SERVICES, ServiceWatcher
+from reknit.deploy.service_health import (
+    MAX_FAILED_CHECKS,
+    SERVICES,
+    ServiceWatcher,
+    warn_if_unmonitored,
+)
 from reknit.events import JobFinished, WorkerExited, WorkerStarted
 from reknit.services.monitor.dashboard.snapshot import snapshot
 from reknit.services.monitor.rules.membership import REMOVAL_SECONDS
@@ -49,6 +54,18 @@ def test_short_absences_raise_no_alert(interruption: dict[str, bool]) -> None:
     watch(job, *SHORT_ABSENCE, *[interruption] * MAX_FAILED_CHECKS, *SHORT_ABSENCE)
     assert job.alert_log() == []
     assert job.state.status.state == "running"
+
+
+@pytest.mark.parametrize(
+    ("health", "expected"),
+    [(ONE_DOWN, []), (NO_BROKER, []), (ONE_DOWN | {"monitor": False}, ["membership", "monitor"])],
+)
+def test_launcher_warns_only_if_monitor_cannot_alert(
+    health: dict[str, bool], expected: list[str]
+) -> None:
+    warnings: list[str] = []
+    warn_if_unmonitored(health, lambda message, **_: warnings.append(message))
+    assert [warning.split()[1] for warning in warnings] == expected
 
 
 def test_finished_job_needs_no_services() -> None:
