@@ -60,7 +60,7 @@ def parser_for(kind: Any) -> Callable[[str | float], Any]:
 def resolve_and_export_settings(**flags: Any) -> Settings:
     """Resolve the settings from the flags, environment and config file, and export them.
 
-    If `reknit run` has replaced a state directory that is still unusable, they name its fallback.
+    If the state directory is unusable and `reknit run` has created a fallback, use the fallback.
     """
     settings = _resolve_and_export(flags)
     with contextlib.suppress(OSError, UsageError):

@@ -134,18 +134,11 @@ def build_launch_spec(
         # Slurm step.
         identity = settings.job.run_id
 
-    checkpoint_dir, checkpoint_fault = _locate_checkpoints(settings, directory)
     if node.data_dir:
         check_data_dir(node.data_dir)
     spec = _build_submission(
-        settings,
-        flags,
-        script,
-        secret_hash=secret_check(secret, job),
-        checkpoint_dir=checkpoint_dir,
-        weights=weights,
+        settings, flags, script, directory, secret_hash=secret_check(secret, job), weights=weights
     )
-    spec = msgspec.structs.replace(spec, checkpoint_fault=checkpoint_fault)
     if key is not None:
         check_torch_connections(node, spec)
 
@@ -174,9 +167,9 @@ def _build_submission(
     settings: Settings,
     flags: TorchrunConfig,
     script: Script,
+    directory: JobDirectory,
     *,
     secret_hash: str,
-    checkpoint_dir: str,
     weights: str,
 ) -> JobSubmitted:
     """Return the event that describes the run if this command starts a new one."""
@@ -187,6 +180,7 @@ def _build_submission(
             "--attach cannot reach the Trainer of a program that --no-python or PYTHON_EXEC starts",
             hint="run the program's training module with -m; see docs/how-to/training-tools.md",
         )
+    checkpoint_dir, checkpoint_fault = _locate_checkpoints(settings, directory)
     resumes = _requests_resume(settings)
     names_run = resumes and checkpointing.resume != "latest"
     resume_run = checkpointing.resume if names_run else ""
@@ -206,6 +200,7 @@ def _build_submission(
         nproc_per_node=count_workers(job_settings.nproc_per_node),
         secret_check=secret_hash,
         checkpoint_dir=checkpoint_dir,
+        checkpoint_fault=checkpoint_fault,
         checkpoint_keep=checkpointing.keep,
         mode=settings.mode,
         # An explicit `--max-restarts` replaces the rule that a persistent failure ends the run.

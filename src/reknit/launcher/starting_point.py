@@ -99,7 +99,7 @@ def _refuse_copied_checkpoints(spec: JobSubmitted, job: str, eligible: Sequence[
 def check_previous_directory(
     spec: JobSubmitted, job: str, unfinished: JobSubmitted, *, automatic: bool
 ) -> str:
-    """Return a notice if a run starts at step 0 in another directory than an unfinished run.
+    """Return a notice if a run starts at step 0 and an unfinished run used another directory.
 
     Raises:
         UsageError: If the command resumes automatically, and that run still has checkpoints.

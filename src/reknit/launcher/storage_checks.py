@@ -82,7 +82,7 @@ def probe_home(home: Home) -> str | None:
     except _LastingFault as error:
         return str(error)
     except _TemporaryFault:
-        return None  # A fallback would hide the existing jobs, although they become usable again.
+        return None  # A fallback would hide the existing jobs, which will be usable again.
     jobs = home.root / "jobs"
     if jobs.exists() and not os.access(jobs, os.W_OK):
         return f"{jobs} is not writable"
@@ -189,7 +189,7 @@ def _probe_object_store(location: Path | str, job: str) -> StorageFault | None:
     problem = probe_directory(local_directory(location), job, CACHE_PERMISSIONS)
     if problem is None:
         return None
-    return StorageFault(problem, "set REKNIT_HOME to a writable directory")
+    return StorageFault(problem, HOME_HINT)
 
 
 def _probe_checkpoint_dir(location: Path | str, job: str) -> StorageFault | None:

@@ -281,7 +281,7 @@ def _reason(status: Status) -> str:  # noqa: PLR0911 - One case per explanation.
         return f"waiting for {status.world.awaiting}"
     if status.stop_reason:
         return status.stop_reason
-    if status.has_only_gone_members:
+    if status.have_all_members_exited:
         return "no worker is running; waiting for the membership service"
     return status.degraded_reason if status.state == "degraded" else ""
 

@@ -310,7 +310,7 @@ class Status:
     # The reason for a requested stop, if any.
     stop_reason: str = ""
     finished: JobFinished | None = None
-    # Whether each service is up, as far as the reader's own pings have shown.
+    # Whether each service is up, according to this process's pings. No event sets this.
     services: Mapping[str, bool] = dataclasses.field(default_factory=dict)
 
     # --- Membership ---
@@ -427,16 +427,16 @@ class Status:
         return self.has_running_world and self.finished is None
 
     @property
-    def has_only_gone_members(self) -> bool:
+    def have_all_members_exited(self) -> bool:
         """Whether all processes of the running membership have ended.
 
         This lasts until the membership service reacts, which it cannot do while it is down.
         """
         if self.world is None or not self.has_running_world or not self.world.members:
             return False
-        return all(self._is_gone(member) for member in self.world.members)
+        return all(self._has_exited(member) for member in self.world.members)
 
-    def _is_gone(self, member: Member) -> bool:
+    def _has_exited(self, member: Member) -> bool:
         worker = self.workers.get(member.worker)
         if worker is None or worker.incarnation < member.incarnation:
             return False  # A launcher does not receive the events of each rank.
@@ -516,7 +516,7 @@ class Status:
                 return "paused" if self.world.status == "paused" else "finishing"
         if self.stop_reason:
             return "stopping"
-        if self.has_only_gone_members:
+        if self.have_all_members_exited:
             have_finished = all(worker.state == "finished" for worker in self.members)
             return "finishing" if have_finished else "paused"
         return "degraded" if self.degraded_reason else "running"
