@@ -142,8 +142,9 @@ def test_eval_on_start_is_restored_if_a_resume_fails_before_its_first_epoch(
     monkeypatch.setattr(attachment, "Training", lambda *_, **__: mock.Mock(resumes=True))
     monkeypatch.setattr(attachment.resizing, "keep_global_batch", lambda _, loader, __: loader)
     trainer = create_trainer(tmp_path, eval_on_start=True)
-    trainer.add_callback(attachment._Attachment(trainer, mock.Mock()))
+    attached = attachment._Attachment(trainer, mock.Mock())
+    trainer.add_callback(attached)
     trainer.add_callback(Failing)
     with pytest.raises(OSError, match="the callback has failed"):
-        trainer.train()
+        attached.train(trainer.train)
     assert trainer.args.eval_on_start
