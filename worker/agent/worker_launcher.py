@@ -160,6 +160,8 @@ class WorkerLauncher:
         address = ""
         if port is not None and process.channel is not None:  # Every rank has both.
             rank = RankProcess(process.channel, port, incarnation)
+            # A script that exits before it reaches its saved position has not finished.
+            rank.is_training_unfinished = bool(self._context.resume_run)
             self._ranks.add(worker, rank)
             address = rank.address
         if not is_rank and self._context.preload:

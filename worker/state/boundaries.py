@@ -40,6 +40,10 @@ class StepBoundaries:
         self._stop_handshake = components.stopping.stop_handshake
         self._final_save = components.stopping.final_save
 
+    def training_resumes(self, *, has_ended: bool) -> None:
+        """Record whether the saved state is final, in case the script exits before a step."""
+        self._final_save.record_training(is_unfinished=not has_ended)
+
     def body_starts(self) -> None:
         """Record that the weights may change, which outdates a value for ``--keep-best``."""
         self._final_save.record_training(is_unfinished=True)

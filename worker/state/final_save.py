@@ -37,7 +37,7 @@ class FinalSave:
 
     Attributes:
         is_training_unfinished: Whether a step has started since the latest final state of a
-            training was taken.
+            training was taken, possibly before a restart. It is None until that is known.
     """
 
     def __init__(
@@ -56,7 +56,7 @@ class FinalSave:
         self._memory = memory
         self._checkpoints = checkpoints
         self._counter = counter
-        self.is_training_unfinished = False
+        self.is_training_unfinished: bool | None = None
 
     def record_training(self, *, is_unfinished: bool) -> None:
         """Notify the agent of a change now, because ``os._exit`` would skip an exit handler."""

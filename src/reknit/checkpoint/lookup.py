@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 from collections.abc import Callable
 from pathlib import Path
@@ -19,6 +20,7 @@ from .listing import CheckpointStatus, Listed, usable_manifests
 from .local_cache import fetch, list_checkpoints
 from .manifest import MANIFEST
 from .naming import parse_directory
+from .run_record import RunRecords
 from .storage import is_address
 
 T = TypeVar("T")
@@ -58,15 +60,19 @@ def find(
     location, name = target
     if name != LATEST:
         return read(fetch(_find_by_name(location, name).path)), ()
-    _check_latest_is_unambiguous(location)
+    _check_latest_is_unambiguous(location, for_weights=True)
     result, skipped = read_latest(*location, read)
     if result is None:
         raise _no_checkpoint_error(location)
     return result, skipped
 
 
-def find_listed(reference: str, job: Callable[[], JobLocation]) -> Listed:
+def find_listed(
+    reference: str, job: Callable[[], JobLocation], *, for_weights: bool = False
+) -> Listed:
     """Like `find`, but return the checkpoint's path and manifest without reading its tensors.
+
+    Only with `for_weights` is `latest` refused after a run that has left its loop early.
 
     Raises:
         UsageError: If the reference matches no checkpoint or is ambiguous.
@@ -81,14 +87,14 @@ def find_listed(reference: str, job: Callable[[], JobLocation]) -> Listed:
     location, name = target
     if name != LATEST:
         return _find_by_name(location, name)
-    _check_latest_is_unambiguous(location)
+    _check_latest_is_unambiguous(location, for_weights=for_weights)
     for item in candidates(list_checkpoints(*location)):
         if item.manifest is not None and item.manifest.finite:
             return item
     raise _no_checkpoint_error(location)
 
 
-def _check_latest_is_unambiguous(location: JobLocation) -> None:
+def _check_latest_is_unambiguous(location: JobLocation, *, for_weights: bool) -> None:
     checkpoint_dir, job = location
     listed = call_with_retries(lambda: list_checkpoints(checkpoint_dir, job), checkpoint_dir)
     lineages = latest_lineages(usable_manifests(listed))
@@ -98,6 +104,19 @@ def _check_latest_is_unambiguous(location: JobLocation) -> None:
             f"the latest checkpoint of job {job!r} is ambiguous: an earlier run has trained "
             "further than the latest run",
             hint=f"pass one of these checkpoints: {format_names(paths, 10)}",
+        )
+    if not for_weights or not lineages:
+        return
+
+    latest = lineages[0].latest
+    record = None
+    with contextlib.suppress(CheckpointError):  # A damaged record must not block the weights.
+        record = RunRecords.at(checkpoint_dir, job).latest()
+    if record is not None and record.left_loop_early and latest.run in record.runs:
+        raise UsageError(
+            f"job {job!r} left its training loop early, so its latest checkpoint, at step "
+            f"{latest.step}, may be older than the final weights",
+            hint=f"to use that checkpoint, pass {checkpoint_dir}/{job}/{latest.directory}",
         )
 
 

@@ -102,6 +102,7 @@ def delete_state(job: JobDirectory) -> None:
         for file in job.path.glob(pattern):
             file.unlink()
     remove_directory(job.checkpoints)
+    remove_directory(job.records)
 
 
 def _delete_tree(directory: Path) -> None:

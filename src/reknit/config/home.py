@@ -212,6 +212,11 @@ class JobDirectory(ControlDirectory):
         return self.path / "checkpoints"
 
     @property
+    def records(self) -> Path:
+        """The directory for the run records of a job that cannot save checkpoints."""
+        return self.path / "records"
+
+    @property
     def run_file(self) -> Path:
         """The file that lists the job's processes on this machine."""
         return self.path / "run.json"

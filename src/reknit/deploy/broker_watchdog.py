@@ -7,9 +7,10 @@ import time
 from collections.abc import Callable
 
 from reknit._utils import state_files
+from reknit._utils.atomic_file import own_directory
 from reknit._utils.background_writer import BackgroundWriter
 from reknit._utils.errors import ReknitError
-from reknit.config.home import ControlDirectory
+from reknit.config.home import ControlDirectory, Home
 
 from . import broker_lookup
 from .embedded_broker import Broker
@@ -112,6 +113,13 @@ class BrokerWatchdog:
             else:
                 action = "restarted the broker, which has space again after a failed write to"
             self._notify(f"{action} {failure.cause}", warning=True)
+        elif Home(self._directory.home).is_fallback and not broker.store.exists():
+            # A cleanup of TMPDIR has deleted the state directory, and the only event log with it.
+            own_directory(self._directory.home)
+            self._directory.make()
+            broker.stop()
+            broker.start()
+            self._notify(f"restarted the broker, because {broker.store} was deleted", warning=True)
         elif self.storage_problem is None:
             self.storage_problem = f"the broker cannot store events in {failure.cause}"
             self._notify(

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import functools
+from collections.abc import Sequence
 
 from reknit._utils.errors import ReknitError
+from reknit._utils.formatting import format_bytes, format_count
 from reknit._utils.output import Screen
 from reknit.bus.bus import Bus
 from reknit.checkpoint.deadline import in_thread, list_within
 from reknit.checkpoint.latest import RunSelection, candidates
+from reknit.checkpoint.listing import Listed, readable_manifests
 from reknit.deploy.job_reader import read_timeline
 from reknit.events import (
     JobFinished,
@@ -83,6 +86,7 @@ async def update_status_from_storage(observer: RunObserver, screen: Screen) -> N
 
     Such checkpoints may be missing from the event log, so the checkpoint directory is listed.
     In restart mode, the listing also finds the checkpoint from which the run has resumed.
+    After a completed run, this also prints the location and size of the listed checkpoints.
     """
     spec = observer.spec
     is_ring = observer.status.mode == "ring"
@@ -102,6 +106,18 @@ async def update_status_from_storage(observer: RunObserver, screen: Screen) -> N
     latest = usable[0].manifest if usable else None
     if latest is not None:
         observer.on_checkpoint_found(latest, str(usable[0].path))
+        finished = observer.status.finished
+        if finished is not None and finished.outcome == "completed":
+            screen.note(describe_stored(listed))
+
+
+def describe_stored(listed: Sequence[Listed]) -> str:
+    """Return the number, size and location of a job's checkpoints. There must be at least one."""
+    manifests = readable_manifests(listed)
+    size = format_bytes(sum(manifest.bytes for manifest in manifests))
+    return (
+        f"keeping {format_count(len(manifests), 'checkpoint')} ({size}) in {listed[0].path.parent}"
+    )
 
 
 async def _complete_timeline(

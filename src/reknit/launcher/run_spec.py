@@ -261,10 +261,10 @@ def _locate_checkpoints(settings: Settings, directory: JobDirectory) -> tuple[st
     fault = default_checkpoint_fault(directory)
     if not fault:
         return str(storage_path(str(directory.checkpoints))), ""
-    if settings.mode == "ring" or _requests_resume(settings):
+    if _requests_resume(settings):
         raise UsageError(fault, hint=CHECKPOINT_DIR_HINT)
     # A script without `State` saves nothing, but its run still needs a place for its records.
-    return str(directory.path / "records"), fault
+    return str(directory.records), fault
 
 
 def _locate_weights(weights: str, directory: JobDirectory) -> str:

@@ -199,6 +199,8 @@ def _is_worth_exporting(status: Status, outcome: str) -> bool:
     """Return whether a stopped run has a finite checkpoint, or a completed run a final one."""
     if status.saving.step is None or not status.saving.finite:
         return False
+    if status.finished is not None and status.finished.left_loop_early:
+        return False
     if outcome == "completed":
         reached = _reached_step(status)
         return reached is None or status.saving.step >= reached

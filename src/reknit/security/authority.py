@@ -14,8 +14,8 @@ the block exits.
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import json
+import math
 import os
 import secrets
 import time
@@ -28,7 +28,7 @@ import msgspec
 from reknit._utils.atomic_file import make_directory
 from reknit._utils.errors import UsageError
 from reknit._utils.formatting import did_you_mean
-from reknit.config.home import write_private
+from reknit.config.home import lock, write_private
 from reknit.events.subjects import valid_name
 
 from . import certificates
@@ -358,5 +358,5 @@ def editing(directory: Path) -> Iterator[Authority]:
 @contextlib.contextmanager
 def _locked(directory: Path) -> Iterator[None]:
     with os.fdopen(os.open(directory / "lock", os.O_RDWR | os.O_CREAT, 0o600), "wb") as file:
-        fcntl.flock(file, fcntl.LOCK_EX)
+        lock(file.fileno(), math.inf)
         yield

@@ -26,6 +26,7 @@ def test_requeue_repeats_the_step_in_which_the_script_left(
     (reference := tmp_path / "torchrun").mkdir()
     expected = run_in_sequence(reference, forking_torchrun(1), {SCRIPT: {}})[SCRIPT].result
     assert steps(submit(sandbox, LEAVE="sys.exit", LEAVE_AT="3")) == [1, 2, 3]
+    assert steps(submit(sandbox, LEAVE="before")) == []
     assert steps(submit(sandbox, LEAVE="os._exit", LEAVE_AT="5")) == [3, 4, 5]
     assert steps(submit(sandbox, LEAVE="return", LEAVE_AT="9")) == [5, 6, 7, 8, 9]
     for first_step in (9, 20, 20):

@@ -123,3 +123,10 @@ def test_rm_refuses_running_job_and_pinned_checkpoint(home: Home) -> None:
     (checkpoint / PIN).touch()
     assert "unpin" in call("rm job --yes", code=2)
     assert (checkpoint / MANIFEST).exists()
+
+
+def test_rm_removes_a_job_that_could_not_save(home: Home) -> None:
+    job = home.job("job")
+    RunRecords.at(str(job.records), "job").mark("r")
+    call("rm job --yes")
+    assert not home.jobs()

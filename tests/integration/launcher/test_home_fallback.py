@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 import errno
 import fcntl
 import os
+import shutil
 import tempfile
 from pathlib import Path
 
@@ -13,8 +15,11 @@ import pytest
 from reknit._utils.errors import UsageError
 from reknit.cli.options import resolve_and_export_settings
 from reknit.config.home import Home
+from reknit.deploy.broker_watchdog import BrokerWatchdog
+from reknit.deploy.embedded_broker import Broker
 from reknit.launcher import doctor
 from reknit.launcher.storage_checks import default_checkpoint_fault, usable_home
+from reknit.security import authority
 
 
 @pytest.fixture
@@ -73,3 +78,24 @@ def test_fallback_is_refused_when_other_users_can_write_to_it(home: Home) -> Non
     home.fallback.root.chmod(0o777)
     with pytest.raises(UsageError, match="cannot use the state directory"):
         usable_home(home)
+
+
+def test_credentials_are_created_without_flock(home: Home, monkeypatch: pytest.MonkeyPatch) -> None:
+    disable(monkeypatch, home, "flock")
+    authority.create(home.secure)
+    assert authority.read_authority(home.secure).holders
+
+
+def test_broker_recovers_when_the_fallback_is_deleted(home: Home) -> None:
+    home.root.touch()
+    job = usable_home(home).job("j")
+    broker = Broker(job.store)
+    endpoint = broker.start()
+    try:
+        watchdog = BrokerWatchdog(broker, job, lambda *_, **__: None, lambda: None)
+        shutil.rmtree(job.home)
+        asyncio.run(watchdog._restart_after_failed_write())
+        assert broker.check_storage() is None
+        assert broker.endpoint == endpoint
+    finally:
+        broker.stop()

@@ -26,6 +26,8 @@ def train():
             break
 
 
+if os.environ.get("LEAVE") == "before":
+    sys.exit(0)
 torch.distributed.init_process_group("gloo")
 torch.manual_seed(0)
 model = torch.nn.Linear(2, 1)

@@ -11,9 +11,12 @@ from reknit._utils.errors import CheckpointError, UsageError
 from reknit.checkpoint.latest import Resume, RunSelection, candidates, read_latest
 from reknit.checkpoint.lineage import ancestry, group_lineages, select_lineage
 from reknit.checkpoint.listing import Listed, list_manifests
+from reknit.checkpoint.lookup import find, find_listed
 from reknit.checkpoint.manifest import Manifest, StoredFile, write_manifest
+from reknit.checkpoint.run_record import RunRecords
 from reknit.events import JobSubmitted
 from reknit.job.run.resume import RunRecord
+from reknit.launcher.final_report import describe_stored
 from reknit.launcher.starting_point import check_previous_directory, choose_starting_point
 from reknit.services.checkpoint.cleanup import clean_up_checkpoints
 from reknit.services.checkpoint.decide import Catalog
@@ -257,3 +260,20 @@ def test_unreadable_manifest_is_reported(tmp_path: Path) -> None:
         JobSubmitted(run="new", script="s.py", checkpoint_dir=where, resume=True), "j"
     )[1]
     assert "invalid checkpoint step-00000050-d-50" in message
+
+
+def test_weights_from_before_an_early_exit_must_be_named(tmp_path: Path) -> None:
+    location = place(tmp_path, ONE_LINEAGE), "j"
+    records = RunRecords.at(*location)
+    records.claim(JobSubmitted(run="c", script="s.py", term=1), "log")
+    latest = find_listed("latest", lambda: location, for_weights=True).path
+    records.record_completion("c", "log", left_loop_early=True)
+    with pytest.raises(UsageError, match="at step 40, may be older than the final weights"):
+        find("latest", Path, lambda: location)
+    assert find("40", Path, lambda: location) == (latest, ())
+    assert find_listed("latest", lambda: location).path == latest
+
+
+def test_stored_size_includes_all_runs(tmp_path: Path) -> None:
+    stored = [Listed(tmp_path / m.directory, replace(m, bytes=25)) for m in ONE_LINEAGE]
+    assert describe_stored(stored) == f"keeping 4 checkpoints (0.1 KiB) in {tmp_path}"

@@ -89,6 +89,6 @@ def test_unusable_checkpoint_directory_fails_only_commands_that_need_it(tmp_path
     _, program = prepare(tmp_path)
     context = msgspec.json.decode(program.env[child_process_env.AGENT], type=AgentContext)
     assert "is not a directory" in context.checkpoint_fault
-    for flags in ({"ring": True}, {"checkpoint_dir": str(job.checkpoints)}):
-        with pytest.raises(UsageError, match="is not a directory"):
-            prepare(tmp_path, **flags)
+    prepare(tmp_path, ring=True)  # The script may only lease shards.
+    with pytest.raises(UsageError, match="is not a directory"):
+        prepare(tmp_path, checkpoint_dir=str(job.checkpoints))

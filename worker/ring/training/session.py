@@ -14,6 +14,7 @@ from collections.abc import Iterator
 from reknit import telemetry
 from reknit._utils.errors import UnsupportedInRingMode, UsageError
 from reknit.bus.bus_thread import BusThread
+from reknit.checkpoint.storage import CHECKPOINT_DIR_HINT
 from reknit.config.child_process_env import Endpoint, WorkerContext
 from reknit.worker.process import current_session
 from reknit.worker.process.current_session import BROKER_TIMEOUT
@@ -63,6 +64,8 @@ class Session:
 
     def __init__(self, context: WorkerContext | None, state: State | None = None) -> None:
         self.context = context or _standalone_context()
+        if state is not None and self.context.checkpoint_fault:
+            raise UsageError(self.context.checkpoint_fault, hint=CHECKPOINT_DIR_HINT)
         self.slots = self.context.slots
         self.run_name = _run_name(context)
         self.state = state

@@ -131,6 +131,7 @@ class Loops:
         saved = coordinator.start_training(items, options)
         if saved is not None:
             resume = LoopResume(saved, items, coordinator, options, self._device)
+            coordinator.step_boundaries.training_resumes(has_ended=resume.frames[0].ended)
             self.starter.start_resume(resume, self.skipped_steps)
 
     def _warn_about_missing_items(self) -> None:

@@ -62,7 +62,7 @@ def weight_files(source: str) -> WeightFiles:
         UsageError: If the path does not exist or has no supported format.
     """
     if is_address(source):
-        return WeightFiles(find_listed(source, latest_job).path, "reknit")
+        return WeightFiles(find_listed(source, latest_job, for_weights=True).path, "reknit")
 
     path = Path(source).expanduser().absolute()
     if path.is_file():
@@ -75,7 +75,7 @@ def weight_files(source: str) -> WeightFiles:
             if files := sorted(path.glob(pattern)):
                 return WeightFiles(path, form, _parts(path, files))
     if path.exists():
-        return WeightFiles(find_listed(str(path), latest_job).path, "reknit")
+        return WeightFiles(find_listed(str(path), latest_job, for_weights=True).path, "reknit")
     raise UsageError(f"no such file or directory: {path}", hint=_HINT)
 
 

@@ -37,7 +37,7 @@ def rm(
     """
     home = Home.at(options.resolve_and_export_settings().control.home)
     job = local_job_directory(home, valid_name(name, "job"), strict=True)
-    roots = sorted({job.checkpoint_dir(), str(job.checkpoints)})
+    roots = sorted({job.checkpoint_dir(), str(job.checkpoints), str(job.records)})
     if job.is_in_use:
         raise _running_error(name)
 

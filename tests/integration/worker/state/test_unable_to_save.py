@@ -6,6 +6,7 @@ import pytest
 
 from reknit._utils.errors import UsageError
 from reknit.config.child_process_env import WORKER, Endpoint, WorkerContext, to_env
+from reknit.worker.ring.training.session import Session
 from reknit.worker.state.api import State, TrainerHandle
 
 
@@ -32,3 +33,6 @@ def test_training_fails_before_first_step(
         next(iter(state.loop(range(2))))
     with pytest.raises(UsageError, match=message):
         TrainerHandle(state, "attach")
+    if fault:
+        with pytest.raises(UsageError, match=message):
+            Session(context, state)
