@@ -102,8 +102,21 @@ $(FRAMEWORKS)/.ready: tests/e2e/frameworks/requirements.txt $(STAMP)
 	$(FRAMEWORKS)/bin/python -m pip uninstall -q -y torchvision
 	@touch $@
 
+# LLaMA-Factory needs older releases of transformers and TRL. It imports torchaudio, whose optional libraries
+# fail to load with a CPU build of torch.
+LLAMAFACTORY := build/llamafactory
+$(LLAMAFACTORY)/.ready: tests/e2e/frameworks/requirements-llamafactory.txt $(STAMP)
+	$(BIN)/python -m venv --clear --without-pip $(LLAMAFACTORY)
+	$(call share-packages,$(LLAMAFACTORY))
+	$(LLAMAFACTORY)/bin/python -m pip install -q --disable-pip-version-check --no-deps -r $<
+	rm $(LLAMAFACTORY)/lib/python*/site-packages/torchaudio/lib/*.so
+	@# LLaMA-Factory starts the torchrun on the PATH, which must use the interpreter of this environment.
+	printf '#!/bin/sh\nexec python -m torch.distributed.run "$$@"\n' > $(LLAMAFACTORY)/bin/torchrun
+	chmod +x $(LLAMAFACTORY)/bin/torchrun
+	@touch $@
+
 # -P keeps this directory out of sys.path. DeepSpeed looks for ninja on the PATH.
-test-frameworks: $(FRAMEWORKS)/.ready  ## Install DeepSpeed, TRL, torchtitan and litdata under build/, and test all frameworks
+test-frameworks: $(FRAMEWORKS)/.ready $(LLAMAFACTORY)/.ready  ## Install further frameworks and tools under build/, and test all of them
 	PATH="$(CURDIR)/$(FRAMEWORKS)/bin:$$PATH" $(FRAMEWORKS)/bin/python -P -m pytest \
 		-m '' --no-skips $(BY_FILE) tests/e2e/frameworks
 
