@@ -1,0 +1,41 @@
+"""Records the samples of a transformers Trainer and injects faults, without an edit of the tool.
+
+Each rank appends `[step, samples]` to `$RECORDS/rank-RANK` for each batch. A fault is a file in
+that directory, which the affected rank removes at the start of the step:
+
+    kill-STEP-RANK   The rank kills itself.
+    pause-STEP-RANK  The rank creates the file `paused`, and waits until the test removes it.
+"""
+
+import json
+import os
+import signal
+import time
+from pathlib import Path
+
+import wrapt
+
+
+def before_batch(step, samples):
+    records, rank = Path(os.environ["RECORDS"]), os.environ["RANK"]
+    if (kill := records / f"kill-{step}-{rank}").exists():
+        kill.unlink()
+        os.kill(os.getpid(), signal.SIGKILL)
+    if (pause := records / f"pause-{step}-{rank}").exists():
+        paused = pause.rename(records / "paused")
+        while paused.exists():
+            time.sleep(0.01)
+    with (records / f"rank-{rank}").open("a") as file:
+        file.write(json.dumps([step, samples]) + "\n")
+
+
+def training_step(original, trainer, args, kwargs):
+    rows = args[1]["input_ids"].tolist()
+    without_padding = [[token for token in row if token != 0] for row in rows]
+    before_batch(trainer.state.global_step + 1, without_padding)
+    return original(*args, **kwargs)
+
+
+@wrapt.when_imported("transformers.trainer")
+def wrap_trainer(module):
+    wrapt.wrap_function_wrapper(module, "Trainer.training_step", training_step)
