@@ -62,13 +62,13 @@ ENVIRONMENTS = {
     "torch-oldest": Environment("oldest", ("torch",), TORCH_TESTS),
     "torch-newest": Environment("newest", ("torch",), TORCH_TESTS),
     "lightning-oldest": Environment(
-        "oldest", ("lightning",), LIGHTNING_TESTS, ("lightning",), LIGHTNING_TOOLS
+        "oldest", ("lightning", "wrapt"), LIGHTNING_TESTS, ("lightning",), LIGHTNING_TOOLS
     ),
     "lightning-newest": Environment(
         "newest", ("lightning",), LIGHTNING_TESTS, ("lightning",), LIGHTNING_TOOLS
     ),
     "transformers-oldest": Environment(
-        "oldest", TRANSFORMERS, TRANSFORMERS_TESTS, ("transformers",), DATA_TOOLS
+        "oldest", (*TRANSFORMERS, "wrapt"), TRANSFORMERS_TESTS, ("transformers",), DATA_TOOLS
     ),
     "transformers-newest": Environment(
         "newest", TRANSFORMERS, TRANSFORMERS_TESTS, ("transformers",), DATA_TOOLS

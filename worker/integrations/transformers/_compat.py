@@ -9,10 +9,14 @@ import inspect
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
+import accelerate
 import transformers
+from packaging.version import Version
 
 from reknit._utils.errors import UsageError
 
+# These are the bounds of the extra `transformers`, which a training tool's environment may ignore.
+_OLDEST_VERSIONS = ((transformers, "5.5"), (accelerate, "1.11"))
 _SIGNATURES = {
     "_run_epoch": {
         "epoch",
@@ -49,6 +53,18 @@ class Epoch(NamedTuple):
     resume_from_checkpoint: str | None
     epochs_trained: int  # The epoch to which the checkpoint and the next field apply.
     steps_trained_in_current_epoch: int  # In batches.
+
+
+def check_versions() -> None:
+    """Raise ``UsageError`` if transformers or Accelerate is older than the tested releases."""
+    for package, oldest in _OLDEST_VERSIONS:
+        if Version(package.__version__).release < Version(oldest).release:
+            raise UsageError(
+                f"reknit needs {package.__name__} {oldest} or later to attach a Trainer, but "
+                f"{package.__version__} is installed",
+                hint=f"run `pip install '{package.__name__}>={oldest}'`; if you use a training "
+                "tool, add its package to that command, so that pip respects its limits",
+            )
 
 
 def probe_methods() -> None:

@@ -94,6 +94,7 @@ def _find_attachment(trainer: Trainer) -> _Attachment | None:
 
 
 def _add_attachment(trainer: Trainer, handle: TrainerHandle) -> _Attachment:
+    _compat.check_versions()
     _compat.probe_methods()
     _compat.probe_generation_buffers(trainer)
     settings.reject_unsupported(trainer)

@@ -7,7 +7,7 @@ from typing import Any, NotRequired, TypedDict
 
 import msgspec
 import torch
-from transformers.trainer_callback import ExportableState
+from transformers import trainer_callback
 
 from reknit._utils.errors import UsageError
 from reknit.worker.state.declared.held_modules import name_by_class
@@ -197,7 +197,7 @@ class CallbackStates:
         return name_by_class(
             callback
             for callback in callbacks
-            if isinstance(callback, ExportableState) or has_state_dict(callback)
+            if isinstance(callback, trainer_callback.ExportableState) or has_state_dict(callback)
         )
 
 

@@ -4,6 +4,7 @@ settings.
 
 from __future__ import annotations
 
+import tomllib
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -14,6 +15,7 @@ import torch
 import reknit
 from reknit._utils.errors import UsageError
 from reknit.worker.state.adapters import _accelerate_compat
+from support.documentation import ROOT
 
 pytestmark = pytest.mark.slow  # Importing transformers takes several seconds.
 
@@ -67,6 +69,22 @@ def test_probes_accept_the_installed_versions_and_reject_changed_ones(
         _compat.probe_methods()
     with pytest.raises(UsageError, match="has no list _dataloaders"):
         _accelerate_compat.prepared_loaders(object())
+
+
+@pytest.mark.parametrize(("name", "older"), [("transformers", "5.4.9"), ("accelerate", "1.10.1")])
+def test_release_below_the_declared_bound_is_an_error(
+    monkeypatch: pytest.MonkeyPatch, name: str, older: str
+) -> None:
+    from reknit.worker.integrations.transformers import _compat
+
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+    bounds = dict(line.split(">=") for line in project["optional-dependencies"]["transformers"])
+    package = getattr(_compat, name)
+    monkeypatch.setattr(package, "__version__", f"{bounds[name]}.0")
+    _compat.check_versions()
+    monkeypatch.setattr(package, "__version__", older)
+    with pytest.raises(UsageError, match=f"needs {name} {bounds[name]} or later.*but {older}"):
+        _compat.check_versions()
 
 
 @pytest.mark.parametrize("option", ["auto_find_batch_size", "ignore_data_skip"])
