@@ -91,6 +91,7 @@ nav:
           - how-to/ring-recipes.md
           - how-to/leases.md
       - Frameworks:
+          - how-to/training-tools.md
           - how-to/transformers.md
           - how-to/lightning.md
           - how-to/accelerate.md

@@ -62,6 +62,12 @@ def find(script: str, args: tuple[str, ...], *, module: bool, no_python: bool = 
         hint = f"the working directory is {Path.cwd()}"
         if path.suffix != ".py" and path.with_suffix(".py").exists():
             hint = f"did you mean {path.with_suffix('.py')}?"
+        elif shutil.which(script):
+            hint = (
+                f"{script!r} is a program on PATH. If it starts its own ranks, run its training "
+                "module with -m instead; see docs/how-to/training-tools.md. To run the program "
+                "itself in each rank, add --no-python"
+            )
         raise UsageError(f"the script {script!r} does not exist", hint=hint)
 
     if path.is_dir():

@@ -46,6 +46,7 @@ def rejected(*args: str, code: int = 2) -> str:
     ("args", "message"),
     [
         (["nope.py"], "the script 'nope.py' does not exist"),
+        (["sh", "train"], "with -m instead; see docs/how-to/training-tools.md"),
         (["directory"], "is a directory without __main__.py"),
         (["-m", "no_such_module"], "there is no module 'no_such_module'"),
         (["broken.py"], "SyntaxError"),
