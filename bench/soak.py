@@ -214,10 +214,11 @@ def parse_arguments() -> argparse.Namespace:
     )
     parser.add_argument("--json", action="store_true", help="print the results as JSON on stdout")
     args = parser.parse_args()
+    targets = CLUSTERS[args.control_plane].targets
+    if args.mode != "ring":
+        targets -= {"reduction"}
     try:
-        args.kinds = schedule.select_kinds(
-            args.only.split(",") if args.only else (), CLUSTERS[args.control_plane].targets
-        )
+        args.kinds = schedule.select_kinds(args.only.split(",") if args.only else (), targets)
     except ValueError as error:
         parser.error(str(error))
     return args

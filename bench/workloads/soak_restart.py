@@ -3,13 +3,15 @@
 The arguments are the directory for records and the seconds per optimizer step on all nodes.
 """
 
-from __future__ import annotations
+# No `from __future__ import annotations`: DDP checks the hook's annotations by identity.
 
 import contextlib
+import functools
 import sys
 import time
 from pathlib import Path
 
+import torch
 import torch.distributed as dist
 from soak_model import build, digest, seed_dropout
 from soak_records import EPOCHS, GLOBAL_BATCH, MICRO_BATCH, NODES, Recorder
@@ -35,11 +37,25 @@ class SnapshotMarker:
         """Do nothing, because the marker has no state."""
 
 
+def average_in_rank_order(
+    _state: None,
+    bucket: dist.GradBucket,  # type: ignore[name-defined]
+) -> torch.futures.Future[torch.Tensor]:
+    """Average a bucket in an order that the reference can reproduce in a single process."""
+    size = dist.get_world_size()
+    addends = [torch.empty_like(bucket.buffer()) for _ in range(size)]
+    dist.all_gather(addends, bucket.buffer() / size)
+    result: torch.futures.Future[torch.Tensor] = torch.futures.Future()
+    result.set_result(functools.reduce(torch.add, addends))
+    return result
+
+
 def main(directory: Path, pace: float) -> None:
     recorder = Recorder(directory)
     dist.init_process_group("gloo")
     data, module, optimizer = build()
     model = DistributedDataParallel(module)
+    model.register_comm_hook(None, average_in_rank_order)
     sampler = DistributedSampler(data)
     loader = DataLoader(data, batch_size=MICRO_BATCH, sampler=sampler)
     accumulation = reknit.accumulation_steps(

@@ -63,7 +63,7 @@ def train_step(
         gradients.append([parameter.grad / size for parameter in model.parameters()])
         generators.append(torch.get_rng_state())
     for parameter, *addends in zip(model.parameters(), *gradients, strict=True):
-        # Reduction servers add in rank order.
+        # The script's communication hook adds in rank order.
         parameter.grad = functools.reduce(torch.add, addends)
     optimizer.step()
     return Training(model, optimizer, generators)

@@ -15,8 +15,6 @@ from reknit.events import (
     Event,
     JobSubmitted,
     NumericalChecks,
-    ReductionServerJoined,
-    ReductionServerLeft,
 )
 from reknit.worker.process import agent_channel
 
@@ -66,20 +64,11 @@ class AttachmentState:
         self._snapshots = snapshots
         self._run_progress = RunProgress(run)
         self._event_log = ""
-        self._servers: dict[str, ReductionServerJoined] = {}
         self._resume_tests: dict[str, agent_channel.ResumeTestProgress] = {}  # By worker.
 
     def on_event(self, event: Event) -> None:
-        """Track the progress of the run and its reduction servers."""
+        """Track the progress of the run."""
         self._run_progress.on_event(event)
-        match event:
-            case ReductionServerJoined(run=self._run):
-                self._servers[event.server] = event
-            case ReductionServerLeft(run=self._run):
-                joined = self._servers.get(event.server)
-                # A new server may have joined under the same name before the old server left.
-                if joined is not None and joined.address == event.address:
-                    del self._servers[event.server]
 
     def use_event_log(self, event_log: str) -> None:
         """Set the ID of the event log, which fences the ranks' checkpoint commits."""
@@ -103,7 +92,6 @@ class AttachmentState:
             snapshot_steps=attempt.spec.snapshot_every or None,
             checkpoint_steps=0,
             checkpoint_seconds=0.0,
-            servers=tuple(self._servers.values()),
             reached_step=self._run_progress.reached_step,
             event_log=self._event_log,
             latest_checkpoint=self._run_progress.latest_checkpoint,

@@ -52,8 +52,6 @@ class RankEvents:
                 message_id = f"milestone-{reached.run}-{reached.generation}-{reached.milestone}"
             case agent_channel.HistoryDecided(event=decided):
                 message_id = f"history-{decided.run}-{decided.request.id}-{self._generation}"
-            case agent_channel.ServersSelected():
-                message_id = f"servers-{self._generation}-{time.monotonic_ns()}"
             case _:
                 return
         self._post(Post(message.event, message_id))

@@ -136,7 +136,6 @@ class RankMessageHandler:
                 | agent_channel.ResumeCompared()
                 | agent_channel.MilestonePassed()
                 | agent_channel.HistoryDecided()
-                | agent_channel.ServersSelected()
             ):
                 self._group.started_attempt.events.forward(message)
 

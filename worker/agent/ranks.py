@@ -20,8 +20,6 @@ from reknit.events import (
     JobSubmitted,
     NodeProgress,
     NumericalFaultReported,
-    ReductionServerJoined,
-    ReductionServerLeft,
     SizeLimited,
     UsableSizesReported,
     WorkerHeartbeat,
@@ -149,8 +147,6 @@ class Ranks:
                 self._group.prepare_rollback(event)
             case UsableSizesReported() | SizeLimited() if event.run == run:
                 self._on_size_event(event)
-            case ReductionServerJoined() | ReductionServerLeft() if event.run == run:
-                self._group.send_to_attached(agent_channel.ServerChanged(event))
 
     def _release_superseded(self, checkpoint_generation: int) -> None:
         """Free this node's snapshots if a later attempt has committed a checkpoint.
@@ -348,7 +344,5 @@ def _flags_that_need_state(spec: JobSubmitted) -> list[str]:
         "--checkpoint-every-seconds": spec.checkpoint_every_seconds,
         "--on-resume-mismatch": spec.on_resume_mismatch == "stop",
         "--on-numerical-fault": spec.on_numerical_fault == "alert",
-        "--gradient-dtype": spec.gradient_dtype == "bf16",
-        "--reduction": spec.reduction == "servers",
     }
     return [flag for flag, value in values.items() if value]

@@ -36,9 +36,6 @@ from reknit.events import (
     NumericalChecks,
     NumericalFault,
     RankError,
-    ReductionSelected,
-    ReductionServerJoined,
-    ReductionServerLeft,
     ResumeChecked,
     Stall,
     UsableSizes,
@@ -162,8 +159,6 @@ class Attached(msgspec.Struct, frozen=True, tag=True):
     # The intervals between periodic checkpoints.
     checkpoint_steps: int
     checkpoint_seconds: float
-    # The reduction servers that have been offered so far.
-    servers: tuple[ReductionServerJoined, ...] = ()
     on_resume_mismatch: Literal["alert", "stop"] = "alert"
     # Whether to restart on purpose, early in the job and in its second epoch (`--test-resume`).
     test_resume: bool = False
@@ -343,21 +338,6 @@ class ResizeAllowed(msgspec.Struct, frozen=True, tag=True):
     """To the agent, from rank 0: restart the ranks for the deferred resize."""
 
 
-# -------------------------------------------------------------------------------- Reduction servers
-
-
-class ServerChanged(msgspec.Struct, frozen=True, tag=True):
-    """From the agent: a reduction server has joined or left."""
-
-    event: ReductionServerJoined | ReductionServerLeft
-
-
-class ServersSelected(msgspec.Struct, frozen=True, tag=True):
-    """To the agent: publish which reduction servers the ranks use."""
-
-    event: ReductionSelected
-
-
 # ------------------------------------------------------------------------------------ Graceful stop
 
 
@@ -398,7 +378,6 @@ FromAgent = (
     Start
     | Attached
     | EventLogReplaced
-    | ServerChanged
     | SaveRequested
     | ResizeDeferred
     | SaverChanged
@@ -417,7 +396,6 @@ ToAgent = (
     | CheckpointEnded
     | Looping
     | ReadyToStop
-    | ServersSelected
     | ResumeCompared
     | ResumeTestProgress
     | MilestonePassed

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import collections
 import select
 import socket
-from collections.abc import Iterator
 from contextlib import suppress
 
 from reknit.worker.process import agent_channel
@@ -44,7 +42,6 @@ class AgentInbox:
     def __init__(self, agent: socket.socket, checkpoints: Checkpoints) -> None:
         self._agent = agent
         self._checkpoints = checkpoints
-        self._server_changes: collections.deque[agent_channel.ServerChanged] = collections.deque()
         self.stop: agent_channel.StopRequested | None = None
         self.saver: agent_channel.SaverStatus | None = None
         self.requested_step = 0
@@ -74,8 +71,6 @@ class AgentInbox:
                 self.is_terminating = True
             case agent_channel.ResizeDeferred():
                 self.is_resize_deferred = message.is_deferred
-            case agent_channel.ServerChanged():
-                self._server_changes.append(message)
             case agent_channel.EventLogReplaced():
                 self._checkpoints.event_log = message.event_log
 
@@ -103,8 +98,3 @@ class AgentInbox:
         except (EOFError, OSError):
             return True
         return self.is_terminating
-
-    def take_server_changes(self) -> Iterator[agent_channel.ServerChanged]:
-        """Remove and yield the changes of the reduction servers, oldest first."""
-        while self._server_changes:
-            yield self._server_changes.popleft()

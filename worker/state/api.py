@@ -4,8 +4,8 @@ Each ``State`` has a ``_Runner``, which holds its items and options. Scripts rea
 through ``State.loop``, framework integrations through :class:`TrainerHandle`, and ring mode through
 :func:`enter_ring_mode`.
 
-The step counter, the snapshots and the DDP communication hooks belong to the process, so all
-runners share them. Only one training can run at a time, and nothing here is thread-safe.
+The step counter and the snapshots belong to the process, so all runners share them. Only one
+training can run at a time, and nothing here is thread-safe.
 """
 
 from __future__ import annotations
@@ -22,8 +22,6 @@ from reknit.checkpoint.storage import CHECKPOINT_DIR_HINT
 from reknit.config.child_process_env import WORKER, WorkerContext, from_env
 from reknit.worker.process import agent_channel
 
-from .ddp.bucket_order import ddp_models
-from .ddp.ordered_reduction import OrderedHooks
 from .declared.capture import capture
 from .declared.items import Items
 from .loops.resizability import Resizable, check_argument, check_declaration
@@ -177,9 +175,8 @@ class State:
         _check_name(name)
         self._runner.items.assign(name, value, in_loop=self._runner.open_loops > 0)
         if isinstance(value, nn.Module):
-            # A new model needs the same check and hooks as one that the constructor receives.
+            # A new model needs the same check as one that the constructor receives.
             self._runner.items.reject_fsdp1()
-            self._runner.hooks.register(ddp_models(self._runner.items))
 
 
 class Loop(Generic[T]):
@@ -222,13 +219,6 @@ class _Runner:
 
         self._context = from_env(WORKER, WorkerContext) if os.environ.get(WORKER) else None
         self.in_ring_mode = self._context is not None and self._context.mode == "ring"
-
-        if self._agent is None:
-            # "ring" names the default all-reduce algorithm here, and is unrelated to ring mode.
-            self.hooks = OrderedHooks("ring", compress=False)
-        else:
-            self.hooks = _process_hooks()
-        self.hooks.register(ddp_models(items))
 
     def run(self, iterable: Iterable[T], *, replay: bool, resizable: Resizable) -> Iterator[T]:
         """Return the iterator of a loop. Nothing is restored until its first item is requested."""
@@ -318,16 +308,6 @@ class _Runner:
                 capture(self.items, self.items.values)
 
 
-@functools.cache
-def _process_hooks() -> OrderedHooks:
-    """Return the hooks of this rank.
-
-    A model accepts only one hook, but may be declared in several ``State``s.
-    """
-    context = from_env(WORKER, WorkerContext)
-    return OrderedHooks(context.reduction, compress=context.gradient_dtype == "bf16")
-
-
 _loops: Loops | None = None
 
 
@@ -345,7 +325,7 @@ def _ensure_process_loops(*, is_trainer: bool) -> Loops:
     if _loops is None:
         agent = agent_channel.to_agent()
         assert agent is not None
-        _loops = Loops(Coordinator(agent, _process_hooks(), is_trainer=is_trainer))
+        _loops = Loops(Coordinator(agent, is_trainer=is_trainer))
     return _loops
 
 

@@ -6,9 +6,6 @@ There they all-reduce their ``Measurements``, from which each rank derives the s
 
 from __future__ import annotations
 
-from collections.abc import Callable
-
-from .ddp.reduction_servers import RankServers
 from .epoch_restriction import EpochRestriction
 from .live_state import Locate
 from .measurements import Measurements
@@ -41,7 +38,6 @@ class CoordinationPoints:
         guard: Rolls the job back if the state contains NaN or Inf.
         epoch_restriction: Defers a resize until the end of an epoch, if the data requires that.
         executor: Takes the planned snapshot, and performs the planned stop.
-        get_servers: Returns the connections to the gradient reduction servers, if the job has any.
 
     Attributes:
         next_step: The step after which the next regular coordination point follows. It starts at 0,
@@ -58,7 +54,6 @@ class CoordinationPoints:
         guard: NumericalGuard,
         epoch_restriction: EpochRestriction,
         executor: SaveExecutor,
-        get_servers: Callable[[], RankServers | None],
     ) -> None:
         self._steps = steps
         self._snapshotter = snapshotter
@@ -67,7 +62,6 @@ class CoordinationPoints:
         self._guard = guard
         self._epoch_restriction = epoch_restriction
         self._executor = executor
-        self._get_servers = get_servers
         self._planner = SavePlanner(snapshotter, guard)
         self.next_step = 0
 
@@ -119,7 +113,7 @@ class CoordinationPoints:
         self.next_step = plan.next_coordination
 
     def _handle_events(self, reduced: Measurements) -> Measurements:
-        """Handle a mismatch, changed servers, a deferred resize and completed checkpoints.
+        """Handle a mismatch, a deferred resize and completed checkpoints.
 
         Returns:
             The measurements, with ``stop_requested`` set if a deferred resize can happen now, and
@@ -127,9 +121,6 @@ class CoordinationPoints:
         """
         if reduced.resume_mismatch:
             self._resume_checks.conclude()
-        servers = self._get_servers()
-        if reduced.servers_changed and servers is not None:
-            servers.agree()
         measured = self._epoch_restriction.advance(reduced)
         with self._steps.counter.saving():
             return self._snapshotter.advance_checkpoints(measured)

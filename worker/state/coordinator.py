@@ -22,7 +22,6 @@ from reknit.worker.process import rank_exit
 from . import prepared_schedulers
 from .batch_watcher import BatchWatcher
 from .boundaries import EpochBoundaries, StepBoundaries
-from .ddp.ordered_reduction import OrderedHooks
 from .declared.items import Items
 from .exit_handler import before_exit
 from .live_state import Locate
@@ -75,11 +74,10 @@ class Coordinator:
 
     Args:
         agent: The socket to the agent.
-        hooks: The communication hooks for reduction servers and bf16 gradients.
         is_trainer: Whether a Trainer runs the script's first training.
     """
 
-    def __init__(self, agent: socket.socket, hooks: OrderedHooks, *, is_trainer: bool) -> None:
+    def __init__(self, agent: socket.socket, *, is_trainer: bool) -> None:
         components = RankComponents(agent, is_trainer=is_trainer)
         self._components = components
         self._points = components.points
@@ -91,7 +89,6 @@ class Coordinator:
         self._resume_check = components.checks.resume_check
         self._stop_handshake = components.stopping.stop_handshake
         self._final_save = components.stopping.final_save
-        self._hooks = hooks
         self._has_started = False
         rank_exit.add_handler(partial(before_exit, components))
 
@@ -146,11 +143,7 @@ class Coordinator:
         if previous_phase is _Phase.STOPPED:
             return None
 
-        if previous_phase is _Phase.BEFORE_FIRST_TRAINING:
-            # The constructor is too early for this, because a Trainer has not wrapped its model
-            # yet.
-            self._components.connect_servers(self._hooks)
-        else:
+        if previous_phase is not _Phase.BEFORE_FIRST_TRAINING:
             self._advance_to_next_training(options)
         self._has_started = True
         self._reset_for_training(items, options)

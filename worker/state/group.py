@@ -1,4 +1,4 @@
-"""The collectives with which the ranks coordinate snapshots and agree on reduction servers."""
+"""The collectives with which the ranks coordinate snapshots."""
 
 from __future__ import annotations
 
@@ -224,18 +224,6 @@ class Group:
     def _wait(self, work: Any) -> None:
         self._work = work
         work.wait()
-
-    def rotate(self, size: int) -> None:
-        """Send ``size`` zeros to the next rank while receiving as many from the previous one.
-
-        The caller times this exchange to measure the bandwidth. It needs at least two ranks.
-        """
-        outgoing = torch.zeros(size, dtype=torch.uint8, device="cpu")
-        incoming = torch.zeros_like(outgoing)
-        receiving = dist.irecv(incoming, (self.rank - 1) % self.size, group=self._group)
-        dist.send(outgoing, (self.rank + 1) % self.size, group=self._group)
-        assert receiving is not None
-        receiving.wait()
 
     def report(self, message: str) -> None:
         """Print a message for the user on rank 0."""

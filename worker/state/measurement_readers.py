@@ -16,7 +16,6 @@ from .accumulation import declared_batch
 from .agent_inbox import AgentInbox
 from .batch_watcher import BatchWatcher
 from .checkpoints.rank_checkpoints import Checkpoints
-from .ddp.reduction_servers import RankServers
 from .declared.items import Items
 from .declared.optimizer_steps import OptimizerSteps
 from .keep_best import KeepBest
@@ -63,21 +62,15 @@ class RequestReader:
 
     inbox: AgentInbox
     stop_handshake: StopHandshake
-    get_servers: Callable[[], RankServers | None]  # Returns None without reduction servers.
 
     def exchange_messages(self) -> None:
         """Receive and apply the agent's messages, and report how this rank handles a stop."""
         self.inbox.poll()
-        servers = self.get_servers()
-        for change in self.inbox.take_server_changes():
-            if servers is not None:
-                servers.pool.on_event(change.event)
         # The script may have replaced the SIGTERM handler since the previous announcement.
         self.stop_handshake.announce(looping=True)
 
     def read(self, measured: Measurements, now: float) -> Measurements:
         """Add the pending requests. Call :meth:`exchange_messages` first."""
-        servers = self.get_servers()
         return dataclasses.replace(
             measured,
             stop_requested=self.inbox.stop is not None,
@@ -87,7 +80,6 @@ class RequestReader:
             saver_succeeded=self.inbox.saver == "succeeded",
             requested_step=self.inbox.requested_step,
             resize_deferred=self.inbox.is_resize_deferred,
-            servers_changed=servers is not None and servers.is_outdated,
         )
 
 

@@ -70,7 +70,6 @@ class Measurements:
     may_resize: bool = False  # The job is elastic, and keeps snapshots in memory.
     resize_window: ResizeWindow = ResizeWindow.ALWAYS
     resize_deferred: bool = False  # A resize is waiting for the end of the epoch.
-    servers_changed: bool = False  # The connections to the reduction servers have changed.
 
     # Checks of the results.
     resume_mismatch: bool = False  # A repeated step has given a different result.

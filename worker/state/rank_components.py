@@ -10,9 +10,6 @@ import socket
 from .batch_watcher import BatchWatcher
 from .coordination_points import CoordinationPoints
 from .ddp.bucket_order import BucketOrders
-from .ddp.ordered_reduction import OrderedHooks
-from .ddp.reduction_servers import RankServers
-from .ddp.server_setup import connect_servers
 from .declared.items import Items
 from .measurement_collector import MeasurementCollector
 from .measurement_readers import AccumulationReader, CheckReader, Readers, RequestReader, SaveReader
@@ -29,9 +26,9 @@ from .training_starter import TrainingStarter
 class RankComponents:
     """The layers, and the procedures across them that ``Coordinator`` runs.
 
-    The constructor is collective. Only ``items``, ``batches`` and ``servers`` are ever replaced.
+    The constructor is collective. Only ``items`` and ``batches`` are ever replaced.
     Each component that keeps the items has a ``set_items`` method, which :meth:`set_items` calls.
-    Components access the other two through getters.
+    Components access ``batches`` through a getter.
 
     Args:
         agent: The socket to the agent.
@@ -54,8 +51,6 @@ class RankComponents:
 
         # The items of the current training, which are empty between trainings.
         self.items = Items({})
-        # The reduction servers, if the job has any and `connect_servers` has been called.
-        self.servers: RankServers | None = None
         self.batches = BatchWatcher(self.items, self.core.optimizer_steps, self.core.group)
         self.bucket_orders = BucketOrders(self.items, self.core.group.report)
 
@@ -81,11 +76,6 @@ class RankComponents:
         self.batches = BatchWatcher(items, self.core.optimizer_steps, self.core.group)
         self.checks.set_items(items)
         self.bucket_orders.set_items(items)
-
-    def connect_servers(self, hooks: OrderedHooks) -> None:
-        """Connect the hooks to the job's reduction servers, if it has any."""
-        core = self.core
-        self.servers = connect_servers(hooks, core.context, core.group, core.agent, core.attached)
 
     def _create_starter(self) -> TrainingStarter:
         return TrainingStarter(
@@ -149,7 +139,6 @@ class RankComponents:
             guard=self.checks.guard,
             epoch_restriction=self.stopping.epoch_restriction,
             executor=executor,
-            get_servers=lambda: self.servers,
         )
 
     def _create_collector(self) -> MeasurementCollector:
@@ -202,7 +191,6 @@ class RankComponents:
             requests=RequestReader(
                 inbox=self.stopping.inbox,
                 stop_handshake=self.stopping.stop_handshake,
-                get_servers=lambda: self.servers,
             ),
             checks=CheckReader(
                 resume_check=self.checks.resume_check,

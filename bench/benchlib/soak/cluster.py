@@ -40,7 +40,6 @@ _RUN_FLAGS = (
     "--run-id=soak",
     f"--checkpoint-dir={object_store.URL}",
     f"--checkpoint-every-steps={CHECKPOINT_INTERVAL}",
-    "--reduction=servers",
     "--max-restarts=1000000",
     "--stuck-after=30",
     "--grace=10",
@@ -143,7 +142,7 @@ class Cluster:
         await wait_for("the broker cluster", lambda: brokers.have_formed_cluster(servers))
 
     def _start_services(self) -> None:
-        """Start the services and the reduction servers."""
+        """Start the services and, in ring mode, the reduction servers."""
         for name in SERVICES:
             service = self._add(name, name)
             service.command = (*REKNIT, "service", name, f"--nats={self.service_key}")
@@ -151,6 +150,8 @@ class Cluster:
                 "REKNIT_MONITOR_TOKEN_FILE": str(service.disk.path / "monitor.token")
             }
             service.start()
+        if self.mode != "ring":
+            return
         for number in range(_REDUCTION_SERVERS):
             server = self._add("reduction", f"reduction{number}")
             flags = (f"--job={NAME}", f"--name={server.name}", f"--host={server.host.address}")

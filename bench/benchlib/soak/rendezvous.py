@@ -19,7 +19,7 @@ _SECRET = "the soak test's own namespaces"  # noqa: S105
 class RendezvousCluster(Cluster):
     """The nodes and the object store.
 
-    Each node runs a reduction server, and the first one also the control plane.
+    The first node runs the control plane. In ring mode, each node also runs a reduction server.
 
     Every replacement has an empty disk, so the event log and the sample ledger are lost with the
     first node.
@@ -44,7 +44,8 @@ class RendezvousCluster(Cluster):
         return f"{self.node_hosts[0].address}:{_PORT}"
 
     def _control_plane_flags(self) -> tuple[str, ...]:
-        return "--rdzv-backend=c10d", f"--rdzv-endpoint={self._address}", "--reduction-servers=1"
+        servers = ("--reduction-servers=1",) if self.mode == "ring" else ()
+        return "--rdzv-backend=c10d", f"--rdzv-endpoint={self._address}", *servers
 
     def _control_plane_env(self) -> dict[str, str]:
         return {"REKNIT_SECRET": _SECRET}

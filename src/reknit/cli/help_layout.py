@@ -46,7 +46,6 @@ OPTION_SECTIONS: dict[str, tuple[str, ...]] = {
         "resume",
     ),
     **dict.fromkeys(MODE_SECTIONS.values(), ()),
-    "Gradient exchange": ("reduction", "reduction_servers", "gradient_dtype"),
     "Checkpoints": (),
     "Failure detection": ("stuck_after", "gossip", "predict_failures"),
     "Scaling and preemption": ("last_call", "autoscale", "discover", "preempt_url", "preempt_file"),

@@ -289,20 +289,17 @@ class JobSettings:
     )
     reduction: Literal["auto", "ring", "servers"] = _setting(
         "auto",
-        "Where gradients are added in ring mode and with reknit.State. `ring` uses only the "
+        "Where gradients are added. `ring` uses only the "
         "workers, `servers` uses the job's reduction servers while any are left, and `auto` uses "
-        "the servers if their measured bandwidth makes them faster. In ring mode, the result is "
-        "the same. With reknit.State, `servers` replaces DDP's all-reduce, which changes "
-        "rounding, and `auto` considers the servers only with --gradient-dtype bf16.",
-        modes=BOTH,
+        "the servers if their measured bandwidth makes them faster.",
+        modes=RING,
         metavar="auto|ring|servers",
     )
     gradient_dtype: Literal["fp32", "bf16"] = _setting(
         "fp32",
-        "Precision in which gradients are sent and added in ring mode and with reknit.State. "
-        "`bf16` halves the traffic and changes the rounding, which still does not depend on "
-        "failures.",
-        modes=BOTH,
+        "Precision in which gradients are sent and added. `bf16` halves the traffic and changes "
+        "the rounding, which still does not depend on failures.",
+        modes=RING,
         metavar="fp32|bf16",
     )
     allow_chaos: bool = _setting(
@@ -432,8 +429,8 @@ class NodeSettings:
         0,
         "Number of reduction servers to start on this node, for example to try them out. Servers "
         "are faster than the ring only on separate machines, where `reknit service reduction` "
-        "starts them. In restart mode, this implies --reduction servers.",
-        modes=BOTH,
+        "starts them.",
+        modes=RING,
     )
     overlap: bool = _setting(
         False,

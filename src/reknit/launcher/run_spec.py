@@ -187,7 +187,7 @@ def _build_submission(
     gossip = job_settings.gossip if job_settings.nnodes.maximum > 1 else "off"
     requests_restarts = settings.given("max_restarts") and job_settings.max_restarts > 0
 
-    spec = JobSubmitted(
+    return JobSubmitted(
         **child_process_env.matching_fields(
             JobSubmitted, job_settings, checkpointing, without=_CONVERTED_SETTINGS
         ),
@@ -221,11 +221,6 @@ def _build_submission(
         autoscale=_autoscale(job_settings.autoscale),
         gossip=gossip,
     )
-    if settings.node.reduction_servers and not job_settings.ring:
-        # `State` uses servers only on request. The request is part of the run, so that the ranks of
-        # all nodes agree.
-        spec = msgspec.structs.replace(spec, reduction="servers")
-    return spec
 
 
 def _requests_resume(settings: Settings) -> bool:

@@ -71,7 +71,7 @@ _AGENT_EVENTS = {
     ),
     "monitor": ("silenced",),
     "node": ("joined", "ready", "resizing", "prepared", "unhealthy", "left"),
-    "reduction": ("joined", "left", "selected"),
+    "reduction": ("joined", "left"),
     "work": ("requeued",),
     "worker": ("started", "dying", "exited", "leaving", "stuck"),
 }

@@ -8,15 +8,14 @@ import time
 from collections.abc import Callable
 
 from harness.events import job_events
-from harness.job import Job
-from harness.sandbox import WITH_TORCH, Command, Sandbox
+from harness.sandbox import Command, Sandbox
 from harness.waiting import TIMEOUT, until
 from support.ring_jobs import JOB, finish, run_alone, start_ring
 
 STEPS = 120
 
 # A step starts only if its index is less than the size of the file `gate`.
-COMMON = f"""
+SCRIPT = f"""
 import hashlib, os, pathlib, time
 import torch
 from torch import nn
@@ -33,8 +32,6 @@ torch.manual_seed(0)
 hidden = [nn.Linear(8, 512), nn.Tanh(), nn.Linear(512, 511), nn.Tanh()]
 module = nn.Sequential(*hidden, nn.Linear(511, 1))
 optimizer = torch.optim.SGD(module.parameters(), lr=0.01)
-"""
-RING_SCRIPT = f"""{COMMON}
 data = torch.utils.data.TensorDataset(torch.randn(100, 8), torch.randn(100, 1))
 with reknit.join(reknit.State(model=module, optimizer=optimizer)) as ring:
     for step in ring.steps(data, micro_batch=4, slots=6, steps=STEPS, seed=0):
@@ -44,32 +41,6 @@ with reknit.join(reknit.State(model=module, optimizer=optimizer)) as ring:
         optimizer.step()
     weights = b"".join(p.detach().numpy().tobytes() for p in module.parameters())
     print("RESULT", hashlib.sha256(weights).hexdigest())
-"""
-# Every step compares the hook's result with a plain loop over the gradients of all ranks.
-STATE_SCRIPT = f"""{COMMON}
-import copy, functools
-import torch.distributed as dist
-
-dist.init_process_group("gloo")
-reference = copy.deepcopy(module)
-size = dist.get_world_size()
-model = nn.parallel.DistributedDataParallel(module, bucket_cap_mb=0.01)
-state = reknit.State(optimizer=optimizer, snapshot_every=1)
-state.model = model  # A model that is assigned later gets the hook too.
-for step in state.loop(range(STEPS)):
-    wait_at_gate(step)
-    batches = torch.randn(size, 4, 8, generator=torch.Generator().manual_seed(step))
-    optimizer.zero_grad()
-    model(batches[dist.get_rank()]).square().mean().backward()
-    reference.load_state_dict(module.state_dict())
-    losses = [reference(x).square().mean() for x in batches]
-    gradients = [torch.autograd.grad(loss, list(reference.parameters())) for loss in losses]
-    for parameter, terms in zip(module.parameters(), zip(*gradients)):
-        expected = functools.reduce(torch.add, [(term / size).bfloat16() for term in terms])
-        assert torch.equal(parameter.grad, expected.float())
-    optimizer.step()
-print("RESULT passed")
-dist.destroy_process_group()
 """
 FLAGS = ("--reduction=servers", "--reduction-servers=2")
 
@@ -156,7 +127,7 @@ def open_gate(sandbox: Sandbox, steps: int) -> None:
 
 def test_ring_mode_matches_a_run_without_servers_and_failures(sandbox: Sandbox) -> None:
     """The job also uses TLS and the broker's permissions."""
-    script = sandbox.script("train.py", RING_SCRIPT)
+    script = sandbox.script("train.py", SCRIPT)
     sandbox.call("secure", "init")
     open_gate(sandbox, 0)
     first = start_ring(sandbox, 2, "--nnodes=1:2", "--last-call=120", *FLAGS, script)
@@ -166,16 +137,4 @@ def test_ring_mode_matches_a_run_without_servers_and_failures(sandbox: Sandbox) 
     actual = finish(first) | finish(second)
     assert actual == run_alone(sandbox, script)
     assert len(actual) == 1
-    sandbox.assert_no_processes()
-
-
-def test_state_matches_a_plain_sum_in_every_step(sandbox: Sandbox) -> None:
-    """The job also uses bf16 gradients, TLS and the broker's permissions."""
-    sandbox.script("train.py", STATE_SCRIPT)
-    sandbox.call("secure", "init")
-    open_gate(sandbox, 0)
-    flags = ("--nproc-per-node=3", "--max-restarts=1", "--gradient-dtype=bf16", *FLAGS)
-    node = Job(sandbox, JOB).launch(*flags, "train.py", node="n", variables=WITH_TORCH)
-    FaultSequence(sandbox, node).inject_faults()
-    assert finish(node) == {"passed"}
     sandbox.assert_no_processes()

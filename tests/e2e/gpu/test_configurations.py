@@ -10,11 +10,10 @@ import sys
 import pytest
 import torch
 
-from harness.events import job_events
 from harness.job import reknit_run, torchrun
-from harness.sandbox import Command, until_or_exit
+from harness.sandbox import Command
 from support.framework_jobs import preloading, require, run_source, without_reknit
-from support.gpu_jobs import JOB, GpuJobs, reports, results
+from support.gpu_jobs import GpuJobs, reports, results
 from support.launcher_comparison import SCRIPTS, start
 from support.restart_jobs import READY
 
@@ -118,29 +117,6 @@ def test_deepspeed_resumes_exactly(gpu_jobs: GpuJobs) -> None:
             sandbox.directory / "expected" / name
         ).read_text()
     sandbox.assert_no_processes()
-
-
-@pytest.mark.gpu
-def test_reduction_servers_give_the_result_of_nccl(gpu_jobs: GpuJobs) -> None:
-    """With two ranks, the order of a sum does not matter.
-
-    The slow kernels would expose a copy that does not wait.
-    """
-    # The ranks select servers only between two steps.
-    options = "kill=15 every=2 gpu=0.2 slow_until=selected"
-    job = gpu_jobs.start(options, flags=f"--reduction-servers=1 {STOP_ON_MISMATCH}")
-    until_or_exit([job], lambda: reports("START", job), "the start of the ranks")
-    events = job_events(gpu_jobs.sandbox, JOB, follow=True)
-    until_or_exit(
-        [job],
-        lambda: any(one["shares"] for one in events.of("reduction.selected")),
-        "a selected server",
-    )
-    (gpu_jobs.sandbox.directory / "selected").touch()
-    gpu_jobs.finish(job)
-
-    assert_resumed_once(job)
-    assert results(job) == results(gpu_jobs.reference()), job.shown
 
 
 @pytest.mark.gpu(3)

@@ -35,7 +35,7 @@ FSDP = {"FSDP": "1", "ACCUMULATE": "3", "EPOCHS": "8"}  # 96 steps on two ranks.
 
 @pytest.fixture(scope="module")
 def ddp_under_torchrun(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Outcome]:
-    scripts = {"state_training": {"ACCUMULATE": "3"}, "ordered_reduction": {}, "bucket_order": {}}
+    scripts = {"state_training": {"ACCUMULATE": "3"}, "bucket_order": {}}
     return run_in_sequence(tmp_path_factory.mktemp("torchrun"), forking_torchrun(3), scripts)
 
 
@@ -104,13 +104,6 @@ def test_ddp_result_is_bitwise_identical_after_kills(
     sandbox.call("checkpoints", "verify", "--job", JOB)
     sandbox.call("checkpoints", "export", "--job", JOB, "--to", "model.safetensors")
     sandbox.assert_no_processes()
-
-
-def test_ordered_reduction_matches_stock_ddp_and_rejects_second_hook(
-    ddp_under_torchrun: dict[str, Outcome],
-) -> None:
-    """The assertions are in the script."""
-    assert ddp_under_torchrun["ordered_reduction"].result == "RESULT passed"
 
 
 def test_new_ddp_instance_with_restored_buckets_matches_stock_ddp(

@@ -14,7 +14,6 @@
     zero_last                End each step with `zero_grad`.
     gpu=S                    Add device time to each step.
     slow_cpu=S, slow_gpu=S   Add host time or device time to each step of the victim.
-    slow_until=FILE          Pause for longer in each step until this file exists, so that a test has steps left.
     trace                    Report STEP, with the step and the cost so far, after each step of rank 0.
                              Before the step, report IDLE, which is whether the device's queue is empty.
 
@@ -64,9 +63,6 @@ def parallelize(model):
 
 
 def add_delays():
-    pause_end = time.monotonic() + state.step / 2
-    while option("slow_until") and not Path(option("slow_until")).exists() and time.monotonic() < pause_end:
-        time.sleep(0.05)
     if IS_VICTIM and option("slow_cpu"):
         time.sleep(float(option("slow_cpu")))
     if IS_VICTIM and option("slow_gpu"):

@@ -1,1 +1,1 @@
-"""Resumes ``DistributedDataParallel`` exactly, and connects it to reduction servers on request."""
+"""Resumes ``DistributedDataParallel`` exactly."""
