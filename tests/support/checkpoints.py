@@ -102,11 +102,7 @@ def write_files(
         files += written
         if writer.uploads is not None:
             directory = writer.root / directory_name(step, checkpoint)
-            list(
-                writer.uploads.send(
-                    directory, [stored.file for stored in written], lambda _seconds: False
-                )
-            )
+            list(writer.uploads.send(directory, [stored.file for stored in written], lambda: False))
     index, *chunks = files
     return Manifest(checkpoint, 0, JOB, RUN, step, index, tuple(chunks), chain=copied.chain)
 

@@ -6,7 +6,7 @@ import dataclasses
 import math
 import time
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, Any, Literal
+from typing import Any, Literal
 
 import msgspec
 
@@ -16,9 +16,6 @@ from reknit.checkpoint.listing import Listed
 from reknit.checkpoint.local_cache import describe_location
 from reknit.checkpoint.manifest import Manifest
 from reknit.checkpoint.tensor_layout import Entry
-
-if TYPE_CHECKING:
-    from reknit.checkpoint.formats.compare import StateDifference
 
 State = Literal["committed", "verified", "abandoned", "damaged"]
 
@@ -160,23 +157,3 @@ def manifest_fields(manifest: Manifest) -> dict[str, Any]:
         for field in msgspec.structs.fields(manifest)
     }
     return {**fields, "index": index, "chunks": chunks}
-
-
-def print_differences(differences: Iterable[StateDifference]) -> None:
-    """Print the table of `diff`."""
-    columns = ("name", "a", "b", "changed", "largest", "relative")
-    output.table(columns, map(_difference_row, differences))
-
-
-def _difference_row(difference: StateDifference) -> tuple[str, ...]:
-    if not difference.changed:
-        # The entry is not a tensor, or the tensors cannot be compared elementwise.
-        return difference.name, difference.a or "-", difference.b or "-", "", "", ""
-    return (
-        difference.name,
-        difference.a,
-        "=",  # Both tensors have the same dtype and shape.
-        f"{difference.changed} of {difference.elements}",
-        f"{difference.largest:.3g}",
-        f"{difference.relative:.3g}",
-    )

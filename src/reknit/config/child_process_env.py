@@ -135,8 +135,6 @@ class RunContext(msgspec.Struct, frozen=True, kw_only=True):
     keep_best: str = ""
     # Number of object store checkpoints to keep in the node's local cache.
     checkpoint_keep: int = 3
-    # Upload bandwidth limit per node in MiB/s. 0 means no limit.
-    upload_limit: float = 0.0
     # MiB per node for snapshots. 0 derives the budget from the free memory.
     snapshot_memory: int = 0
     # The number of the period in which the run may commit checkpoints, as of this node's start.

@@ -457,13 +457,6 @@ class NodeSettings:
         "fails.",
         modes=RING,
     )
-    upload_limit: NonNegativeFloat = _setting(
-        0.0,
-        "Average rate limit in MiB/s for this node's checkpoint uploads to an object store. 0 "
-        "means no limit.",
-        modes=BOTH,
-        metavar="MIB",
-    )
     snapshot_memory: NonNegativeInt = _setting(
         0,
         "Host memory in MiB that this node may use for snapshots, which need three times its "

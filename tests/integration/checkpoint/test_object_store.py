@@ -358,23 +358,6 @@ def test_checkpoint_of_two_writers_is_usable_even_if_its_upload_fails(
     assert [describe_location(item) for item in list_checkpoints(ADDRESS, JOB)] == [location]
 
 
-def test_uploads_respect_rate_limit(server: ObjectServer) -> None:
-    waited: list[float] = []
-    from reknit.worker.state.checkpoints.writer import Uploads
-
-    directory = save(local_directory(ADDRESS), 10)
-    names = sorted(path.name for path in directory.glob("chunk-*"))[:4]
-    sizes = [(directory / name).stat().st_size for name in names]
-    uploads = Uploads(ADDRESS, JOB, limit=100.0)
-    assert (
-        sorted(uploads.send(directory, names, lambda seconds: bool(waited.append(seconds))))
-        == names
-    )
-    assert max(waited) == pytest.approx(sum(sizes[:3]) / 100.0, rel=0.1), (
-        "the last upload must wait for the earlier uploads"
-    )
-
-
 def test_configured_s3_client_options_are_kept(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(fsspec.config.conf, "s3", {"config_kwargs": {"signature_version": "s3v4"}})
     assert ObjectPath.at(ADDRESS)._filesystem.config_kwargs["signature_version"] == "s3v4"

@@ -91,21 +91,6 @@ def test_export_writes_model_files(root: Path) -> None:
         "unsupported export format"
         in call_for_job("export", "1", "--to", "x", "--format", "onnx", code=2).stderr
     )
-    assert call("diff", str(directory), "out/model.safetensors", code=1)
-    assert call_for_job("diff", "run-a-2", "out/model.safetensors").stderr.endswith("equal\n")
-
-
-def test_diff_reports_changed_tensors(root: Path) -> None:
-    found = call_json("diff", "run-a-1", "run-a-3", code=1)
-    [weight] = found["differences"]
-    assert (weight["name"], weight["changed"], weight["largest"], weight["relative"]) == (
-        "model.weight",
-        4,
-        2.0,
-        2.0,
-    )
-    assert "4 of 4" in call_for_job("diff", "1", "3", code=1).stdout
-    assert call_json("diff", "3", "3")["equal"]
 
 
 def test_checkpoint_argument_is_resolved_or_rejected(root: Path) -> None:
@@ -182,12 +167,6 @@ def test_lookup_accepts_parent_directory(root: Path, monkeypatch: pytest.MonkeyP
 def test_export_of_file_rejects_empty_directory(root: Path) -> None:
     (root / "out.pt").mkdir()
     assert "already exists" in call_for_job("export", "1", "--to", "out.pt", code=2).stderr
-
-
-def test_diff_ignores_file_named_latest(root: Path) -> None:
-    (root / "latest").write_text("global_step1")
-    save(root / "saved", 3, run="run-b")
-    assert call_json("diff", "latest", "run-b-3")["equal"]
 
 
 @pytest.mark.parametrize("command", ["export --to m.pt", "pin", "rm latest"])

@@ -108,7 +108,6 @@ class Checkpointer:
             context,
             announce=self._announce,
             event_log=event_log,
-            local_writers=context.local_workers,
         )
         self._shares = ShareBuilder(
             driver,

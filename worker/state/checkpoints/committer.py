@@ -39,7 +39,6 @@ from .writer import MAX_THREADS, Writer
 # If a file operation takes this many seconds, the watchdog tests the storage with a new write. If
 # that write succeeds, the operation gets the same time again before its checkpoint fails.
 _BLOCKED_TIMEOUT = 60.0
-_MIB = 2**20
 _log = log.get("checkpoint")
 
 
@@ -76,7 +75,6 @@ class Committer:
             thread, without the lock.
         event_log: Returns the ID of the event log, which fences the commit: it fails if another
             event log has taken over the job's checkpoints.
-        local_writers: The number of processes that share the node's ``--upload-limit``.
         threads: The number of files that are written at the same time.
 
     Attributes:
@@ -91,19 +89,16 @@ class Committer:
         *,
         announce: Callable[[CheckpointCommitted | CheckpointFailed], None],
         event_log: Callable[[], str] = no_event_log,
-        local_writers: int = 1,
         threads: int = MAX_THREADS,
     ) -> None:
-        upload_limit = context.upload_limit * _MIB / local_writers
         self.name = name
         self.lineage = CheckpointLineage(context)
-        self.outage = OutageTimer(upload_limit, self._may_be_uploading)
+        self.outage = OutageTimer(self._may_be_uploading)
         self.writer = Writer(
             name,
             job=context.job,
             checkpoint_dir=context.checkpoint_dir,
             keep=context.checkpoint_keep,
-            upload_limit=upload_limit,
             threads=threads,
         )
         self._context = context

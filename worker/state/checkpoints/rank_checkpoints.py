@@ -100,7 +100,6 @@ class Checkpoints:
             context,
             announce=self._announce,
             event_log=lambda: self.event_log,
-            local_writers=int(os.environ["LOCAL_WORLD_SIZE"]),
             threads=MAX_THREADS * local_ranks,
         )
         self._queue = RankQueue(self._committer)

@@ -191,7 +191,7 @@ class SaveProcedure:
         """Upload the files that no earlier attempt has uploaded."""
         uploaded = self.pending.progress.uploaded_files
         names = [stored.file for stored in report.files if stored.file not in uploaded]
-        for name in uploads.send(self._disk_directory, names, self._wait_for_cancellation):
+        for name in uploads.send(self._disk_directory, names, lambda: self.pending.has_ended):
             uploaded.add(name)
             self._count_progress_once(key=f"uploaded {name}")
 
@@ -299,10 +299,6 @@ class SaveProcedure:
             if self.pending.has_ended:
                 raise SaveCancelled
             self.pending.advance_to(stage)
-
-    def _wait_for_cancellation(self, timeout: float) -> bool:
-        """Sleep for ``timeout`` seconds, but return True as soon as the checkpoint has ended."""
-        return self.unfinished.wait_for(lambda: self.pending.has_ended, timeout)
 
     def _record_commit(self) -> None:
         with self.unfinished.changing():

@@ -12,7 +12,6 @@ import os
 import queue
 import tempfile
 import threading
-import time
 from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
@@ -52,7 +51,6 @@ class Writer:
         job: The name of the job.
         checkpoint_dir: The directory or URL that contains the checkpoints of all jobs.
         keep: The number of local copies to keep of checkpoints in an object store.
-        upload_limit: The maximum upload rate in bytes per second; 0 means no limit.
         threads: The number of files that are written or uploaded at the same time.
 
     Attributes:
@@ -67,14 +65,13 @@ class Writer:
         job: str,
         checkpoint_dir: Path | str,
         keep: int = 3,
-        upload_limit: float = 0.0,
         threads: int = MAX_THREADS,
     ) -> None:
         address = str(checkpoint_dir)
         self.root = local_directory(checkpoint_dir) / job
         self.uploads: Uploads | None = None
         if is_address(address):
-            self.uploads = Uploads(address, job, upload_limit, threads)
+            self.uploads = Uploads(address, job, threads)
         self.min_chunk_bytes = MIN_CHUNK_BYTES
         self._worker = worker
         self._local_copies_to_keep = keep
@@ -179,56 +176,38 @@ def flat_files(
 
 
 class Uploads:
-    """Uploads checkpoint files to an object store concurrently, and limits their combined rate.
+    """Uploads checkpoint files to an object store concurrently.
 
     Args:
         address: The URL that contains the checkpoints of all jobs.
-        limit: The maximum average rate in bytes per second; 0 means no limit.
         threads: The number of concurrent uploads.
     """
 
-    def __init__(
-        self, address: str, job: str, limit: float = 0.0, threads: int = MAX_THREADS
-    ) -> None:
+    def __init__(self, address: str, job: str, threads: int = MAX_THREADS) -> None:
         self._threads = threads
         self._job_directory = ObjectPath.at(address) / job
-        self._max_bytes_per_second = limit
-        self._lock = threading.Lock()  # Guards `_next_upload_at`.
-        self._next_upload_at = 0.0  # The earliest time at which the next upload may start.
 
     def send(
-        self, directory: Path, files: Iterable[str], wait_unless_cancelled: Callable[[float], bool]
+        self, directory: Path, files: Iterable[str], is_cancelled: Callable[[], bool]
     ) -> Iterator[str]:
         """Upload files from a checkpoint's directory, and yield the name of each when it is stored.
 
         Args:
-            wait_unless_cancelled: Waits for at most the given number of seconds, and returns
-                whether the checkpoint was cancelled. The remaining files are then skipped.
+            is_cancelled: Returns whether to skip the remaining files.
 
         Raises:
             StoreUnreachable: If an upload fails.
         """
 
         def upload(name: str) -> str | None:
-            data = (directory / name).read_bytes()
-            delay = self._reserve_bandwidth(len(data))
-            if wait_unless_cancelled(delay):
+            if is_cancelled():
                 return None
+            data = (directory / name).read_bytes()
             (self._job_directory / directory.name / name).write_bytes(data)
             return name
 
         with contextlib.closing(map_concurrently(tuple(files), upload, self._threads)) as sent:
             yield from filter(None, sent)
-
-    def _reserve_bandwidth(self, size: int) -> float:
-        """Schedule an upload of ``size`` bytes, and return the seconds until it may start."""
-        if not self._max_bytes_per_second:
-            return 0.0
-        with self._lock:
-            now = time.monotonic()
-            start_time = max(now, self._next_upload_at)
-            self._next_upload_at = start_time + size / self._max_bytes_per_second
-            return start_time - now
 
 
 def map_concurrently(

@@ -1,4 +1,4 @@
-"""`reknit checkpoints`: list, save, inspect, export, compare, pin and delete checkpoints."""
+"""`reknit checkpoints`: list, save, inspect, export, pin and delete checkpoints."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ import typer
 from reknit._utils import output
 from reknit._utils.atomic_file import sync_directory
 from reknit._utils.errors import CheckpointError, UsageError
-from reknit._utils.formatting import format_bytes, format_count, format_names
+from reknit._utils.formatting import format_bytes, format_names
 from reknit.checkpoint.chunks import verify as verify_files
 from reknit.checkpoint.delete import delete
 from reknit.checkpoint.listing import Listed, list_manifests
@@ -328,57 +328,6 @@ def export(
             "checkpoints do not include the tokenizer; add it with "
             f"tokenizer.save_pretrained({str(written.path)!r})"
         )
-
-
-_DIFF_ARGUMENT = "A checkpoint's ID, step or directory, or a weights file."
-
-
-@group.command()
-@command_handler
-@with_job_flags
-def diff(
-    locate_job: JobLocator,
-    a: Annotated[str, typer.Argument(help=_DIFF_ARGUMENT)],
-    b: Annotated[str, typer.Argument(help=_DIFF_ARGUMENT)],
-    *,
-    as_json: options.JsonFlag = False,
-) -> int:
-    """Compare two checkpoints or weights files bitwise.
-
-    Exits with code 1 if they differ. Both are loaded into memory. For a weights file, only the
-    model's weights are compared.
-    """
-    from reknit.checkpoint.formats.compare import compare, select_comparable
-
-    # Each lookup prints the job's name, so look it up only once.
-    locate_job = functools.cache(locate_job)
-    states = [_load_state(reference, locate_job) for reference in (a, b)]
-    differences, total = compare(*select_comparable(*states))
-    if as_json:
-        output.document({"equal": not differences, "compared": total, "differences": differences})
-    elif differences:
-        checkpoint_tables.print_differences(differences)
-        output.note(f"{len(differences)} of {format_count(total, 'tensor')} and values differ")
-    else:
-        output.note("equal")
-    return 1 if differences else 0
-
-
-def _load_state(reference: str, locate_job: JobLocator) -> Any:
-    from reknit.checkpoint.formats.read_weights import read_weights
-    from reknit.checkpoint.formats.state_dicts import state_dicts
-    from reknit.checkpoint.formats.weight_files import weight_files
-    from reknit.checkpoint.restore import read_checkpoint
-
-    if Path(reference).exists() and reference != LATEST and not reference.isdecimal():
-        weights = weight_files(reference)
-        if weights.form != "reknit":
-            return read_weights(weights)
-
-    state, left_out = state_dicts(read_selected(reference, read_checkpoint, locate_job))
-    for reason in left_out:
-        output.warn(f"not compared: {reason}")
-    return state
 
 
 @group.command()

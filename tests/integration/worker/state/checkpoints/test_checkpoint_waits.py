@@ -103,12 +103,7 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> SlowCommits:
 
 
 @pytest.fixture
-def upload_limit() -> float:
-    return 0.0
-
-
-@pytest.fixture
-def checkpoints(tmp_path: Path, clock: SlowCommits, upload_limit: float) -> Iterator[Checkpoints]:
+def checkpoints(tmp_path: Path, clock: SlowCommits) -> Iterator[Checkpoints]:
     context = WorkerContext(
         endpoint=Endpoint(url=""),
         job=JOB,
@@ -117,7 +112,6 @@ def checkpoints(tmp_path: Path, clock: SlowCommits, upload_limit: float) -> Iter
         worker="n-0",
         incarnation=1,
         checkpoint_dir=str(tmp_path),
-        upload_limit=upload_limit,
     )
     agent, rank = agent_channel.pair()
     with agent, rank:
@@ -179,16 +173,15 @@ def test_slow_storage_is_not_an_outage(
     assert checkpoints.commit_and_wait()
 
 
-@pytest.mark.parametrize(("upload_limit", "is_saved"), [(0.0, False), (0.1, True)])
-def test_upload_limit_extends_the_wait(
-    checkpoints: Checkpoints, clock: SlowCommits, is_saved: bool, monkeypatch: pytest.MonkeyPatch
+def test_wait_for_a_commit_ends_after_the_outage_timeout(
+    checkpoints: Checkpoints, clock: SlowCommits, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(rank_checkpoints, "_POLL_INTERVAL", 0.001)
     clock.commits_resume_at = math.inf
     start(checkpoints, 1)
     assert checkpoints.wait_for_writes(None)
     clock.commits_resume_at = clock.monotonic() + 1.2 * OUTAGE_TIMEOUT
-    assert checkpoints.commit_and_wait() == is_saved
+    assert not checkpoints.commit_and_wait()
     clock.advance(OUTAGE_TIMEOUT)
     checkpoints.wait_before_exit(0)
 
