@@ -46,7 +46,7 @@ with (
     from reknit.bus import jetstream
     from reknit.bus.envelope import decode_event
     from reknit.checkpoint import chunks, manifest, restore
-    from reknit.checkpoint.formats import state_dicts, weight_files
+    from reknit.checkpoint.formats import state_dicts
     from reknit.checkpoint.tensor_layout import Index
     from reknit.config import address, home, host_list, labels, resolve, scaling_goal
     from reknit.events import AREAS
@@ -325,20 +325,12 @@ def key(data: bytes) -> None:
     key_file.broker_context(path)
 
 
-def weights_index(data: bytes) -> None:
-    found = weight_files._parts(
-        file("m.safetensors.index.json", data).parent, [file("m.safetensors", b"")]
-    )
-    assert all(".." not in part.relative_to(DIRECTORY).parts for part in found)
-
-
 add("manifest", hashed_manifest, msgspec.json.encode(RESTORED.manifest))
 add("index", lambda data: state_dicts.state_dicts(checkpoint(index=data)), INDEX)
 add("parts", lambda data: checkpoint(data, has_parts=True), msgspec.msgpack.encode([PART]))
 add("skeleton", skeleton, LAYOUT.skeleton)
 # A script's own load_state_dict may raise these errors too.
 add("state", state, LAYOUT.skeleton, raises=MALFORMED)
-add("weights index", weights_index, b'{"weight_map": {"w": "m.safetensors"}}')
 add("key", key, KEY.read_bytes())
 add(
     "endpoint",

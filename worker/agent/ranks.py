@@ -333,7 +333,6 @@ class Ranks:
 def _flags_that_need_state(spec: JobSubmitted) -> list[str]:
     """Return the flags of a run that have an effect only in a loop of `reknit.State`."""
     values = {
-        "--init-from": spec.init_from,
         "--rollback-to or --skip-steps": spec.history.pending,
         "--autoscale": spec.autoscale,
         "--predict-failures act": spec.predict_failures == "act",

@@ -13,7 +13,7 @@ import dataclasses
 
 import msgspec
 
-from reknit._utils.errors import UsageError
+from reknit._utils.errors import NEW_RUN_HINT, UsageError
 from reknit.events import UsableSizes
 
 from .global_batch import GlobalBatch
@@ -176,7 +176,7 @@ def accumulation_steps(run_plan: BatchPlan, script_plan: BatchPlan) -> int:
             f"{run_plan.global_batch_size} samples; no state was lost",
             hint=(
                 "restore the previous values, from which reknit derives the accumulation; to "
-                "train with another global batch, start a new run with --init-from"
+                f"train with another global batch, {NEW_RUN_HINT}"
             ),
         )
     return run_plan.global_batch_size // script_plan.samples_per_batch

@@ -82,7 +82,6 @@ class RankComponents:
             context=self.core.context,
             group=self.core.group,
             steps=self.core.steps,
-            trainings=self.core.trainings,
             search=self.storage.search,
             memory=self.storage.memory,
             snapshotter=self.storage.snapshotter,

@@ -74,7 +74,7 @@ class SavedState:
     Args:
         source: The snapshot or checkpoint.
         rank: This rank.
-        current_world_size: The size of the job now, or None to read any shards regardless of it.
+        current_world_size: The size of the job now.
 
     Attributes:
         header: The header of rank 0's part, which also describes the state as a whole.
@@ -90,7 +90,7 @@ class SavedState:
         CheckpointError: If the metadata is damaged.
     """
 
-    def __init__(self, source: PartSource, rank: int, current_world_size: int | None) -> None:
+    def __init__(self, source: PartSource, rank: int, current_world_size: int) -> None:
         self._source = source
         self._new_world_size = current_world_size
         self._segments = slices_by_segment(source.parts)

@@ -11,7 +11,6 @@ from . import restorable_sizes
 from .declared.items import Items
 from .declared.optimizer_steps import OptimizerSteps
 from .group import Group
-from .initial_state import initialize
 from .loss_watcher import LossWatcher
 from .milestones import Milestones
 from .numerics.guard import NumericalGuard
@@ -21,7 +20,6 @@ from .snapshots.replicated import ReplicatedSnapshots
 from .snapshotter import RankSnapshotter
 from .state_search import FromCheckpoint, FromFinishedTraining, FromSnapshot, StateSearch
 from .step_tracker import StepTracker
-from .trainings import Trainings
 from .verification.checkpoint_record import read_trace
 from .verification.resume_check import ResumeCheck
 from .verification.step_recorder import StepRecorder
@@ -37,7 +35,6 @@ class TrainingStarter:
         context: This rank's configuration.
         group: The ranks.
         steps: Counts the steps across all trainings of the script.
-        trainings: Numbers the *trainings*, which are outermost loops or calls of a Trainer.
         search: Finds and verifies the saved state.
         memory: Holds the snapshots. Those in ``inherited`` were taken before the restart.
         snapshotter: Schedules the next snapshot and checkpoint.
@@ -53,7 +50,6 @@ class TrainingStarter:
     context: WorkerContext
     group: Group
     steps: StepTracker
-    trainings: Trainings
     search: StateSearch
     memory: ReplicatedSnapshots
     snapshotter: RankSnapshotter
@@ -78,7 +74,7 @@ class TrainingStarter:
             is_rollback=self.guard.replay is not None,
         )
         if result is None:
-            self._start_from_beginning(items)
+            self._start_from_beginning()
             return None
 
         restorable_sizes.enforce_saved(result.saved, items, self.group)
@@ -94,24 +90,16 @@ class TrainingStarter:
                 self._resume_from_checkpoint(saved, directory)
         return result.saved
 
-    def _start_from_beginning(self, items: Items) -> None:
+    def _start_from_beginning(self) -> None:
         self.resume_check.start(None, {})  # There is neither a saved state nor a trace.
         if self.memory.inherited.copies:
             self.group.report(
                 "warning: no complete snapshot or checkpoint exists, so training starts again"
             )
-        self._load_initial_weights(items)
         self.group.report(
             "State is saved to memory, so a failure costs only the steps since the latest snapshot"
         )
         self._start_at(self.steps.launched)  # The count includes the steps of earlier trainings.
-
-    def _load_initial_weights(self, items: Items) -> None:
-        """Apply ``--init-from``, which affects only the script's first training."""
-        path = self.context.init_from
-        if path and self.trainings.number == 1:
-            summary = initialize(items, path, self.context.init_digest, self.group.is_true_on_all)
-            self.group.report(summary)
 
     def _resume_from_checkpoint(self, saved: SavedState, directory: str) -> None:
         self._resume(saved)

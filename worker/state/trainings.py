@@ -272,5 +272,3 @@ class Trainings:
             "its output exists; to let reknit check that, declare a value that identifies each "
             "training, as in State(fold=fold, ...)"
         )
-        if self._context.init_from:
-            self._group.report("--init-from applies only to the first training")

@@ -30,7 +30,6 @@ from torch.distributed.fsdp import fully_shard
 
 from reknit._utils import memfd
 from reknit.checkpoint.chunks import file_size, write_chunk
-from reknit.checkpoint.formats.weight_files import weight_files
 from reknit.checkpoint.listing import list_manifests
 from reknit.checkpoint.manifest import (
     INDEX_NUMBER,
@@ -54,7 +53,6 @@ from reknit.worker.state.declared.capture import capture
 from reknit.worker.state.declared.items import Items
 from reknit.worker.state.declared.restore import Restorer
 from reknit.worker.state.group import Group
-from reknit.worker.state.initial_state import initialize
 from reknit.worker.state.saved import PartSource, SavedState
 from reknit.worker.state.snapshots import transfer
 from reknit.worker.state.snapshots.contents import PartContents
@@ -234,10 +232,6 @@ def _in_ring_mode(path: Path, items: Items, _: Group) -> None:
     serialization.load(Tracked(**items.values), checkpoint.index.layout, checkpoint.read)
 
 
-def _initialize(path: Path, items: Items, group: Group) -> None:
-    initialize(items, str(path), weight_files(str(path)).digest(), group.is_true_on_all)
-
-
 def _observe(
     load: Callable[[Items, Group], None], items: Items, group: Group
 ) -> tuple[float, float]:
@@ -276,7 +270,6 @@ def measure() -> list[Cost]:
             "from a checkpoint after a resize": (1, from_checkpoint),
             "from memory": (_RANKS, from_memory),
             "from memory after a resize": (1, from_memory),
-            "with --init-from": (1, functools.partial(_initialize, path)),
         }
         for name, (size, load) in cases.items():
             results = _on_ranks(

@@ -127,9 +127,7 @@ def _part(mesh: Mesh, rank: int, layers: int) -> tuple[Part, bytes]:
         parameters=described.parameters,
         grids={template: mesh.grid(rank, dim) for dim, template in enumerate(templates)},
         optimizers={
-            "optimizer": SavedOptimizer(
-                "AdamW", [[tensors[index].path for index in described.parameters]]
-            )
+            "optimizer": SavedOptimizer([[tensors[index].path for index in described.parameters]])
         },
     )
     share = offset // mesh.replicas

@@ -12,11 +12,9 @@ from __future__ import annotations
 
 import _signal  # type: ignore[import-not-found]
 import atexit
-import dataclasses
 import gc
 import multiprocessing
 import os
-import pickle
 import sys
 import threading
 import traceback
@@ -198,23 +196,3 @@ def signal_handler(number: int) -> Callable[..., object] | None:
     """
     handler = _signal.getsignal(number)
     return handler if callable(handler) else None
-
-
-def _load_build(unpickler: Any) -> None:
-    target, _state = unpickler.stack[-2:]
-    if isinstance(target, type) or not dataclasses.is_dataclass(target):
-        raise pickle.UnpicklingError(
-            "the file would modify an object other than a dataclass instance, which is not allowed"
-        )
-    unpickler.load_build()
-
-
-class DataclassUnpickler(pickle._Unpickler):
-    """An unpickler that sets attributes only on instances of dataclasses.
-
-    The standard BUILD opcode also modifies classes, functions and enum members, which the whole
-    process shares. Only the private Python implementation can override an opcode. A subclass must
-    still restrict `find_class`.
-    """
-
-    dispatch = pickle._Unpickler.dispatch | {pickle.BUILD[0]: _load_build}

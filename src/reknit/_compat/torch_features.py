@@ -314,12 +314,6 @@ def _probe_numa_binding() -> None:
     inspect.signature(query.func).bind(**query.keywords)
 
 
-def _probe_dcp_metadata() -> None:
-    for module, names in torch_internals.DCP_METADATA_GLOBALS.items():
-        for name in names:
-            getattr(importlib.import_module(module), name)
-
-
 HANG_DETECTION = Feature(
     "hang detection in restart mode",
     "only torch's own timeout ends a hang, stragglers are not detected, "
@@ -388,7 +382,6 @@ FEATURES = (
         "a training that follows a `break` may be unable to resume",
         _probe_rejecting_collectives,
     ),
-    Feature("reading distributed checkpoints", "--init-from may reject them", _probe_dcp_metadata),
     Feature("binding ranks to NUMA nodes", "--numa-binding is an error", _probe_numa_binding),
 )
 

@@ -35,25 +35,6 @@ DYNAMO_MODULE = "torch._dynamo"
 # names.
 WRAPPER_PREFIXES = ("_orig_mod.", "_fsdp_wrapped_module.", "_checkpoint_wrapped_module.")
 
-# The classes and functions, by module, that the pickled ``.metadata`` file of a distributed
-# checkpoint refers to.
-DCP_METADATA_GLOBALS = {
-    "collections": ("OrderedDict",),
-    "torch": ("Size",),
-    "torch.serialization": ("_get_layout",),
-    "torch.distributed.checkpoint.filesystem": ("_StorageInfo",),
-    "torch.distributed.checkpoint.metadata": (
-        "BytesStorageMetadata",
-        "ChunkStorageMetadata",
-        "Metadata",
-        "MetadataIndex",
-        "StorageMeta",
-        "TensorProperties",
-        "TensorStorageMetadata",
-        "_MEM_FORMAT_ENCODING",
-    ),
-}
-
 
 # --- Tensors ---
 

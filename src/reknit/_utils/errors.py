@@ -37,6 +37,13 @@ RESTART_MODE_HINT = (
     "DistributedDataParallel instead of reknit.join()."
 )
 
+NEW_RUN_HINT = (
+    "start a new run whose script loads the weights with reknit.load, or from `reknit checkpoints "
+    "export --format dcp` if the model is sharded (see 'Start from existing weights' in the "
+    "checkpoint guide)"
+)
+"""The advice for a saved state that a run cannot resume."""
+
 
 class ReknitError(Exception):
     """Base class of all exceptions that reknit raises deliberately.

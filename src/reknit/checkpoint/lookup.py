@@ -67,12 +67,10 @@ def find(
     return result, skipped
 
 
-def find_listed(
-    reference: str, job: Callable[[], JobLocation], *, for_weights: bool = False
-) -> Listed:
+def find_listed(reference: str, job: Callable[[], JobLocation]) -> Listed:
     """Like `find`, but return the checkpoint's path and manifest without reading its tensors.
 
-    Only with `for_weights` is `latest` refused after a run that has left its loop early.
+    Unlike `find`, this accepts `latest` after a run that has left its loop early.
 
     Raises:
         UsageError: If the reference matches no checkpoint or is ambiguous.
@@ -87,7 +85,7 @@ def find_listed(
     location, name = target
     if name != LATEST:
         return _find_by_name(location, name)
-    _check_latest_is_unambiguous(location, for_weights=for_weights)
+    _check_latest_is_unambiguous(location, for_weights=False)
     for item in candidates(list_checkpoints(*location)):
         if item.manifest is not None and item.manifest.finite:
             return item

@@ -354,8 +354,8 @@ def _check_format(version: int) -> None:
             message,
             hint=(
                 "add --resume never to start at step 0. To keep the weights, run `reknit "
-                "checkpoints export` with the version of reknit that wrote them, and pass the "
-                "result to --init-from"
+                "checkpoints export` with the version of reknit that wrote them, and load the "
+                "result in the script; use --format dcp for a sharded model"
             ),
         )
 

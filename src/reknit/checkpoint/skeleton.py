@@ -41,8 +41,6 @@ class SavedTensor(msgspec.Struct, frozen=True, array_like=True):
 class SavedOptimizer(msgspec.Struct, frozen=True):
     """What the state dict of an optimizer does not record."""
 
-    # The qualified name of its class.
-    kind: str
     # The parameter names in each group, with "" for a parameter outside any module.
     groups: list[list[str]]
 

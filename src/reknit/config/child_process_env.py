@@ -149,10 +149,6 @@ class RunContext(msgspec.Struct, frozen=True, kw_only=True):
     resume_run: str = ""
     # First run of the resumed lineage. Empty if this run starts a new lineage.
     first_run: str = ""
-    # Path of the initial weights, used if there is no checkpoint. May be empty.
-    init_from: str = ""
-    # Hash of the initial weights.
-    init_digest: str = ""
 
     # --- The file cache ---
     # Directory of the file cache used by `reknit.open`. Empty disables the cache.

@@ -587,15 +587,6 @@ class CheckpointSettings:
         modes=RESTART,
         metavar="STEPS",
     )
-    init_from: str = _setting(
-        "",
-        "Initialize a new run with the weights at PATH, which must be the same on all nodes: a "
-        ".safetensors or .pt file, a Hugging Face or DCP directory, a reknit checkpoint, or "
-        "another job's checkpoint directory. A reknit checkpoint also provides the optimizer "
-        "state.",
-        modes=BOTH,
-        metavar="PATH",
-    )
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

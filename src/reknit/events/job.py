@@ -39,8 +39,7 @@ class JobSubmitted(Event, frozen=True, tag="job.submitted"):
     The job's previous run must have finished.
 
     With `resume`, the run starts from a checkpoint, which `resume_run`, `resume_size` and
-    `first_run` describe. Otherwise, it starts at step 0, with the weights of `init_from` if that is
-    set.
+    `first_run` describe. Otherwise, it starts at step 0.
 
     Fields are filled automatically from the settings of the same name in `JobSettings` and
     `CheckpointSettings`.
@@ -141,10 +140,6 @@ class JobSubmitted(Event, frozen=True, tag="job.submitted"):
     resume_size: int | None = None
     # First run of the checkpoint lineage, which the script sees as its ID. Empty means this run.
     first_run: str = ""
-    # File or directory with the initial weights. Empty uses the script's own initialization.
-    init_from: str = ""
-    # Hexadecimal hash of the initial weights.
-    init_digest: str = ""
     # Whether the command has `--resume never`. If a scheduler requeues that command, `resume` can
     # also be set, and takes precedence.
     fresh: bool = False

@@ -169,7 +169,6 @@ def encode_command(settings: Settings, script: Script) -> bytes:
         settings.mode,
         settings.job.seed,
         settings.job.slots,
-        settings.checkpoint.init_from,
         settings.checkpoint.checkpoint_dir,
     ]
     return json.dumps(command).encode()

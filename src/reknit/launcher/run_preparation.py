@@ -25,7 +25,7 @@ from reknit.job.run.join_policy import StartDecision
 from reknit.job.run.resume import RunRecord
 
 from .run_spec import LaunchSpec
-from .starting_point import check_previous_directory, choose_starting_point, with_weights
+from .starting_point import check_previous_directory, choose_starting_point
 from .storage_checks import wait_for_checkpoint_dir
 from .term_lease import wait_for_next_term
 
@@ -88,7 +88,7 @@ def _build_submission(
     if run_state.spec is not None and logged is not None and not logged.completed:
         moved = check_previous_directory(spec, launch.job, run_state.spec, automatic=automatic)
         notice = moved or notice
-    return with_weights(spec), notice
+    return spec, notice
 
 
 def read_latest_record(launch: LaunchSpec) -> RunRecord | None:

@@ -14,14 +14,12 @@ import secrets
 import socket
 import sys
 import time
-from pathlib import Path
 
 import msgspec
 
 from reknit._utils.errors import UsageError
-from reknit.checkpoint.formats.weight_files import weight_files
 from reknit.checkpoint.object_store import storage_path
-from reknit.checkpoint.storage import CHECKPOINT_DIR_HINT, is_address
+from reknit.checkpoint.storage import CHECKPOINT_DIR_HINT
 from reknit.config import child_process_env, labels, scaling_goal
 from reknit.config.child_process_env import RankOptions
 from reknit.config.home import JobDirectory, secret_check
@@ -44,7 +42,6 @@ _CONVERTED_SETTINGS = (
     "autoscale",
     "checkpoint_dir",
     "gossip",
-    "init_from",
     "last_call",
     "nproc_per_node",
     "resume",
@@ -112,12 +109,10 @@ def build_launch_spec(
     """
     job = directory.name
     node = settings.node
-    checkpointing = settings.checkpoint
     has_name = bool(flags.job or rendezvous_role)
     if node.host:
         check_node_address(node.host)
     _check_resume(settings, has_name=has_name)
-    weights = _locate_weights(checkpointing.init_from, directory)
     _check_node_counts(settings)
     _check_reduction(settings)
     _check_rollback(settings, has_name=has_name)
@@ -137,7 +132,7 @@ def build_launch_spec(
     if node.data_dir:
         check_data_dir(node.data_dir)
     spec = _build_submission(
-        settings, flags, script, directory, secret_hash=secret_check(secret, job), weights=weights
+        settings, flags, script, directory, secret_hash=secret_check(secret, job)
     )
     if key is not None:
         check_torch_connections(node, spec)
@@ -170,7 +165,6 @@ def _build_submission(
     directory: JobDirectory,
     *,
     secret_hash: str,
-    weights: str,
 ) -> JobSubmitted:
     """Return the event that describes the run if this command starts a new one."""
     job_settings = settings.job
@@ -211,7 +205,6 @@ def _build_submission(
         last_call=flags.last_call,
         join_timeout=flags.join_timeout,
         fresh=checkpointing.resume == "never",
-        init_from=weights,
         resume=resumes,
         resume_run=resume_run,
         history_request=create_request(
@@ -228,18 +221,10 @@ def _requests_resume(settings: Settings) -> bool:
 
 
 def _check_resume(settings: Settings, *, has_name: bool) -> None:
-    if not _requests_resume(settings):
-        return
-    if not has_name:
+    if _requests_resume(settings) and not has_name:
         raise UsageError(
             "--resume needs a job name, because each unnamed run is a new job",
             hint="add --job NAME (`reknit status --all` lists the jobs on this machine)",
-        )
-    if settings.checkpoint.init_from:
-        raise UsageError(
-            f"--init-from cannot be combined with --resume {settings.checkpoint.resume}, which "
-            "also loads weights",
-            hint="remove one of the two flags",
         )
 
 
@@ -260,18 +245,6 @@ def _locate_checkpoints(settings: Settings, directory: JobDirectory) -> tuple[st
         raise UsageError(fault, hint=CHECKPOINT_DIR_HINT)
     # A script without `State` saves nothing, but its run still needs a place for its records.
     return str(directory.records), fault
-
-
-def _locate_weights(weights: str, directory: JobDirectory) -> str:
-    """Validate the value of `--init-from`, and make a local path absolute."""
-    if not weights:
-        return weights
-    if not is_address(weights):
-        # Unlike `Path.absolute`, this removes `..`.
-        weights = os.path.abspath(Path(weights).expanduser())  # noqa: PTH100
-    if not directory.run_file.exists():  # A job that resumes no longer needs the file.
-        weight_files(weights)  # This raises if the path has no weights.
-    return weights
 
 
 def check_node_address(host: str) -> None:

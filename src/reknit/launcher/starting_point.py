@@ -9,7 +9,6 @@ import msgspec
 from reknit._utils.errors import CheckpointError, StoreUnreachable, UsageError
 from reknit._utils.formatting import format_count, format_names
 from reknit.checkpoint.deadline import call_with_retries, list_within
-from reknit.checkpoint.formats.weight_files import weight_files
 from reknit.checkpoint.latest import (
     RunSelection,
     candidates,
@@ -222,17 +221,6 @@ def _possible_sources(
         return eligible
     # `last.runs` holds the previous run, and the run that it had resumed.
     return [item for item in eligible if run_of_listed(item) in last.runs]
-
-
-def with_weights(spec: JobSubmitted) -> JobSubmitted:
-    """Add the hash of the `--init-from` weights to a `JobSubmitted` event.
-
-    A resumed run ignores `--init-from`.
-    """
-    if not spec.init_from or spec.resume:
-        return msgspec.structs.replace(spec, init_from="")
-    weights = weight_files(spec.init_from)
-    return msgspec.structs.replace(spec, init_from=str(weights.path), init_digest=weights.digest())
 
 
 def _with_lineage(spec: JobSubmitted, lineage: Lineage, last: RunRecord | None) -> JobSubmitted:

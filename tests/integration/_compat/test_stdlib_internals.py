@@ -4,10 +4,7 @@ reknit expects.
 
 from __future__ import annotations
 
-import dataclasses
 import inspect
-import io
-import pickle
 import signal
 import subprocess
 import sys
@@ -15,8 +12,6 @@ import tempfile
 import threading
 from multiprocessing import Pipe
 from pathlib import Path
-
-import pytest
 
 from harness.waiting import TIMEOUT
 from reknit._compat import stdlib_internals
@@ -206,20 +201,3 @@ if __name__ == "__main__":
 """)
     printed = subprocess.check_output([sys.executable, script], text=True, timeout=TIMEOUT)
     assert printed.split() == ["False", "True", "False"]
-
-
-@dataclasses.dataclass
-class Point:
-    x: int
-
-
-def test_dataclass_unpickler_modifies_instances_but_not_classes() -> None:
-    assert stdlib_internals.DataclassUnpickler(io.BytesIO(pickle.dumps(Point(1)))).load() == Point(
-        1
-    )
-
-    target = pickle.dumps(Point, protocol=0).removesuffix(pickle.STOP)
-    state = pickle.dumps((None, {"injected": 1}), protocol=0).removesuffix(pickle.STOP)
-    file = io.BytesIO(target + state + pickle.BUILD + pickle.STOP)
-    with pytest.raises(pickle.UnpicklingError, match="would modify an object"):
-        stdlib_internals.DataclassUnpickler(file).load()

@@ -6,12 +6,10 @@ from __future__ import annotations
 
 import datetime
 import importlib.util
-from pathlib import Path
 
 import pytest
 import torch
 import torch.distributed as dist
-import torch.distributed.checkpoint as dcp
 from torch import nn
 from torch.distributed import fsdp
 from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
@@ -22,8 +20,6 @@ import reknit
 from harness.sandbox import Sandbox
 from reknit._compat import flight_recorder, torch_features, torch_internals
 from reknit._utils.errors import UsageError
-from reknit.checkpoint.formats.read_weights import read_weights
-from reknit.checkpoint.formats.weight_files import weight_files
 
 
 def doctor_findings(sandbox: Sandbox) -> list[dict[str, str]]:
@@ -185,11 +181,3 @@ def test_wrapper_prefixes_are_those_of_torch() -> None:
         for module in wrapped
     }
     assert prefixes | {FSDP_PREFIX} == set(torch_internals.WRAPPER_PREFIXES)
-
-
-@pytest.mark.filterwarnings("ignore:torch.distributed is disabled")
-def test_dcp_metadata_globals_exist_and_suffice(tmp_path: Path) -> None:
-    for module, names in torch_internals.DCP_METADATA_GLOBALS.items():
-        assert set(names) <= set(dir(importlib.import_module(module)))
-    dcp.save({"weight": torch.ones(2), "step": 1}, checkpoint_id=tmp_path, no_dist=True)
-    assert read_weights(weight_files(str(tmp_path)))[""]["weight"].tolist() == [1, 1]

@@ -68,10 +68,6 @@ def rejected(*args: str, code: int = 2) -> str:
         (["--resume", "20260101-120000-0a1b2c", "fine.py"], "--resume needs a job name"),
         (["--resume", "train.py", "fine.py"], "resume must be auto, latest, never or a run ID"),
         (
-            ["--job", "j", "--resume", "latest", "--init-from", "w.pt", "fine.py"],
-            "cannot be combined with --resume",
-        ),
-        (
             ["--label", "x", "fine.py"],
             "labels cannot be used: invalid label 'x': expected KEY=VALUE (from flag --label)",
         ),

@@ -12,8 +12,6 @@ from reknit._utils.errors import UsageError
 from reknit.worker.state.adapters import _deepspeed_compat
 from reknit.worker.state.adapters.deepspeed_items import EngineState
 from reknit.worker.state.api import enter_ring_mode
-from reknit.worker.state.declared.items import Items
-from reknit.worker.state.initial_state import initialize
 
 
 def build(stage, accumulation=1, outputs=4, **zero):
@@ -53,8 +51,6 @@ assert_rejected("ZeRO stage 0", engine=build(0))
 assert_rejected("elastic_checkpoint", engine=build(2, elastic_checkpoint=True))
 with pytest.raises(UsageError, match="ring mode cannot"):
     enter_ring_mode(reknit.State(engine=first))
-with pytest.raises(UsageError, match="--init-from cannot"):
-    initialize(Items({"engine": first}), "weights.pt", "")
 
 saved = EngineState(first).state_dict()
 for message, other in {

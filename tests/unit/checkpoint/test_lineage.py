@@ -266,7 +266,7 @@ def test_weights_from_before_an_early_exit_must_be_named(tmp_path: Path) -> None
     location = place(tmp_path, ONE_LINEAGE), "j"
     records = RunRecords.at(*location)
     records.claim(JobSubmitted(run="c", script="s.py", term=1), "log")
-    latest = find_listed("latest", lambda: location, for_weights=True).path
+    latest = find_listed("latest", lambda: location).path
     records.record_completion("c", "log", left_loop_early=True)
     with pytest.raises(UsageError, match="at step 40, may be older than the final weights"):
         find("latest", Path, lambda: location)

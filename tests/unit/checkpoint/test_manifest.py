@@ -278,7 +278,9 @@ def test_invalid_manifest_contents_are_rejected(tmp_path: Path) -> None:
         )
 
 
-@pytest.mark.parametrize(("number", "hint"), [(FORMAT - 1, "--init-from"), (FORMAT + 1, "upgrade")])
+@pytest.mark.parametrize(
+    ("number", "hint"), [(FORMAT - 1, "--format dcp"), (FORMAT + 1, "upgrade")]
+)
 def test_checkpoint_of_another_format_is_neither_skipped_nor_deleted(
     tmp_path: Path, number: int, hint: str
 ) -> None:

@@ -8,7 +8,7 @@ from typing import Any
 
 from torch.utils.data import DataLoader, DistributedSampler
 
-from reknit._utils.errors import UsageError
+from reknit._utils.errors import NEW_RUN_HINT, UsageError
 from reknit.worker.state.declared import random_state
 from reknit.worker.state.loops import skipping
 from reknit.worker.state.loops.trainer_loops import TrainerLoops
@@ -118,8 +118,8 @@ class FitResume:
                 f"the global batch size would change from {global_batch} to {now * accumulation} "
                 "samples",
                 hint=(
-                    "restore the previous batch size and accumulation, or start a new run with "
-                    "--init-from; no state was lost"
+                    "restore the previous batch size and accumulation, or "
+                    f"{NEW_RUN_HINT}; no state was lost"
                 ),
             )
         return _compat.scale_batches(counters, numerator=before, denominator=now)

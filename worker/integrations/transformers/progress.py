@@ -9,7 +9,7 @@ import msgspec
 import torch
 from transformers import trainer_callback
 
-from reknit._utils.errors import UsageError
+from reknit._utils.errors import NEW_RUN_HINT, UsageError
 from reknit.worker.state.declared.held_modules import name_by_class
 from reknit.worker.state.declared.items import has_state_dict
 
@@ -210,7 +210,7 @@ def check_plan(saved: TrainingPlan, current: TrainingPlan) -> None:
             "no longer match the saved ones; no state was lost",
             hint=(
                 "restore the previous batch size and accumulation; to train with another global "
-                "batch, start a new run with --init-from"
+                f"batch, {NEW_RUN_HINT}"
             ),
         )
 

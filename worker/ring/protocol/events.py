@@ -135,7 +135,7 @@ class Initialized(ProtocolEvent, frozen=True):
     Workers with equal digests need no state transfer.
 
     Attributes:
-        digest: 0 if the initial state must not be compared.
+        digest: The nonzero digest of that state.
         restorable_step: The number of steps in the latest state that this worker can restore, or
             -1.
     """

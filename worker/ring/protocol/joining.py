@@ -207,7 +207,7 @@ class Joining:
             True if the ring can continue from this worker's current weights. False if the training
             thread must first restore a state, which this method requests.
         """
-        # An untrained state always goes through a restore, which applies `--init-from`.
+        # An untrained state always goes through a restore, which looks for a saved state.
         is_trained = self.has_state and self._log.step > 0
         has_later_save = self.restorable_step is not None and self.restorable_step > self._log.step
         if is_trained and not has_later_save:

@@ -22,7 +22,7 @@ import msgspec
 import torch
 import xxhash
 
-from reknit._utils.errors import StateError
+from reknit._utils.errors import NEW_RUN_HINT, StateError
 from reknit.checkpoint.formats.non_tensor_codec import Encoder, check_tensor, decode, dtype_name
 from reknit.checkpoint.formats.state_dicts import read_skeleton
 from reknit.checkpoint.skeleton import RING, Skeleton
@@ -107,7 +107,7 @@ def load(tracked: Tracked, layout: Layout, data: Memory | ReadRange) -> None:
     if RING not in skeleton.items:
         raise StateError(
             "the checkpoint was written in restart mode",
-            hint="pass it to --init-from to start a new run from it",
+            hint=NEW_RUN_HINT,
         )
     names = _names_to_load(tracked, skeleton)
     _check_parameters(tracked, layout)

@@ -186,17 +186,10 @@ class LoopBuilder:
 
     def _initialize_driver(self, restorer: ReplicaRestorer, preloaded_steps: int) -> None:
         """Report to the protocol which state this worker has, and which it could restore."""
-        self._driver.handle_event(
-            ev.Initialized(self._initial_digest(), restorer.restorable_step())
-        )
+        digest = serialization.digest(self._tracked) or 1  # In a handshake, 0 means no digest.
+        self._driver.handle_event(ev.Initialized(digest, restorer.restorable_step()))
         if preloaded_steps:
             self._driver.handle_event(ev.ResumeStepDeclared(preloaded_steps))
-
-    def _initial_digest(self) -> int:
-        """Return a nonzero digest of the initial state, or 0 if ``--init-from`` replaces it."""
-        if self._context.init_from:
-            return 0
-        return serialization.digest(self._tracked) or 1
 
     def _build_shared_buffers(self) -> SharedBuffers | None:
         """Return gradient buffers that this node's workers share, if they can be used.

@@ -1,8 +1,8 @@
 """Restores the training state when no running worker has it.
 
-The sources are, in order of preference: the snapshots of ``restore_order``, the checkpoints, the
-state from ``--init-from``, and the initial state created by the script. One worker restores the
-state, and the other workers copy it from that worker.
+The sources are, in order of preference: the snapshots of ``restore_order``, the checkpoints, and
+the initial state created by the script. One worker restores the state, and the other workers copy
+it from that worker.
 """
 
 from __future__ import annotations
@@ -19,7 +19,6 @@ from reknit.checkpoint.manifest import Manifest
 from reknit.checkpoint.restore import CheckpointReader
 from reknit.events import CheckpointRestored, RunConfiguration
 from reknit.job.sampling.sample_order import SampleSchedule
-from reknit.worker.process import script_misuse
 from reknit.worker.ring.gradients.flat_buffer import FlatPacker
 from reknit.worker.ring.protocol import events as ev
 from reknit.worker.ring.replica import serialization
@@ -28,7 +27,6 @@ from reknit.worker.ring.replica.snapshot_loader import UnusableSnapshot
 from reknit.worker.ring.replica.tracked import Tracked
 from reknit.worker.ring.runtime.driver import RingDriver
 from reknit.worker.ring.runtime.ledger_queue import LedgerQueue
-from reknit.worker.state.initial_state import initialize
 from reknit.worker.state.restore_order import position_in, restore_order
 from reknit.worker.state.snapshots.parts import Part
 
@@ -234,18 +232,7 @@ class ReplicaRestorer:
         return RestoredState(step, manifest.chain, checkpoint.index.script)
 
     def _use_initial_state(self, preloaded_steps: int, skipped: tuple[str, ...]) -> RestoredState:
-        """Start from the state that the script has created, or from ``--init-from``."""
-        context = self._driver.context
-        if context.init_from and preloaded_steps:
-            script_misuse.print_notice(
-                f"the script resumes from its own state at step {preloaded_steps}, so "
-                f"{context.init_from} is ignored"
-            )
-        elif context.init_from:
-            message = initialize(self._tracked.items, context.init_from, context.init_digest)
-            self._flat.commit_buffers()
-            script_misuse.print_notice(message)
-
+        """Start from the state that the script has created."""
         # A restart from step 0 is published too, because it voids the steps that earlier
         # generations have committed.
         state = self._driver.state

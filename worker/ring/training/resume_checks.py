@@ -6,7 +6,7 @@ import dataclasses
 
 from torch.optim.lr_scheduler import LRScheduler
 
-from reknit._utils.errors import CheckpointError, UsageError
+from reknit._utils.errors import NEW_RUN_HINT, CheckpointError, UsageError
 from reknit.checkpoint.manifest import Manifest
 from reknit.job.sampling.sample_order import SampleSchedule, schedule_of
 from reknit.worker.process import script_misuse
@@ -76,6 +76,5 @@ def warn_if_schedule_is_outdated(
             f"this run resumes at step {step} of {schedule.steps}. load_state_dict() "
             "restored the saved position and settings (such as T_max or total_steps) of "
             f"{', '.join(names)}, so the schedule does not adapt to this run. To use another "
-            "schedule, compute the learning rate from step.index, or start a new run with "
-            "--init-from",
+            f"schedule, compute the learning rate from step.index, or {NEW_RUN_HINT}",
         )

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 import numpy as np
 
 from reknit._utils import msgpack_codec
-from reknit._utils.errors import CheckpointError
+from reknit._utils.errors import NEW_RUN_HINT, CheckpointError
 from reknit._utils.large_buffers import Buffer
 from reknit.checkpoint.deadline import call_with_retries
 from reknit.checkpoint.storage import StoragePath
@@ -42,10 +42,7 @@ class CheckpointSource:
         self._data = call_with_retries(lambda: StoredData(path), path)
         self.manifest = self._data.manifest
         if not self.manifest.has_parts:
-            raise CheckpointError(
-                f"{path.name} was written in ring mode; pass it to --init-from to start a new run "
-                "from it"
-            )
+            raise CheckpointError(f"{path.name} was written in ring mode; {NEW_RUN_HINT}")
         index = call_with_retries(self._data.read_index_file, path)
         self.parts: Sequence[Part] = msgpack_codec.decode(index, list[Part])
         # The offset of each rank's part in the concatenated chunk files.

@@ -17,7 +17,7 @@ from reknit.worker.state.adapters import deepspeed_items
 
 
 def describe(values: Mapping[str, Any]) -> dict[str, SavedOptimizer]:
-    """Return the class and the parameter names of each optimizer among the items of a ``State``.
+    """Return the parameter names of each optimizer among the items of a ``State``.
 
     A state dict only numbers the parameters. A parameter that belongs to no declared module has an
     empty name, so that the positions of the names still match these numbers.
@@ -35,7 +35,7 @@ def describe(values: Mapping[str, Any]) -> dict[str, SavedOptimizer]:
     for name, item in values.items():
         if isinstance(item, torch.optim.Optimizer):
             groups = [names_in(group) for group in getattr(item, "param_groups", ())]
-            descriptions[name] = SavedOptimizer(kind_of(item), groups)
+            descriptions[name] = SavedOptimizer(groups)
     return descriptions
 
 
@@ -67,11 +67,6 @@ def undeclared_parameters(values: Mapping[str, Any]) -> dict[str, torch.Tensor]:
                 if id(parameter) not in saved:
                     undeclared[f"{name}.param_groups[{number}]['params'][{index}]"] = parameter
     return undeclared
-
-
-def kind_of(optimizer: torch.optim.Optimizer) -> str:
-    """Return the qualified name of an optimizer's class."""
-    return f"{type(optimizer).__module__}.{type(optimizer).__qualname__}"
 
 
 def free_state(item: Any) -> None:

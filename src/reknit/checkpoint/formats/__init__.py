@@ -1,1 +1,1 @@
-"""Converts training state to and from the safetensors, torch, Hugging Face and DCP formats."""
+"""Converts training state to the safetensors, torch, Hugging Face and DCP formats."""

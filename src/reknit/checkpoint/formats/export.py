@@ -111,6 +111,12 @@ def export(restored: Restored, destination: Path, form: Form, what: str = MODEL)
     Raises:
         UsageError: If the model does not exist or the format cannot store it.
     """
+    if form == "dcp" and not read_skeleton(restored.layout).has_all_parameters:
+        # Every rank would load the parameters of rank 0 in place of its own.
+        raise UsageError(
+            "cannot export to DCP: some parameters differ between ranks and are not DTensors",
+            hint="resume with the same number of ranks, and save the model in the script",
+        )
     objects, left_out = state_dicts(restored, modules_only=what != ALL)
     model_name = None if what == ALL else find_model(objects, what)
     if model_name is None:

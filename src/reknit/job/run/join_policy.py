@@ -326,14 +326,6 @@ def first_difference(existing: JobSubmitted, submitted: JobSubmitted) -> str:
             return f"script argument {number}: {job_arg} in the job, {command_arg} in this command"
     if existing.slots != submitted.slots:
         return f"number of slots: {existing.slots} in the job, {submitted.slots} in this command"
-    # If `--init-from` is a job's directory, the stored submission names a checkpoint inside that
-    # directory.
-    both_load_weights = bool(existing.init_from and submitted.init_from)
-    weights_name = _base_name(submitted.init_from.rstrip("/"))
-    if both_load_weights and weights_name not in existing.init_from.split("/"):
-        return (
-            f"--init-from: {existing.init_from} in the job, {submitted.init_from} in this command"
-        )
     return ""
 
 

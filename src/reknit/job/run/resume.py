@@ -33,7 +33,6 @@ class RunRecord(msgspec.Struct, frozen=True, kw_only=True):
     args: tuple[str, ...] = ()  # Known only from the event log.
     args_hash: str | None = None  # Replaces `args` in a stored record.
     slots: int = 0
-    init_from: str = ""
     resume_run: str = ""
     first_run: str = ""
     history_request: HistoryRequest | None = None
@@ -66,9 +65,7 @@ class RunRecord(msgspec.Struct, frozen=True, kw_only=True):
             if self.args_hash != _hash_args(command.args, self.run):
                 return "list of script arguments"
             args = command.args
-        recorded = msgspec.structs.replace(
-            command, script=self.script, args=args, slots=self.slots, init_from=self.init_from
-        )
+        recorded = msgspec.structs.replace(command, script=self.script, args=args, slots=self.slots)
         return first_difference(recorded, command)
 
     def after_success(self, *, left_loop_early: bool) -> RunRecord:

@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, Any, Self
 
 import xxhash
 
-from reknit._utils.errors import UsageError
+from reknit._utils.errors import NEW_RUN_HINT, UsageError
 from reknit.events import RunConfiguration
 from reknit.events.common import Order
 
@@ -187,10 +187,7 @@ class SampleSchedule(abc.ABC):
             raise UsageError(
                 f"the dataset has {samples} samples, but had {earlier_samples} in the "
                 "earlier run, which changes the sample order",
-                hint=(
-                    "resume with the same dataset, or load the weights into a new job with "
-                    "--init-from"
-                ),
+                hint=f"resume with the same dataset, or {NEW_RUN_HINT}",
             )
         if self.seed != earlier.seed:
             raise UsageError(

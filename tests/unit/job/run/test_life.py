@@ -331,13 +331,6 @@ def test_run_id_is_derived_from_scheduler_environment(
     assert scheduler_run_id(given, env, at_terminal=terminal) == found
 
 
-@pytest.mark.parametrize(("name", "differs"), [("base", False), ("other", True)])
-def test_init_from_url_is_compared_when_it_ends_with_slash(name: str, differs: bool) -> None:
-    existing = JobSubmitted(run="r1", script="t.py", init_from="s3://bucket/base/step-1")
-    submitted = msgspec.structs.replace(existing, init_from=f"s3://bucket/{name}/")
-    assert bool(first_difference(existing, submitted)) == differs
-
-
 @pytest.mark.parametrize("fresh", [False, True])
 def test_requeue_keeps_its_progress_when_the_script_left_its_loop_early(fresh: bool) -> None:
     end = JobFinished(run="r1", outcome="completed", left_loop_early=True)

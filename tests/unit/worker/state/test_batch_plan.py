@@ -35,7 +35,7 @@ def test_size_is_unusable_however_the_script_rounds(script: BatchPlan) -> None:
 
 @pytest.mark.parametrize("script", [BatchPlan(4, 8, 4), BatchPlan(4, 4, 8)])
 def test_changed_global_batch_is_not_overridden(script: BatchPlan) -> None:
-    with pytest.raises(UsageError, match="--init-from"):
+    with pytest.raises(UsageError, match="--format dcp"):
         accumulation_steps(PLAN, script)
 
 

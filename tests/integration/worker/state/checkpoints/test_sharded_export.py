@@ -1,4 +1,4 @@
-"""Which checkpoints of a sharded model can initialize a new run."""
+"""Which checkpoints of a sharded model can be exported to DCP."""
 
 from __future__ import annotations
 
@@ -7,11 +7,12 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from reknit._utils.errors import UsageError
 from reknit.checkpoint.description import Description, StoredTensor
+from reknit.checkpoint.formats import export
 from reknit.checkpoint.part_layout import Slice
 from reknit.config.child_process_env import Endpoint, RunContext
 from reknit.worker.process import agent_channel
-from reknit.worker.state.checkpoints.lazy import LazyCheckpoint
 from reknit.worker.state.checkpoints.rank_checkpoints import Checkpoints
 from reknit.worker.state.group import Group
 from reknit.worker.state.snapshots.contents import WrittenPart, append_metadata
@@ -44,7 +45,9 @@ def test_only_optimizer_state_may_differ_between_ranks(
         checkpoints = Checkpoints(Group(), agent, context)
         checkpoints.start([written_part(rank, parameters) for rank in range(2)])
         assert checkpoints.commit_and_wait()
-    assert (
-        LazyCheckpoint(tmp_path / "j" / checkpoints.newest_directory).has_all_parameters
-        == is_complete
-    )
+    restored = export.read(tmp_path / "j" / checkpoints.newest_directory, export.ALL)
+    if is_complete:
+        assert export.export(restored, tmp_path / "dcp", "dcp", export.ALL).path.is_dir()
+    else:
+        with pytest.raises(UsageError, match="differ between ranks"):
+            export.export(restored, tmp_path / "dcp", "dcp", export.ALL)
