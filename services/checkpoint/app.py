@@ -52,7 +52,6 @@ async def act(bus: Bus, job: str, action: Cleanup) -> None:
             action.run,
             keep=action.keep,
             catalog=action.catalog,
-            goal=action.best,
             keep_every=action.keep_every,
             event_log=bus.event_log_id,
         )

@@ -52,7 +52,6 @@ def clean_up_checkpoints(
     *,
     keep: int,
     catalog: Catalog,
-    goal: str = "",
     keep_every: float = 0.0,
     event_log: str = "",
 ) -> dict[str, str]:
@@ -64,7 +63,6 @@ def clean_up_checkpoints(
         run: The ID of the current run.
         keep: The number of latest checkpoints to keep.
         catalog: The run's checkpoints according to the event log.
-        goal: The `--keep-best` metric, whose best checkpoint is also kept.
         keep_every: The seconds of `--keep-every`.
         event_log: The event log that controls the run.
 
@@ -100,7 +98,7 @@ def clean_up_checkpoints(
 
     missing = [checkpoint for checkpoint in catalog.kept if checkpoint not in committed]
     deleted = dict.fromkeys(missing, "its files are missing")
-    deleted |= _apply_retention(listed, run, keep=keep, goal=goal, keep_every=keep_every)
+    deleted |= _apply_retention(listed, run, keep=keep, keep_every=keep_every)
 
     # The writers list their files in reports, which are needed only until the commit.
     for directory in directories:
@@ -155,10 +153,10 @@ def _is_interrupted_save(
 
 
 def _apply_retention(
-    listed: Sequence[Listed], run: str, *, keep: int, goal: str, keep_every: float
+    listed: Sequence[Listed], run: str, *, keep: int, keep_every: float
 ) -> dict[str, str]:
     """Delete the expired checkpoints, and return the reason for each, by ID."""
-    expired = find_deletable(listed, run=run, keep=keep, goal=goal, keep_every=keep_every)
+    expired = find_deletable(listed, run=run, keep=keep, keep_every=keep_every)
     # Unlike in `Catalog.is_abandoned`, these checkpoints were committed before a rollback.
     rolled_back = find_expired_abandoned(listed, run=run, keep=keep)
     expired += tuple(rolled_back)

@@ -103,7 +103,6 @@ class Cleanup:
     directory: str  # Path or URL of the checkpoint directory of all jobs.
     run: str
     keep: int  # Number of latest checkpoints to keep.
-    best: str  # The `--keep-best` metric, whose best checkpoint is also kept.
     catalog: Catalog
     keep_every: float  # The seconds of `--keep-every`.
 
@@ -140,7 +139,6 @@ def _cleanup_of(spec: JobSubmitted, catalog: Catalog) -> Cleanup:
         directory=spec.checkpoint_dir,
         run=spec.run,
         keep=spec.checkpoint_keep,
-        best=spec.keep_best,
         catalog=catalog,
         keep_every=spec.keep_every,
     )

@@ -60,7 +60,6 @@ SAMPLES: tuple[events.Event | events.Heartbeat, ...] = (
         last_call=1.5,
         resume=True,
         seed=3,
-        keep_best="max:accuracy",
         mode="restart",
         stop_on_repeat=False,
         hang_alert_after=10.5,

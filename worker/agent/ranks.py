@@ -336,7 +336,6 @@ def _flags_that_need_state(spec: JobSubmitted) -> list[str]:
         "--rollback-to or --skip-steps": spec.history.pending,
         "--autoscale": spec.autoscale,
         "--predict-failures act": spec.predict_failures == "act",
-        "--keep-best": spec.keep_best,
         "--snapshot-every": spec.snapshot_every,
         "--keep-every": spec.keep_every,
         "--checkpoint-every-steps": spec.checkpoint_every_steps,

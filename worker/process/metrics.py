@@ -42,10 +42,6 @@ def log(**metrics: SupportsFloat) -> None:
     the loss and 63 other metrics. With :class:`State` in restart mode, a spike of ``loss`` raises
     the ``loss-spike`` alert and protects an earlier checkpoint.
 
-    In restart mode, logging the metric of ``--keep-best`` reads its value immediately, and writes a
-    checkpoint at the end of the current iteration of :meth:`State.loop`. If that iteration is a
-    training step, all ranks must log it.
-
     Args:
         **metrics: Real numbers, or tensors with one element. A ``DTensor`` must be replicated.
 
@@ -127,14 +123,10 @@ class Recorder:
 
     Attributes:
         step: The number of steps that ``State`` has counted on the host, or None without it.
-        keep_best_metric: The name of the metric of ``--keep-best``, if any.
-        evaluation: The value of that metric, until ``State`` has saved or discarded it.
     """
 
     def __init__(self) -> None:
         self.step: int | None = None
-        self.keep_best_metric: str | None = None
-        self.evaluation: float | None = None
         self._on_replayed_loss: Callable[[float], None] | None = None
         self._on_sampled_loss: Callable[[int, float], None] | None = None
         self._values: dict[str, LoggedValue] = {}
@@ -156,17 +148,10 @@ class Recorder:
         """Pass the step and the value of each loss that reaches the host to ``callback``."""
         self._on_sampled_loss = callback
 
-    def clear_evaluation(self) -> None:
-        """Forget :attr:`evaluation`, until the script logs its metric again."""
-        self.evaluation = None
-
     def record(self, name: str, value: float | torch.Tensor) -> None:
         """Record a number, or start to copy a tensor from an accelerator if a copy is due."""
         if name == "loss" and self._on_replayed_loss is not None:
             self._on_replayed_loss(_read_now(value))
-        if name == self.keep_best_metric:
-            value = _read_now(value)
-            self.evaluation = value
 
         if name not in self._accepted_names and not self._accept(name):
             return

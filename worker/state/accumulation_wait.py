@@ -80,7 +80,7 @@ class AccumulationWait:
                 self._start_or_continue(measured)
             return True
 
-        if _should_wait(measured):
+        if measured.accumulating:
             wait = self._start_or_continue(measured)
             if not self._has_expired(wait, measured):
                 return True
@@ -95,7 +95,7 @@ class AccumulationWait:
         then resumes from the previous snapshot and repeats some steps, because a snapshot of
         partially accumulated gradients would only be valid at the current world size.
         """
-        if not measured.is_stopping or not _should_wait(measured):
+        if not measured.is_stopping or not measured.accumulating:
             return False
         # If updates have ceased, every stop would discard its steps, so the gradients are saved.
         has_recent_update = measured.step - measured.update_step < _step_limit(measured)
@@ -143,11 +143,6 @@ class NonFiniteWait:
         if self._non_finite_step is None or self._non_finite_step <= snapshot_step:
             self._non_finite_step = measured.step
         return measured.update_step <= self._non_finite_step
-
-
-def _should_wait(measured: Measurements) -> bool:
-    # The checkpoint of `--keep-best` must contain the weights that were evaluated.
-    return measured.accumulating and not measured.evaluated
 
 
 def _step_limit(measured: Measurements) -> float:

@@ -9,13 +9,10 @@ All ranks must call the methods that are marked "Collective" in the same order.
 
 from __future__ import annotations
 
-from contextlib import nullcontext
-
 from reknit.worker.state.snapshots.parts import StepDigests
 
 from . import schedule
 from .live_state import Locate
-from .measurements import Measurements
 from .rank_components import RankComponents
 
 
@@ -33,7 +30,6 @@ class StepBoundaries:
         self._collector = components.collector
         self._steps = components.core.steps
         self._optimizer_steps = components.core.optimizer_steps
-        self._keep_best = components.core.keep_best
         self._guard = components.checks.guard
         self._resume_check = components.checks.resume_check
         self._step_recorder = components.checks.step_recorder
@@ -45,9 +41,8 @@ class StepBoundaries:
         self._final_save.record_training(is_unfinished=not has_ended)
 
     def body_starts(self) -> None:
-        """Record that the weights may change, which outdates a value for ``--keep-best``."""
+        """Record that the weights may change."""
         self._final_save.record_training(is_unfinished=True)
-        self._keep_best.discard()
 
     def iteration_starts(self, item: object) -> None:
         """Record the item that a loop is about to yield. The innermost loop yields the batch."""
@@ -116,32 +111,17 @@ class StepBoundaries:
         """Run a coordination point if one must follow this step. Collective.
 
         The ranks decide this without communicating, so each condition must be equal on all ranks.
-        Only ``evaluated`` depends on the script, and :meth:`_measure_after_step` checks it.
         """
-        evaluated = resumable and self._keep_best.is_pending
         confirms_digests = self._step_recorder.needs_confirmation(step)
         is_scheduled = step >= self._points.next_step or self._resume_check.is_test_due(step)
-        if not (irregular or evaluated or confirms_digests or is_scheduled):
+        if not (irregular or confirms_digests or is_scheduled):
             return
 
-        measured = self._measure_after_step(resumable=resumable, evaluated=evaluated)
+        measured = self._collector.measure_at_boundary(resumable=resumable)
         # The all-reduce has proved that all ranks completed the step, so its digests are valid.
         if confirms_digests and digests is not None:
             self._step_recorder.store_confirmed(step, digests)
         self._points.coordinate(locate, measured)
-
-    def _measure_after_step(self, *, resumable: bool, evaluated: bool) -> Measurements:
-        """Return the all-reduced measurements. Collective.
-
-        Raises:
-            UsageError: If only some ranks have logged the metric of ``--keep-best`` in this step.
-        """
-        delay_warning = self._keep_best.explaining_delay() if evaluated else nullcontext()
-        with delay_warning:
-            measured = self._collector.measure_at_boundary(resumable=resumable)
-        if resumable and measured.evaluated and not measured.evaluated_on_all:
-            raise self._keep_best.missing_on_some_ranks()
-        return measured
 
 
 class EpochBoundaries:
@@ -153,20 +133,8 @@ class EpochBoundaries:
     def __init__(self, components: RankComponents) -> None:
         self._points = components.points
         self._collector = components.collector
-        self._group = components.core.group
-        self._keep_best = components.core.keep_best
         self._stop_handshake = components.stopping.stop_handshake
         self._epoch_restriction = components.stopping.epoch_restriction
-
-    def outer_iteration_completed(self, locate: Locate, *, resumable: bool) -> None:
-        """Write a checkpoint after an epoch, if a rank has logged the metric of ``--keep-best``.
-
-        Collective.
-        """
-        if self._stop_handshake.has_stopped or not resumable or not self._keep_best.metric:
-            return
-        if self._group.is_true_on_any(self._keep_best.is_pending):
-            self._coordinate(locate, resumable=True)
 
     def offer_resize(self, locate: Locate, *, resumable: bool) -> None:
         """Save and stop before an epoch's first batch if a resize is waiting for that point.

@@ -18,7 +18,6 @@ from .batch_watcher import BatchWatcher
 from .checkpoints.rank_checkpoints import Checkpoints
 from .declared.items import Items
 from .declared.optimizer_steps import OptimizerSteps
-from .keep_best import KeepBest
 from .loss_watcher import LossWatcher
 from .measurements import Measurements
 from .numerics.guard import NumericalGuard
@@ -36,7 +35,6 @@ class SaveReader:
     snapshotter: RankSnapshotter
     memory: ReplicatedSnapshots
     checkpoints: Checkpoints
-    keep_best: KeepBest
     has_node_range: bool  # Whether `--nnodes` allows more than one number of nodes.
 
     def read(self, measured: Measurements, now: float) -> Measurements:
@@ -49,10 +47,6 @@ class SaveReader:
             since_snapshot=now - self.snapshotter.last_snapshot.time,
             since_checkpoint=now - self.snapshotter.last_checkpoint.time,
             may_resize=is_elastic and self.snapshotter.intervals.in_memory,
-            # The all-reduce turns these into "on any rank" and "on all ranks". They then differ
-            # if only some ranks have logged the metric.
-            evaluated=self.keep_best.is_pending,
-            evaluated_on_all=self.keep_best.is_pending,
         )
 
 

@@ -26,7 +26,7 @@ class Measurements:
     """The observations of one rank, or their combination over all ranks.
 
     The combination has the maximum of each field, so a flag is set if any rank sets it. Only
-    ``lowest_step``, ``stop_timeout`` and ``evaluated_on_all`` have the minimum.
+    ``lowest_step`` and ``stop_timeout`` have the minimum.
 
     All ranks receive the same combination, so only the combination may decide whether a collective
     runs. Each field is sent as a float, and must therefore be a bool, int, float or ``IntEnum``.
@@ -58,8 +58,6 @@ class Measurements:
     # Checkpoints.
     writing: bool = False  # A checkpoint is being written or committed.
     requested_step: int = 0  # A user has requested a checkpoint of at least this step.
-    evaluated: bool = False  # The metric of `--keep-best` was logged for the current state.
-    evaluated_on_all: bool = False  # The same flag, but combined so that all ranks must set it.
 
     # Gradient accumulation.
     accumulating: bool = False  # An optimizer has not applied its gradients yet.
@@ -107,7 +105,7 @@ class Measurements:
 
 _FIELD_TYPES = get_type_hints(Measurements)
 # These are sent negated, so that one all-reduce with MAX also yields their minimum.
-_MINIMUM_FIELDS = frozenset({"lowest_step", "stop_timeout", "evaluated_on_all"})
+_MINIMUM_FIELDS = frozenset({"lowest_step", "stop_timeout"})
 
 
 def pack(measured: Measurements) -> list[float]:

@@ -98,7 +98,6 @@ class RankComponents:
             group=self.core.group,
             trainings=self.core.trainings,
             losses=self.checks.losses,
-            keep_best=self.core.keep_best,
             batch_planner=self.storage.batch_planner,
         )
         return SnapshotProcedure(
@@ -124,7 +123,6 @@ class RankComponents:
         )
         executor = SaveExecutor(
             steps=self.core.steps,
-            keep_best=self.core.keep_best,
             live_state=self.checks.live_state,
             snapshot_procedure=procedure,
             resume_checks=self.resume_checks,
@@ -170,7 +168,6 @@ class RankComponents:
         return ResultSaver(
             steps=self.core.steps,
             trainings=self.core.trainings,
-            keep_best=self.core.keep_best,
             guard=self.checks.guard,
             live_state=self.checks.live_state,
             collector=collector,
@@ -184,7 +181,6 @@ class RankComponents:
                 snapshotter=self.storage.snapshotter,
                 memory=self.storage.memory,
                 checkpoints=self.storage.checkpoints,
-                keep_best=self.core.keep_best,
                 has_node_range=self.core.context.min_nodes < self.core.context.max_nodes,
             ),
             requests=RequestReader(

@@ -22,7 +22,6 @@ from .epoch_restriction import EpochRestriction
 from .final_save import FinalSave
 from .group import Group
 from .history_requests import HistoryRequests
-from .keep_best import KeepBest
 from .live_state import LiveState
 from .loss_watcher import LossWatcher
 from .milestones import Milestones
@@ -56,7 +55,6 @@ class CoreLayer:
         self.steps = StepTracker(on_step_completed)
         self.trainings = Trainings(self.group, self.context)
         self.optimizer_steps = OptimizerSteps()
-        self.keep_best = KeepBest(self.context.keep_best, self.group)
 
         reply = agent_channel.attach(agent, self.steps.counter.descriptor)
         self.milestones = self._create_milestones(reply)

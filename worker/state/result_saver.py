@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from .keep_best import KeepBest
 from .live_state import LiveState, Locate
 from .measurement_collector import MeasurementCollector
 from .measurements import Measurements
@@ -37,7 +36,6 @@ class ResultSaver:
     Args:
         steps: Provides the current step.
         trainings: Owns the held copy.
-        keep_best: Provides the final value of the metric of ``--keep-best``.
         guard: Rolls back a faulty state, such as one with NaN weights. A rollback restarts the
             ranks from an earlier snapshot, so the calling method does not return.
         live_state: Reads or copies the script's state.
@@ -52,7 +50,6 @@ class ResultSaver:
         *,
         steps: StepTracker,
         trainings: Trainings,
-        keep_best: KeepBest,
         guard: NumericalGuard,
         live_state: LiveState,
         collector: MeasurementCollector,
@@ -61,7 +58,6 @@ class ResultSaver:
     ) -> None:
         self._steps = steps
         self._trainings = trainings
-        self._keep_best = keep_best
         self._guard = guard
         self._live_state = live_state
         self._collector = collector
@@ -79,12 +75,9 @@ class ResultSaver:
         """
         measured = self._collector.measure_at_end()
         self._conclude_resume_check_if_due(measured)
-        evaluation = self._keep_best.take() if measured.evaluated else {}
-        self._keep_best.warn_if_unused()
         self._writer.write(
             lambda: self._live_state.capture_and_validate(locate),
             measured,
-            evaluation=evaluation,
             kind=SnapshotKind.RESULT if resumable else SnapshotKind.RESULT_NEEDING_LAST_STEP,
         )
         self._guard.end_replay_if_passed(self._steps.launched)
@@ -109,7 +102,7 @@ class ResultSaver:
         """Save the copy from :meth:`hold`, if there is one, before the next training starts.
 
         Ranks that restart during the next training skip the finished training, and restore the
-        checkpoint that this method writes. ``--keep-best`` does not consider that checkpoint.
+        checkpoint that this method writes.
 
         A final checkpoint stays in host memory until it is written. If a node could not allocate
         as much memory again, this method waits even for stalled storage.
@@ -121,7 +114,5 @@ class ResultSaver:
             self._roll_back_if_faulty()  # `hold` may have been unable to compare the ranks.
             measured = self._collector.measure_at_end()
             self._conclude_resume_check_if_due(measured)
-            self._writer.write(
-                lambda: final_state, measured, evaluation={}, kind=SnapshotKind.RESULT
-            )
+            self._writer.write(lambda: final_state, measured, kind=SnapshotKind.RESULT)
         self._writer.wait_if_memory_is_low()

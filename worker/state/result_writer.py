@@ -57,29 +57,17 @@ class ResultWriter:
         self._checkpoint_dir = checkpoint_dir
 
     def write(
-        self,
-        read: Callable[[], RankState],
-        measured: Measurements,
-        *,
-        evaluation: dict[str, float],
-        kind: SnapshotKind,
+        self, read: Callable[[], RankState], measured: Measurements, *, kind: SnapshotKind
     ) -> None:
         """Take the final snapshot of the state that ``read`` returns, and wait for its checkpoint.
 
         If the storage stalls or fails, this returns before the commit, and the write continues in
         the background.
-
-        ``evaluation`` maps the ``--keep-best`` metric to its value, or is empty without a value.
         """
         # This is first, so that the agent does not start to save an older snapshot meanwhile.
         self._final_save.start(measured, checkpoint_step=self._snapshotter.last_checkpoint.step)
         with self._steps.counter.saving():
-            self._snapshot_procedure.take_snapshot(
-                read,
-                checkpoint=True,
-                evaluation=evaluation,
-                kind=kind,
-            )
+            self._snapshot_procedure.take_snapshot(read, checkpoint=True, kind=kind)
             self._trainings.record_final_checkpoint(self._checkpoints.newest_directory)
             self._final_save.record_training(is_unfinished=False)
             # The script may exit after this method, so the replicas and the report to the agent

@@ -5,7 +5,6 @@ from __future__ import annotations
 import dataclasses
 
 from . import schedule
-from .keep_best import KeepBest
 from .live_state import LiveState, Locate
 from .measurements import Measurements
 from .resume_check_procedure import ResumeCheckProcedure
@@ -20,7 +19,6 @@ class SaveExecutor:
 
     Attributes:
         steps: Separates the time for saving from the time for training.
-        keep_best: Holds the logged metric of ``--keep-best`` until a checkpoint takes it.
         live_state: Reads the state from the script's objects.
         snapshot_procedure: Takes a snapshot, and starts its checkpoint.
         resume_checks: Starts a resume test (``--test-resume``) from a snapshot.
@@ -28,7 +26,6 @@ class SaveExecutor:
     """
 
     steps: StepTracker
-    keep_best: KeepBest
     live_state: LiveState
     snapshot_procedure: SnapshotProcedure
     resume_checks: ResumeCheckProcedure
@@ -53,20 +50,12 @@ class SaveExecutor:
             self.stop.prepare(plan, measured)
         if takes_snapshot:
             kind = SnapshotKind.PLANNED if plan.stop or starts_test else SnapshotKind.PERIODIC
-            self._take_snapshot(locate, measured, kind, checkpoint=plan.checkpoint)
+            with self.steps.counter.saving():
+                self.snapshot_procedure.take_snapshot(
+                    lambda: self.live_state.capture_and_validate(locate),
+                    checkpoint=plan.checkpoint,
+                    kind=kind,
+                )
             self.resume_checks.on_snapshot(starts_test=starts_test)
         if plan.stop:
             self.stop.complete(plan, measured)
-
-    def _take_snapshot(
-        self, locate: Locate, measured: Measurements, kind: SnapshotKind, *, checkpoint: bool
-    ) -> None:
-        """Take a snapshot, with the metric of ``--keep-best`` if any rank has logged it."""
-        evaluation = self.keep_best.take() if measured.evaluated else {}
-        with self.steps.counter.saving():
-            self.snapshot_procedure.take_snapshot(
-                lambda: self.live_state.capture_and_validate(locate),
-                checkpoint=checkpoint,
-                evaluation=evaluation,
-                kind=kind,
-            )

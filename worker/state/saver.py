@@ -33,7 +33,6 @@ import torch.distributed as dist
 from reknit._utils.errors import CheckpointError
 from reknit._utils.large_buffers import Buffer
 from reknit.checkpoint.deadline import LISTING_TIMEOUT
-from reknit.checkpoint.policy import metric_of
 from reknit.config.address import split
 from reknit.config.child_process_env import AgentContext
 from reknit.events import History
@@ -134,7 +133,7 @@ def _save_snapshot(
 
     selected, parts = _read_first_intact(_by_preference(headers), memory, group, context.node)
     traces = _gather_snapshot_traces(selected, memory, group, context.node)
-    _write_files(selected, parts, checkpoints, group, context, after_failure=after_failure)
+    _write_files(parts, checkpoints, group, context, after_failure=after_failure)
     if not _commit_unless_superseded(selected, latest, checkpoints, memory, group):
         return
 
@@ -249,7 +248,6 @@ def _gather_snapshot_traces(
 
 
 def _write_files(
-    header: Part,
     parts: list[WrittenPart],
     checkpoints: Checkpoints,
     group: Group,
@@ -259,10 +257,7 @@ def _write_files(
 ) -> None:
     """Write this node's parts to storage, without committing them. This is collective."""
     saver_id = group.broadcast(secrets.randbits(_SAVER_ID_BITS), int, source=0)
-    evaluation = None
-    if header.evaluation is not None:
-        evaluation = {metric_of(context.keep_best): header.evaluation}
-    checkpoints.start(parts, saver=saver_id, after_failure=after_failure, evaluation=evaluation)
+    checkpoints.start(parts, saver=saver_id, after_failure=after_failure)
     if not checkpoints.wait_for_writes(seconds=None):
         raise CheckpointError(f"{context.checkpoint_dir} is unresponsive")
 

@@ -13,11 +13,9 @@ from __future__ import annotations
 import dataclasses
 import enum
 import math
-from collections.abc import Sequence
 
 from reknit.checkpoint.policy import (
     CheckpointSchedule,
-    metric_cost,
     passed_multiple,
     snapshot_interval,
 )
@@ -149,27 +147,6 @@ def allows_deferred_resize(measured: Measurements) -> bool:
     return is_transferable and measured.is_resumable
 
 
-def superseded(values: Sequence[float | None], goal: str) -> list[int]:
-    """Return the positions of the queued checkpoints to drop before the next snapshot.
-
-    Each queued checkpoint keeps a snapshot in memory. The oldest checkpoint stays, because slow
-    storage would otherwise never complete any. The best one stays for ``--keep-best``. For example,
-    the losses ``[0.9, 0.5, 0.7, None]`` give the positions ``[2, 3]``.
-
-    Args:
-        values: Each checkpoint's value of the metric of ``--keep-best``, if it has one, starting
-            with the oldest.
-        goal: The value of ``--keep-best``.
-    """
-    costs = {
-        position: metric_cost(goal, value)
-        for position, value in enumerate(values)
-        if value is not None
-    }
-    best = min(costs, key=lambda position: costs[position], default=None)
-    return [position for position in range(1, len(values)) if position != best]
-
-
 def plan(
     intervals: Intervals,
     measured: Measurements,
@@ -180,13 +157,13 @@ def plan(
 ) -> SavePlan:
     """Decide whether the ranks save or stop now, and when they next communicate.
 
-    The first applicable rule decides: a postponement, a stop, an evaluation for ``--keep-best``, a
-    reason to keep the previous snapshot, and finally the regular intervals.
+    The first applicable rule decides: a postponement, a stop, a reason to keep the previous
+    snapshot, and finally the regular intervals.
 
     Args:
         intervals: The configured intervals.
         measured: The all-reduced measurements. If the latest snapshot is *pinned*, for example
-            because a resume test will restart from it, only a stop or an evaluation replaces it.
+            because a resume test will restart from it, only a stop replaces it.
         restrictions: The obstacles to a save.
         snapshot_step: The step of the latest snapshot.
         checkpoint_step: The step of the latest checkpoint.
@@ -207,10 +184,6 @@ def plan(
     if measured.is_stopping:
         snapshot = not is_unusable  # Otherwise, the previous state remains the latest one.
         checkpoint = snapshot and not _is_left_to_agents(intervals, measured)
-    elif measured.evaluated and not restrictions.incomplete_update:
-        # Suspect gradients have not affected the evaluated weights, which cannot be saved later.
-        snapshot = True
-        checkpoint = True
     elif measured.is_snapshot_pinned or is_unusable:
         snapshot = False
         checkpoint = False
@@ -232,11 +205,9 @@ def _is_left_to_agents(intervals: Intervals, measured: Measurements) -> bool:
 
     Two checkpoints would delay each other, so agents that are already saving continue with the new
     snapshot. The ranks still write the checkpoint if the job keeps no snapshots in memory for the
-    agents, or if the checkpoint must record an evaluation for ``--keep-best``.
+    agents.
     """
-    if not measured.saver_running:
-        return False
-    return intervals.in_memory and not measured.evaluated
+    return measured.saver_running and intervals.in_memory
 
 
 def _is_checkpoint_due(intervals: Intervals, measured: Measurements, previous_step: int) -> bool:

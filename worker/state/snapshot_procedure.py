@@ -14,7 +14,6 @@ from .agent_inbox import AgentInbox
 from .batch_planner import BatchPlanner
 from .checkpoints.rank_checkpoints import Checkpoints
 from .group import Group
-from .keep_best import KeepBest
 from .live_state import LiveState
 from .loss_watcher import LossWatcher
 from .numerics.guard import NumericalGuard
@@ -52,20 +51,17 @@ class HeaderBuilder:
         group: The ranks.
         trainings: Provides the record of the script's earlier trainings.
         losses: Provides the loss history.
-        keep_best: Names the metric of ``--keep-best``.
         batch_planner: Provides the batch settings of each Trainer.
     """
 
     group: Group
     trainings: Trainings
     losses: LossWatcher
-    keep_best: KeepBest
     batch_planner: BatchPlanner
 
     def build(
         self,
         kind: SnapshotKind,
-        evaluation: dict[str, float],
         *,
         step: int,
         seconds_since_previous: float,
@@ -83,7 +79,6 @@ class HeaderBuilder:
             planned=kind in (SnapshotKind.PLANNED, SnapshotKind.RESULT),
             loop_ended=kind is SnapshotKind.RESULT_NEEDING_LAST_STEP,
             is_result=kind.is_result,
-            evaluation=evaluation.get(self.keep_best.metric),
             losses=self.losses.history_to_save(),
         )
         if self.group.rank != 0:
@@ -132,7 +127,6 @@ class SnapshotProcedure:
         read: Callable[[], RankState],
         *,
         checkpoint: bool,
-        evaluation: dict[str, float],
         kind: SnapshotKind,
     ) -> None:
         """Take a snapshot. This is collective, and does not wait for the new checkpoint.
@@ -141,11 +135,9 @@ class SnapshotProcedure:
             read: Returns this rank's state. It is called once, and its duration counts toward the
                 cost of the snapshot. The tensors must not change until this method returns.
             checkpoint: Whether to also write the snapshot to storage.
-            evaluation: The value of the metric of ``--keep-best`` for this state, by name. It is
-                empty if the script has not evaluated the state.
             kind: Why the snapshot is taken.
         """
-        self._shorten_checkpoint_queue(is_irreplaceable=bool(evaluation) or kind.is_result)
+        self._shorten_checkpoint_queue(is_irreplaceable=kind.is_result)
 
         start_time = time.monotonic()
         state = read()
@@ -154,7 +146,6 @@ class SnapshotProcedure:
             self.live_state.report_unsaved_parameters(state.captured)
         header = self.headers.build(
             kind,
-            evaluation,
             step=self.steps.launched,
             seconds_since_previous=start_time - self.snapshotter.last_snapshot.time,
             inside_accumulation=self.live_state.is_accumulating,
@@ -170,7 +161,6 @@ class SnapshotProcedure:
             contents,
             start_time=start_time,
             checkpoint=checkpoint,
-            evaluation=evaluation,
             leaving=self.inbox.is_node_leaving,
         )
         self._notify_checks(checkpoint=checkpoint)
@@ -178,7 +168,7 @@ class SnapshotProcedure:
     def _shorten_checkpoint_queue(self, *, is_irreplaceable: bool) -> None:
         """Limit the memory of the queued checkpoints, each of which holds a snapshot.
 
-        A later checkpoint cannot replace an evaluated or final state. Such a state is queued even
+        A later checkpoint cannot replace a final state. Such a state is queued even
         if the storage is busy, so the ranks first wait for the earlier checkpoints.
         """
         if is_irreplaceable:

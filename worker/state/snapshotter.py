@@ -5,7 +5,6 @@ from __future__ import annotations
 import collections
 import dataclasses
 import time
-from collections.abc import Mapping
 from typing import NamedTuple
 
 import msgspec
@@ -177,7 +176,6 @@ class RankSnapshotter:
         *,
         start_time: float,
         checkpoint: bool,
-        evaluation: Mapping[str, float],
         leaving: bool,
     ) -> None:
         """Write a snapshot to memory if it fits the budget of every node. This is collective.
@@ -186,7 +184,6 @@ class RankSnapshotter:
             contents: The result of :meth:`start_snapshot`.
             start_time: When the rank started to read the state, on the monotonic clock.
             checkpoint: Whether to start a checkpoint from the snapshot.
-            evaluation: The value of the metric of ``--keep-best`` for this state, by name.
             leaving: Whether this node is leaving the job.
         """
         part = contents.part
@@ -205,7 +202,7 @@ class RankSnapshotter:
 
         self._record_snapshot(part, start_time)
         if checkpoint:
-            self._checkpoints.start([written], evaluation=evaluation)
+            self._checkpoints.start([written])
             self.last_checkpoint = SavePoint(part.step, time.monotonic())
 
     def _record_snapshot(self, part: Part, start_time: float) -> None:

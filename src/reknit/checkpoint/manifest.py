@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import hashlib
 import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 
 import msgspec
@@ -57,14 +57,6 @@ class StoredFile(msgspec.Struct, frozen=True, array_like=True, gc=False):
     def file(self) -> str:
         """The file name within the checkpoint's directory."""
         return chunk_file(self.number, self.worker)
-
-
-class BestCheckpoint(msgspec.Struct, frozen=True):
-    """The checkpoint of a lineage that has the best value of a metric."""
-
-    goal: str  # The value of `--keep-best`.
-    checkpoint: str
-    value: float
 
 
 class Manifest(Record, frozen=True):
@@ -110,8 +102,6 @@ class Manifest(Record, frozen=True):
     created: float = 0.0
     # False if any weight is NaN or Inf.
     finite: bool = True
-    # The value of the `--keep-best` metric, if this exact state was evaluated.
-    measured: Mapping[str, float] = msgspec.field(default_factory=dict)
     # For each recorded loss spike, a step before it. Retention keeps the latest checkpoint up to
     # each of these steps, so that the run can be rolled back.
     steps_before_spikes: tuple[int, ...] = ()
@@ -130,8 +120,6 @@ class Manifest(Record, frozen=True):
     earlier_runs: tuple[str, ...] = ()
     # The ID of the latest earlier checkpoint that counts toward `--keep`.
     regular_ancestor: str | None = None
-    # The best earlier checkpoint of the lineage.
-    best_ancestor: BestCheckpoint | None = None
     # Restart mode: whether this is the final state of a training.
     ends_training: bool = False
     # The number of the period in which one run and one broker owned the job's checkpoints, or None
@@ -198,7 +186,6 @@ def draft_manifest(
     terms: RunConfiguration | None = None,
     chain: int = 0,
     verified_steps: int = 0,
-    measured: Mapping[str, float] | None = None,
     steps_before_spikes: Iterable[int] = (),
     normal_loss_step: int | None = None,
     has_parts: bool = False,
@@ -206,7 +193,6 @@ def draft_manifest(
     requires: Iterable[str] = (),
     earlier_runs: Iterable[str] = (),
     regular_ancestor: str | None = None,
-    best_ancestor: BestCheckpoint | None = None,
     ends_training: bool = False,
 ) -> Manifest:
     """Build the manifest of an uncommitted checkpoint that consists of ``files``.
@@ -237,14 +223,12 @@ def draft_manifest(
         workers=workers,
         bytes=index.bytes + sum(chunk.bytes for chunk in chunks),
         finite=finite,
-        measured=measured or {},
         steps_before_spikes=tuple(steps_before_spikes),
         normal_loss_step=normal_loss_step,
         has_parts=has_parts,
         after_failure=after_failure,
         requires=tuple(requires),
         regular_ancestor=regular_ancestor,
-        best_ancestor=best_ancestor,
         ends_training=ends_training,
         earlier_runs=tuple(sorted(earlier_runs)),
     )

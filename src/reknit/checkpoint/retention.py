@@ -4,10 +4,9 @@ The retention policy keeps these checkpoints:
 
 * The latest checkpoint, and the latest `--keep` *regular* ones. A checkpoint is regular unless it
   has NaN or Inf weights, or a failing job wrote it from its last snapshot.
-* The best checkpoint by `--keep-best`, and the first one of each interval of `--keep-every`.
+* The first checkpoint of each interval of `--keep-every`.
 * One checkpoint from before each recorded loss spike, so that the user can roll back. Unless
   `--keep` is 1, one from before the last normal loss is also kept, for a spike not yet detected.
-* Those that another run, which has branched off from the same ancestor, records as its best.
 * Those that are protected with `reknit checkpoints pin`.
 * Those that a remaining checkpoint `requires`. If a script pretrains and then fine-tunes, a resume
   of the fine-tuning also reads the final checkpoint of the pretraining.
@@ -25,13 +24,13 @@ ignores both kinds, and separate rules delete them once newer checkpoints exist.
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 from .lineage import ancestry, group_lineages
 from .listing import CheckpointStatus, Listed, readable_manifests, usable_manifests
 from .manifest import Manifest
-from .policy import best, best_ancestors, latest_up_to
+from .policy import latest_up_to
 from .storage import StoragePath
 
 
@@ -44,7 +43,7 @@ class Deletion(NamedTuple):
 
 
 def find_deletable(
-    listed: Sequence[Listed], *, run: str, keep: int, goal: str = "", keep_every: float = 0.0
+    listed: Sequence[Listed], *, run: str, keep: int, keep_every: float = 0.0
 ) -> tuple[Deletion, ...]:
     """Return the checkpoints that the retention policy may delete.
 
@@ -59,27 +58,24 @@ def find_deletable(
         run: The current run. Only its checkpoints and those that it was resumed from are
             considered.
         keep: Number of latest checkpoints to keep. At least one is kept.
-        goal: The value of `--keep-best`. The best checkpoint by that metric is also kept.
         keep_every: The value of `--keep-every` in seconds, or 0 if it is not set.
     """
     keep = max(1, keep)
     usable = usable_manifests(listed)
     runs = ancestry(usable, run)
     related = [manifest for manifest in usable if manifest.run in runs]
-    managed = _managed_by(run, related, keep=keep, goal=goal)
+    managed = _managed_by(run, related, keep=keep)
 
     # Only the latest checkpoint determines which rollbacks must remain possible.
     current_rollback_steps = _rollback_steps(managed[:1], keep)
 
     # Each rule returns the IDs of the checkpoints that it keeps. Any related checkpoint can
-    # represent an interval or serve a rollback, but only managed ones count as latest or best.
+    # represent an interval or serve a rollback, but only managed ones count as latest.
     kept = (
         _latest(managed, keep)
-        | _best_finite(managed, goal)
         | _first_of_intervals(related, keep_every)
         | _rollback_targets(related, current_rollback_steps)
         | _ids(usable_manifests(item for item in listed if item.pinned))
-        | _best_of_other_branches(usable, runs)
     )
     expired = _ids(managed) - kept
     return (*_obsolete_late(listed, managed, run), *_unless_required(listed, expired, keep))
@@ -130,34 +126,19 @@ def _ids(manifests: Iterable[Manifest]) -> set[str]:
     return {manifest.checkpoint for manifest in manifests}
 
 
-def _managed_by(run: str, related: Sequence[Manifest], *, keep: int, goal: str) -> list[Manifest]:
+def _managed_by(run: str, related: Sequence[Manifest], *, keep: int) -> list[Manifest]:
     """Return the checkpoints that `run` may delete, among its own and its ancestor runs'."""
     ids = _linked_checkpoints(related, run)
     linked = [manifest for manifest in related if manifest.checkpoint in ids]
-    # Suppose that an earlier run kept step 10 for a rollback or as its best, and deleted steps 20
-    # to 80. No parent link leads to step 10 anymore, but it must expire once no rule keeps it.
+    # Suppose that an earlier run kept step 10 for a rollback, and deleted steps 20 to 80.
+    # No parent link leads to step 10 anymore, but it must expire once no rule keeps it.
     ids |= _rollback_targets(related, _rollback_steps(linked, keep))
-    ids |= {ancestor.checkpoint for ancestor in best_ancestors(goal, linked)}
     return [manifest for manifest in related if manifest.checkpoint in ids]
 
 
 def _latest(managed: list[Manifest], keep: int) -> set[str]:
     regular = [manifest for manifest in managed if manifest.is_regular]
     return _ids(managed[:1] + regular[:keep])
-
-
-def _best_finite(managed: Sequence[Manifest], goal: str) -> set[str]:
-    checkpoint = best(goal, [manifest for manifest in managed if manifest.finite])
-    return {checkpoint} if checkpoint else set()
-
-
-def _best_of_other_branches(usable: Sequence[Manifest], own_runs: Container[str]) -> set[str]:
-    # If runs B and C both resumed run A, B must not delete a checkpoint of A that is C's best.
-    return {
-        manifest.best_ancestor.checkpoint
-        for manifest in usable
-        if manifest.run not in own_runs and manifest.best_ancestor is not None
-    }
 
 
 def _rollback_steps(manifests: Sequence[Manifest], keep: int) -> set[int]:

@@ -35,7 +35,6 @@ class ListingRow:
     pinned: bool
     final: bool = False
     before_spike: bool = False
-    measured: dict[str, float] = dataclasses.field(default_factory=dict)
     path: str
     state: State
     where: str
@@ -66,7 +65,6 @@ def listing_row(listed: Listed, state: State, problem: str, before_spikes: set[s
         size=manifest.bytes,
         final=manifest.ends_training,
         before_spike=manifest.checkpoint in before_spikes,
-        measured=dict(manifest.measured),
     )
 
 
@@ -86,8 +84,7 @@ def _listing_cells(row: ListingRow) -> list[str]:
 
 def _format_state(row: ListingRow) -> str:
     marks = {"final": row.final, "before spike": row.before_spike, "pinned": row.pinned}
-    notes = [f"{name} {score:.4g}" for name, score in row.measured.items()]
-    notes += [mark for mark, applies in marks.items() if applies]
+    notes = [mark for mark, applies in marks.items() if applies]
     return f"{row.state} ({', '.join(notes)})" if notes else row.state
 
 

@@ -131,8 +131,6 @@ class RunContext(msgspec.Struct, frozen=True, kw_only=True):
     checkpoint_fault: str = ""
     checkpoint_every_steps: int = 0
     checkpoint_every_seconds: float = 0.0
-    # The `--keep-best` metric. A checkpoint is saved whenever it is evaluated.
-    keep_best: str = ""
     # Number of object store checkpoints to keep in the node's local cache.
     checkpoint_keep: int = 3
     # MiB per node for snapshots. 0 derives the budget from the free memory.

@@ -41,7 +41,6 @@ from .value_types import (
     LocalRanks,
     LogFormat,
     LogLevel,
-    MetricGoal,
     Names,
     NodeName,
     NodeRange,
@@ -553,14 +552,6 @@ class CheckpointSettings:
         "rollbacks. The unit is required. 0 keeps no such checkpoints.",
         modes=BOTH,
         metavar="DURATION",
-    )
-    keep_best: MetricGoal = _setting(
-        "",
-        "Also keep the checkpoint with the best value of METRIC, as reported by reknit.log in "
-        "restart mode or by ring.evaluate in ring mode. Saves a checkpoint at each evaluation. A "
-        "loss is minimized; prefix other metrics with min: or max:, as in max:accuracy.",
-        modes=BOTH,
-        metavar="METRIC",
     )
     resume: RunToResume = _setting(
         "auto",

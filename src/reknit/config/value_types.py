@@ -146,13 +146,6 @@ def _duration(value: Any) -> float:
     raise ValueError(value)
 
 
-def _metric_goal(value: Any) -> str:
-    text = str(value).strip()
-    if text.endswith("loss") and ":" not in text:
-        return f"min:{text}"
-    return text
-
-
 def _signal_names(value: Any) -> str:
     names = split_list(value)
     if not set(names) <= signal.Signals.__members__.keys() - {"SIGKILL", "SIGSTOP"}:
@@ -231,13 +224,6 @@ Labels = Annotated[str, Meta(description="a list of KEY=VALUE"), _labels]
 DiscoverySource = Annotated[str, Meta(description="script:PATH or file:PATH"), _host_source]
 ScalingGoal = Annotated[
     str, Meta(description="a goal such as efficiency=0.8, deadline=6h or cost"), _scaling_goal
-]
-MetricGoal = Annotated[
-    str,
-    _matching(
-        r"|(min|max):.+", "a metric with a direction, such as min:perplexity or max:accuracy"
-    ),
-    _metric_goal,
 ]
 Steps = Annotated[
     str, Meta(description="steps from 1 on, such as 121 or 121,200-250, or none"), _steps

@@ -86,8 +86,6 @@ class JobSubmitted(Event, frozen=True, tag="job.submitted"):
     checkpoint_keep: int = 3
     # One checkpoint is also retained for each interval of this many seconds. 0 disables it.
     keep_every: float = 0.0
-    # Metric whose best checkpoint is also retained, in the syntax of `--keep-best`.
-    keep_best: str = ""
 
     # Whether the run uses restart mode or ring mode.
     mode: Mode = "ring"

@@ -353,7 +353,7 @@ def check_shared_checkpoint_dir(spec: JobSubmitted, job: str) -> str | None:
         f"this node cannot write to {directory}, the checkpoint directory of job {job}: "
         f"{fault.problem}"
     )
-    if spec.checkpoint_every_steps or spec.checkpoint_every_seconds or spec.keep_best:
+    if spec.checkpoint_every_steps or spec.checkpoint_every_seconds:
         raise UsageError(message, hint="mount the same directory at that path on all nodes")
     return f"{message}; a graceful stop will not save a final checkpoint"
 

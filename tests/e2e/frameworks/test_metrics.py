@@ -1,27 +1,20 @@
-"""The integrations report the metrics of a Trainer, and `--keep-best` keeps the weights that were
-evaluated.
-"""
+"""The integrations report the metrics of a Trainer."""
 
 from __future__ import annotations
 
-import json
-
 import pytest
 
-import reknit
 from harness.sandbox import Sandbox
 from support.framework_jobs import preloading, require
 
 COMMON = """
-import json, pathlib
 import torch
 from reknit.worker.process.metrics import recorder
 
 torch.manual_seed(0)
 data = [{"x": x} for x in torch.randn(80, 4)]
 
-def score(step, layer):
-    pathlib.Path(f"weights-{step}.json").write_text(json.dumps(layer.weight.tolist()))
+def score(step):
     return abs(step - 20.0)
 """
 SCRIPTS = {
@@ -36,7 +29,7 @@ class Model(lightning.LightningModule):
     def training_step(self, batch):
         return self.layer(batch["x"]).square().mean()
     def validation_step(self, batch):
-        self.log("eval_score", score(self.global_step, self.layer), batch_size=1, sync_dist=True)
+        self.log("eval_score", score(self.global_step), batch_size=1, sync_dist=True)
     def configure_optimizers(self):
         return torch.optim.SGD(self.parameters(), lr=0.01)
 
@@ -67,35 +60,22 @@ arguments = transformers.TrainingArguments(
 )
 trainer = transformers.Trainer(
     Model(), arguments, train_dataset=data, eval_dataset=data,
-    compute_metrics=lambda _: {"score": score(trainer.state.global_step, trainer.model.layer)},
+    compute_metrics=lambda _: {"score": score(trainer.state.global_step)},
 )
 reknit.transformers.attach(trainer)
 trainer.train()
 """,
 }
 MODULES = {"lightning": "lightning", "transformers": "transformers.trainer"}
-CHECK = 'assert recorder.latest()["loss"].step == 29, recorder.latest()'
+CHECK = """
+assert recorder.latest()["loss"].step == 29, recorder.latest()
+assert recorder.latest()["eval_score"].value == 10.0, recorder.latest()
+"""
 
 
 @pytest.mark.parametrize("framework", SCRIPTS)
-def test_trainer_reports_its_loss_and_keeps_the_best_evaluation(
-    sandbox: Sandbox, framework: str
-) -> None:
+def test_trainer_reports_its_loss_and_its_evaluation(sandbox: Sandbox, framework: str) -> None:
     require(framework)
     sandbox.env |= preloading(MODULES[framework])
     script = sandbox.script("train.py", COMMON + SCRIPTS[framework] + CHECK)
-    flags = (
-        "--job=t",
-        "--nproc-per-node=2",
-        "--max-restarts=0",
-        "--keep=1",
-        "--keep-best=min:eval_score",
-    )
-    assert "warning: --keep-best" not in sandbox.call("run", *flags, str(script)).shown
-    rows = sandbox.json("checkpoints", "ls", "--job=t")
-    assert [(row["step"], row["measured"]) for row in rows] == [
-        (30, {"eval_score": 10.0}),
-        (20, {"eval_score": 0.0}),
-    ]
-    weights = reknit.load(rows[1]["path"])["model"]["layer.weight"]
-    assert weights.tolist() == json.loads((sandbox.directory / "weights-20.json").read_text())
+    sandbox.call("run", "--nproc-per-node=2", "--max-restarts=0", str(script))

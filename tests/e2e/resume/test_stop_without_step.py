@@ -149,11 +149,9 @@ def test_reknit_stop_returns_once_the_snapshot_is_saved_during_the_setup_of_a_re
     assert SAVED in node.shown
 
 
-def test_break_saves_the_latest_snapshot_with_its_evaluation(sandbox: Sandbox) -> None:
-    job = run(
-        sandbox, launcher(sandbox, 2, "--keep-best=min:loss"), SCRIPT, "", BREAK="1", **WITH_TORCH
-    )
+def test_break_saves_the_latest_snapshot(sandbox: Sandbox) -> None:
+    job = run(sandbox, launcher(sandbox, 2), SCRIPT, "", BREAK="1", **WITH_TORCH)
     [saved] = list_manifests(sandbox.directory / "saved", JOB)
-    assert (saved.manifest.step, saved.manifest.measured) == (9, {"loss": 0.5})
+    assert saved.manifest.step == 8
     assert "may be older than the final weights" in job.shown
-    assert "latest checkpoint at step 9" in job.shown
+    assert "latest checkpoint at step 8" in job.shown

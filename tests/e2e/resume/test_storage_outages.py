@@ -66,24 +66,18 @@ def assert_result_is_saved(sandbox: Sandbox, storage: FaultyFileSystem, job: Com
 def test_healthy_storage_gets_every_requested_checkpoint(
     sandbox: Sandbox, storage: FaultyFileSystem
 ) -> None:
-    job = launch(
-        sandbox,
-        storage,
-        *TWO_RANKS,
-        "--checkpoint-every-steps=7",
-        "--keep-best=val_loss",
-        PER_EPOCH="1",
-    )
+    job = launch(sandbox, storage, *TWO_RANKS, "--checkpoint-every-steps=7", PER_EPOCH="1")
     assert_result_is_saved(sandbox, storage, job)
-    assert saved_steps(storage) == sorted({*range(7, 31, 7), *range(3, 31, 5), *range(5, 31, 5)})
+    assert saved_steps(storage) == sorted({*range(7, 31, 7), *range(5, 31, 5)})
 
 
 @pytest.mark.parametrize("fault", ["commit", "fail"])
 def test_script_runs_to_its_end_during_an_outage(
     sandbox: Sandbox, storage: FaultyFileSystem, fault: str
 ) -> None:
-    flags = "--checkpoint-every-steps=2", "--keep-best=val_loss"
-    job = launch(sandbox, storage, *TWO_RANKS, *flags, PER_EPOCH="1", GATES="6")
+    job = launch(
+        sandbox, storage, *TWO_RANKS, "--checkpoint-every-steps=2", PER_EPOCH="1", GATES="6"
+    )
     job.until("rank 0 waits before step 6.")
     if fault == "commit":
         storage.hang_at("manifest")
@@ -97,9 +91,6 @@ def test_script_runs_to_its_end_during_an_outage(
     assert set(saved_steps(storage)) >= set(range(5, 31, 5)), (
         "a resume needs the final state of each training"
     )
-    if fault == "commit":
-        assert 18 in saved_steps(storage)
-        assert 23 not in saved_steps(storage)
 
 
 def test_ranks_resume_from_memory_during_an_outage(

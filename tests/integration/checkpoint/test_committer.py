@@ -143,18 +143,6 @@ def test_cancelled_write_blocks_nothing_and_leaves_no_file(
     )
 
 
-def test_outage_keeps_only_the_oldest_and_the_best_state(
-    tmp_path: Path, unblock: threading.Event
-) -> None:
-    a = Saver("a", tmp_path, keep_best="min:loss")
-    for step, loss in enumerate((5.0, 4.0, 1.0, 2.0, 3.0), 1):
-        a.cancel_replaced(a.unfinished)
-        latest = a.save(step, manifest_fields=ManifestFields(evaluation={"loss": loss}))
-    unblock.set()
-    a.reach(latest)
-    assert saved_steps(tmp_path) == [5, 3, 1]
-
-
 def test_delayed_checkpoint_does_not_become_the_latest(tmp_path: Path) -> None:
     a = Saver("a", tmp_path)
     a.reach(a.save(40))

@@ -31,19 +31,22 @@ torch.manual_seed(1 + rank)
 state = reknit.State(model=model, optimizer=optimizer, snapshot_every=4)
 for step in state.loop(range(1, 21)):
     if step == 11 and os.environ.get("WAIT"):
-        next(one for one in gc.get_objects() if type(one).__name__ == "ReplicatedSnapshots").wait_for_replication()
+        next(
+            one for one in gc.get_objects() if type(one).__name__ == "ReplicatedSnapshots"
+        ).wait_for_replication()
         Path(f"waiting-{rank}").touch()
         while not Path("continue").exists():
             time.sleep(0.05)
     model(torch.randn(4, 128)).square().mean().backward()
     optimizer.step()
     optimizer.zero_grad()
-    if os.environ.get("BREAK"):
-        if step == 9:
-            reknit.log(loss=0.5)
-        if step == 10:
-            break
+    if os.environ.get("BREAK") and step == 10:
+        break
 if rank == 0:
-    print("RESULT", hashlib.sha256(model.module.weight.detach().numpy().tobytes()).hexdigest()[:16], flush=True)
+    print(
+        "RESULT",
+        hashlib.sha256(model.module.weight.detach().numpy().tobytes()).hexdigest()[:16],
+        flush=True,
+    )
 dist.barrier()
 dist.destroy_process_group()

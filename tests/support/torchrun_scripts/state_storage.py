@@ -1,12 +1,16 @@
-"""Six epochs of five steps, with an outermost loop for each epoch if PER_EPOCH is set. Epoch 3 has the best score.
+"""Six epochs of five steps, with an outermost loop for each epoch if PER_EPOCH is set.
 
 Before each step in GATES, the ranks wait for the file `go-STEP`. ABRUPT ends the script with `os._exit`.
 """
-import os, time
+
+import os
+import time
 from pathlib import Path
+
 import torch
 import torch.distributed as dist
 from torch import nn
+
 import reknit
 from reknit.worker.state import schedule
 
@@ -20,8 +24,8 @@ model = nn.parallel.DistributedDataParallel(net)
 optimizer = torch.optim.AdamW(model.parameters())
 torch.manual_seed(1 + rank)
 state = reknit.State(model=model, optimizer=optimizer, step=0, snapshot_every=2)
-for epoch in range(6) if os.environ.get("PER_EPOCH") else state.loop(range(6)):
-    for batch in state.loop(range(5)):
+for _ in range(6) if os.environ.get("PER_EPOCH") else state.loop(range(6)):
+    for _ in state.loop(range(5)):
         state.step += 1
         if str(state.step) in os.environ.get("GATES", "").split():
             print(f"rank {rank} waits before step {state.step}.\n", end="")
@@ -30,8 +34,6 @@ for epoch in range(6) if os.environ.get("PER_EPOCH") else state.loop(range(6)):
         optimizer.zero_grad()
         model(torch.randn(4, 64)).square().mean().backward()
         optimizer.step()
-        if batch == 2:
-            reknit.log(val_loss=abs(epoch - 3))
 dist.barrier()
 dist.destroy_process_group()
 if rank == 0:

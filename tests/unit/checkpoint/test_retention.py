@@ -14,7 +14,7 @@ from hypothesis import given
 
 from reknit.checkpoint.listing import CheckpointStatus, Listed
 from reknit.checkpoint.manifest import Manifest, StoredFile
-from reknit.checkpoint.policy import best_so_far, latest_regular
+from reknit.checkpoint.policy import latest_regular
 from reknit.checkpoint.retention import find_deletable, find_dependent_run, find_expired_abandoned
 
 INDEX = StoredFile(number=-1, bytes=1, hash="", worker="w")
@@ -30,7 +30,6 @@ def item(
     problem: str = "",
     job: str = "j",
     finite: bool = True,
-    measured: float | None = None,
 ) -> Listed:
     manifest = Manifest(
         checkpoint=f"{run}-{step}",
@@ -42,7 +41,6 @@ def item(
         chunks=(CHUNK,),
         parent=parent,
         finite=finite,
-        measured={} if measured is None else {"val_loss": measured},
     )
     status = CheckpointStatus.INCLUDED if job == "j" else CheckpointStatus.FOREIGN
     return Listed(Path(manifest.directory), manifest, problem, status, pinned=pinned)
@@ -76,21 +74,6 @@ def test_latest_and_pinned_checkpoints_are_kept(
     listed: list[Listed], rule: dict[str, int], expected: list[int]
 ) -> None:
     assert deleted_steps(listed, **rule) == expected
-
-
-@pytest.mark.parametrize(
-    ("goal", "expected"),
-    [
-        ("min:val_loss", [10, 30]),
-        ("max:val_loss", [20, 30]),
-        ("min:accuracy", [10, 20, 30]),
-        ("", [10, 20, 30]),
-    ],
-)
-def test_best_checkpoint_is_kept_in_addition_to_latest(goal: str, expected: list[int]) -> None:
-    values = {10: 0.9, 20: 0.3, 30: 0.5, 40: 0.3}
-    listed = [item(60), item(50), *(item(s, measured=values[s]) for s in (40, 30, 20, 10))]
-    assert [m.step for _, m, _ in find_deletable(listed, run="r", keep=3, goal=goal)] == expected
 
 
 def test_foreign_and_unreadable_checkpoints_are_ignored() -> None:
@@ -191,58 +174,30 @@ def test_first_checkpoint_of_each_interval_is_kept_across_requeues() -> None:
     assert [one.manifest.step for one in listed] == [79, 78, 72, 48, 24, 1]
 
 
-def commit(listed: list[Listed], new: Listed, *, keep: int, goal: str = "") -> list[Listed]:
+def commit(listed: list[Listed], new: Listed, *, keep: int) -> list[Listed]:
     """Add a child of the first listed checkpoint, and return the checkpoints that retention
     keeps.
     """
     parent = listed[0].manifest
-    links = {"regular_ancestor": latest_regular(parent), "best_ancestor": best_so_far(goal, parent)}
     new = with_fields(
-        new, parent=parent.checkpoint, earlier_runs=(*parent.earlier_runs, parent.run), **links
+        new,
+        parent=parent.checkpoint,
+        earlier_runs=(*parent.earlier_runs, parent.run),
+        regular_ancestor=latest_regular(parent),
     )
-    deleted = {
-        path
-        for path, *_ in find_deletable([new, *listed], run=new.manifest.run, keep=keep, goal=goal)
-    }
+    deleted = {path for path, *_ in find_deletable([new, *listed], run=new.manifest.run, keep=keep)}
     return [one for one in (new, *listed) if one.path not in deleted]
 
 
-@given(
-    st.lists(st.tuples(st.booleans(), st.booleans(), st.none() | st.integers(0, 5)), max_size=20)
-)
-def test_only_latest_and_best_checkpoints_remain_across_runs(
-    saves: list[tuple[bool, bool, int | None]],
-) -> None:
-    listed = [item(1, measured=0)]
+@given(st.lists(st.tuples(st.booleans(), st.booleans()), max_size=20))
+def test_only_latest_checkpoints_remain_across_runs(saves: list[tuple[bool, bool]]) -> None:
+    listed = [item(1)]
     regular = [1]
-    values = {1: 0}
-    for step, (starts_run, has_failed, value) in enumerate(saves, 2):
-        new = item(step, run=f"r{step}" if starts_run else listed[0].manifest.run, measured=value)
-        listed = commit(
-            listed, with_fields(new, after_failure=has_failed), keep=2, goal="max:val_loss"
-        )
+    for step, (starts_run, has_failed) in enumerate(saves, 2):
+        new = item(step, run=f"r{step}" if starts_run else listed[0].manifest.run)
+        listed = commit(listed, with_fields(new, after_failure=has_failed), keep=2)
         regular += [] if has_failed else [step]
-        values[step] = value or 0
-        assert {one.manifest.step for one in listed} == {
-            step,
-            *regular[-2:],
-            max(values, key=values.get),
-        }
-
-
-@pytest.mark.parametrize("reason", ["another branch", "another goal"])
-def test_superseded_best_checkpoint_is_kept_for(reason: str) -> None:
-    goal = "min:val_loss"
-    listed = [item(1, measured=5)]
-    for step in 2, 3:
-        listed = commit(listed, item(step), keep=1, goal=goal)
-    if reason == "another branch":
-        listed.append(commit(listed, item(4, run="branch", measured=6), keep=1, goal=goal)[0])
-    else:
-        listed.append(item(4, parent="r-3", measured=6))  # The resumed run has continued to train.
-        goal = ""
-    listed = commit(listed, item(5, run="new", measured=1), keep=1, goal=goal)
-    assert {one.manifest.step for one in listed} == {1, 4, 5}
+        assert {one.manifest.step for one in listed} == {step, *regular[-2:]}
 
 
 def test_abandoned_checkpoint_is_kept_while_another_branch_requires_it() -> None:

@@ -63,8 +63,6 @@ def test_precedence(
         ("REKNIT_RESUME", "latest", ("checkpoint", "resume"), "latest"),
         ("REKNIT_ALLOW_CHAOS", "yes", ("job", "allow_chaos"), True),
         ("REKNIT_LAST_CALL", "0.5", ("job", "last_call"), 0.5),
-        ("REKNIT_KEEP_BEST", "val_loss", ("checkpoint", "keep_best"), "min:val_loss"),
-        ("REKNIT_KEEP_BEST", "max:accuracy", ("checkpoint", "keep_best"), "max:accuracy"),
         ("REKNIT_VERIFY_WEIGHTS", "0", ("job", "verify_weights"), False),
         ("REKNIT_NUMERICS", "relaxed", ("job", "numerics"), "relaxed"),
         ("REKNIT_CHAOS", "1", ("job", "allow_chaos"), True),
@@ -116,7 +114,6 @@ def test_reknit_variable_overrides_torchrun_variable(tmp_path: Path) -> None:
         ("last_call = nan", "last_call must be a number", ""),
         ('numerics = "loose"', "numerics must be strict or relaxed", ""),
         ("last_call = inf", "last_call must be a number", ""),
-        ("keep_best = 'accuracy'", "keep_best must be a metric with a direction", ""),
         ("nnodes = '1:2:3:4'", "nnodes must be a number of nodes, a list", ""),
     ],
 )

@@ -9,7 +9,6 @@ from functools import partial
 import msgspec
 import xxhash
 
-from reknit.checkpoint.policy import metric_of
 from reknit.events import RunConfiguration
 from reknit.worker.ring.collective.step_agreement import Committed
 from reknit.worker.ring.runtime.driver import RingDriver
@@ -56,20 +55,6 @@ class ShareBuilder:
         self._storage = storage
         self._terms = terms
         self._preloaded_steps = preloaded_steps
-        # The latest metric of `--keep-best`, by step.
-        self._evaluations: dict[int, dict[str, float]] = {}
-
-    def record_evaluation(self, step: int, value: float) -> None:
-        """Record the metric of ``--keep-best`` for the state before ``step``."""
-        self._evaluations = {step: {metric_of(self._driver.context.keep_best): value}}
-
-    def evaluation_at(self, step: int) -> dict[str, float] | None:
-        """Return the latest ``{name: value}``, if it describes the state before ``step``."""
-        return self._evaluations.get(step)
-
-    def forget_evaluation(self) -> None:
-        """Discard the metric of a state that has been replaced."""
-        self._evaluations = {}
 
     def copy(self, committed: Committed, writers: Sequence[str]) -> Future[Snapshot]:
         """Start to copy and hash this worker's share of the state after ``committed``."""
@@ -117,7 +102,6 @@ class ShareBuilder:
             cost=snapshot.seconds,
             manifest_fields=ManifestFields(
                 workers=len(committed.owners),
-                evaluation=self.evaluation_at(snapshot.step),
                 terms=terms,
                 chain=snapshot.chain,
                 verified_steps=partial(

@@ -179,19 +179,6 @@ class Checkpointer:
         """Schedule the checkpoint that the ring has decided to take after a step, if any."""
         self._periodic.apply_decision(committed)
 
-    def record_evaluation(self, step: int, value: float) -> None:
-        """Record the metric of ``--keep-best`` for the state before ``step``."""
-        self._shares.record_evaluation(step, value)
-
-    def save_evaluated(self, committed: Committed, *, next_step_started: bool) -> None:
-        """Take a checkpoint of the state that was just evaluated, which may be the best so far."""
-        step = committed.step + 1
-        if self._is_enabled and self.checkpoint_step != step:
-            self._periodic.schedule_after(committed)
-            if next_step_started:
-                self.start_checkpoint(step)
-        self.wait()  # The script can modify the weights before its micro-batch loop.
-
     def start_checkpoint(self, step: int) -> None:
         """Start to copy the state before ``step`` if a checkpoint is scheduled for it."""
         # A worker that has entered a ring (generation 1 or later) also copies for joining workers.
@@ -272,7 +259,6 @@ class Checkpointer:
         """Discard pending snapshots and fail their checkpoints, after loading a peer's state."""
         self._snapshotter.wait()
         self.memory.invalidate_if_writer()
-        self._shares.forget_evaluation()
         self._writes.fail_unverified(f"the state of {self._worker} differed from that of its peers")
 
     def close(self) -> None:

@@ -203,8 +203,7 @@ class FinalCheckpoint:
         timeout = pending_checkpoint_timeout(
             remaining, self._previous_seconds, now - earlier.start_time
         )
-        # A checkpoint with an evaluation may be the one that `--keep-best` has to keep.
-        if timeout is None or earlier.manifest_fields.evaluation:
+        if timeout is None:
             return math.inf
         return now + timeout
 

@@ -85,11 +85,7 @@ class PeriodicCopies:
                 if pending.step < committed.step:
                     self._committer.expect_no_more_reports(pending)
         if committed.decision.checkpoint:
-            self.schedule_after(committed)
-
-    def schedule_after(self, committed: Committed) -> None:
-        """Schedule a checkpoint of the state after a step."""
-        self._latest = _ScheduledCheckpoint(committed)
+            self._latest = _ScheduledCheckpoint(committed)
 
     def start_if_due(self, step: int) -> None:
         """Start the copy that is scheduled for ``step``. A copy for another step is skipped."""
@@ -109,10 +105,7 @@ class PeriodicCopies:
         """Allow or fail the commit of the state before ``step``, given the agreed digests."""
         if self._latest is not None:
             self._writes.verify(
-                step,
-                (weights_digest, optimizer_digest),
-                stall_seconds=self._latest.stall_seconds,
-                evaluation=self._shares.evaluation_at(step),
+                step, (weights_digest, optimizer_digest), stall_seconds=self._latest.stall_seconds
             )
 
     def _should_write(self, scheduled: _ScheduledCheckpoint) -> bool:
@@ -128,7 +121,9 @@ class PeriodicCopies:
         step = scheduled.step
         checkpoint = checkpoint_id(self._driver.context.run, committed.generation, step)
         holding_memory = [pending for pending in self._committer.unfinished if pending.shares]
-        self._committer.cancel_replaced(holding_memory)
+        # This bounds the memory of an outage. Slow storage still completes the oldest checkpoint.
+        for pending in holding_memory[1:]:
+            self._committer.cancel(pending)
         cpu_start = time.thread_time()
         try:
             future = self._shares.copy(committed, scheduled.owners)

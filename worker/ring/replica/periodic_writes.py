@@ -38,20 +38,12 @@ class PeriodicWrites:
         self._committer.start(pending)
         self._recent.append(pending)
 
-    def verify(
-        self,
-        step: int,
-        agreed: tuple[int, int],
-        *,
-        stall_seconds: float,
-        evaluation: dict[str, float] | None,
-    ) -> None:
+    def verify(self, step: int, agreed: tuple[int, int], *, stall_seconds: float) -> None:
         """Allow or fail the commit of the state before ``step``, and fail any earlier one.
 
         Args:
             agreed: The workers' digests of the weights and of the optimizer state.
             stall_seconds: The training thread's share of the checkpoint's cost.
-            evaluation: The metric for the manifest. The script may have evaluated after the copy.
         """
         due = [pending for pending in self._unverified_digests if pending.step <= step]
         for pending in due:
@@ -63,7 +55,6 @@ class PeriodicWrites:
                 self._committer.fail(pending, f"{self._worker}: {problem}")
                 continue
             pending.cost += stall_seconds
-            pending.manifest_fields.evaluation = evaluation
             self._committer.mark_verified(pending)
 
     def fail_unverified(self, reason: str) -> None:

@@ -17,10 +17,8 @@ import torch
 import xxhash
 
 from reknit._utils.errors import UsageError
-from reknit.checkpoint import policy
 from reknit.config.child_process_env import WorkerContext
 from reknit.events import EvaluationFinished, EvaluationPart, Scores
-from reknit.worker.process import script_misuse
 from reknit.worker.process.global_generators import seed_all
 from reknit.worker.ring.collective.means import Sums, ordered_means
 from reknit.worker.ring.data.batches import Collate, Fetch, length_of
@@ -69,26 +67,11 @@ class Evaluator:
         name: str,
         collate: Collate | None,
     ) -> dict[str, float]:
-        """Implement :meth:`Ring.evaluate`, and take the checkpoint for ``--keep-best``."""
+        """Implement :meth:`Ring.evaluate`."""
         try:
-            means = self._compute_means(dataset, measure, micro_batch, name, collate)
-            self._save_for_keep_best(name, means)
-            return means
+            return self._compute_means(dataset, measure, micro_batch, name, collate)
         finally:
             report_back_in_script(self._loop)
-
-    def _save_for_keep_best(self, name: str, means: dict[str, float]) -> None:
-        keep_best = self._context.keep_best
-        value = policy.value_of(keep_best, name, means)
-        if value is not None:
-            self._loop.replica.save_evaluated(value, next_step_started=self._loop.stage == "before")
-        elif keep_best:
-            wanted = policy.metric_of(keep_best)
-            returned = ", ".join(sorted(means))
-            script_misuse.warn_once(
-                "keep_best",
-                f"--keep-best has no effect: the evaluation returned {returned}, but not {wanted}",
-            )
 
     def _next_ordinal(self, position: ScriptPosition, name: str) -> int:
         """Count an evaluation, and return how many of that name preceded it at this position."""

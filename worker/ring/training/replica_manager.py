@@ -148,14 +148,6 @@ class ReplicaManager:
         self._progress.record_step(result.commit)
         return summary
 
-    def save_evaluated(self, value: float, *, next_step_started: bool) -> None:
-        """Take a checkpoint of the state that was just evaluated for ``--keep-best``."""
-        self._checkpointer.record_evaluation(self.position, value)
-        last = self._progress.last_applied
-        # The final state is saved in any case.
-        if last is not None and self.position < self._driver.state.total:
-            self._checkpointer.save_evaluated(last, next_step_started=next_step_started)
-
     def finish(self) -> str | None:
         """Save the final checkpoint of the run.
 

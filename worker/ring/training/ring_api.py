@@ -250,7 +250,7 @@ class Ring:
                 ``torch.no_grad()``, with a seed that is specific to the micro-batch.
             micro_batch: The number of samples per micro-batch. It defaults to the batch size of a
                 ``DataLoader``.
-            name: Identifies the evaluation in events and in ``--keep-best``.
+            name: Identifies the evaluation in events.
             collate: Converts a list of samples to a batch.
 
         Returns:

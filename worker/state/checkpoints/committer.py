@@ -20,12 +20,10 @@ from reknit.checkpoint.deadline import RETRY_PAUSE, in_background
 from reknit.checkpoint.manifest import Manifest
 from reknit.checkpoint.naming import is_saver_checkpoint
 from reknit.checkpoint.object_store import storage_path
-from reknit.checkpoint.policy import metric_of
 from reknit.checkpoint.run_record import RunRecords
 from reknit.checkpoint.storage import StoragePath
 from reknit.config.child_process_env import RunContext
 from reknit.events import CheckpointCommitted, CheckpointFailed
-from reknit.worker.state import schedule
 
 from .directory import remove_share
 from .lineage import CheckpointLineage
@@ -167,22 +165,6 @@ class Committer:
             pending.stop_retrying()
             if pending.stage is not Stage.COMMITTING:
                 self._unfinished.end(pending)
-
-    def cancel_replaced(self, queue: Sequence[PendingCheckpoint]) -> list[PendingCheckpoint]:
-        """Cancel the checkpoints that a new snapshot replaces, to bound the memory of an outage.
-
-        ``queue`` is ordered oldest first. Its first checkpoint is kept, so that slow storage still
-        completes one, and so is the best one according to ``--keep-best``.
-
-        Returns:
-            The remaining checkpoints.
-        """
-        goal = self._context.keep_best
-        values = [pending.value_of(metric_of(goal)) for pending in queue]
-        replaced = [queue[position] for position in schedule.superseded(values, goal)]
-        for pending in replaced:
-            self.cancel(pending)
-        return [pending for pending in queue if pending not in replaced]
 
     def fail(self, pending: PendingCheckpoint, reason: str) -> None:
         """Announce a failure, and discard the checkpoint unless it is final."""

@@ -10,7 +10,7 @@ from reknit._utils.errors import CheckpointError
 from reknit.checkpoint.latest import RunSelection, candidates
 from reknit.checkpoint.local_cache import list_checkpoints
 from reknit.checkpoint.manifest import Manifest, draft_manifest
-from reknit.checkpoint.policy import best_so_far, latest_regular
+from reknit.checkpoint.policy import latest_regular
 from reknit.checkpoint.reports import Report
 from reknit.config.child_process_env import RunContext
 
@@ -23,8 +23,7 @@ class CheckpointLineage:
     """Links the checkpoints of one process to those that precede them.
 
     For example, run B resumes from checkpoint A3 of run A. The parent of B1 is then A3, and the
-    parent of B2 is B1. Each manifest also inherits the earlier runs and the best checkpoint so far
-    from its parent.
+    parent of B2 is B1. Each manifest also inherits the earlier runs from its parent.
 
     ``CheckpointFinder`` sets ``parent`` during a resume, and ``SaveProcedure`` after each commit.
     In ring mode, a ``CheckpointRestored`` event sets ``resumed_from``.
@@ -120,12 +119,10 @@ class CheckpointLineage:
         # Retention reads these links to decide which earlier checkpoints it must keep.
         parent_id = _NO_PARENT
         regular_ancestor = None
-        best_ancestor = None
         earlier_runs: set[str] = set()
         if parent is not None:
             parent_id = parent.checkpoint
             regular_ancestor = latest_regular(parent)
-            best_ancestor = best_so_far(self._context.keep_best, parent)
             earlier_runs = {*parent.earlier_runs, parent.run} - {run}
 
         return draft_manifest(
@@ -141,7 +138,6 @@ class CheckpointLineage:
             terms=fields.terms,
             chain=fields.chain,
             verified_steps=verified_steps,
-            measured=fields.evaluation,
             steps_before_spikes=fields.steps_before_spikes,
             normal_loss_step=fields.normal_loss_step,
             has_parts=fields.has_parts,
@@ -149,7 +145,6 @@ class CheckpointLineage:
             requires=fields.requires,
             ends_training=fields.ends_training,
             regular_ancestor=regular_ancestor,
-            best_ancestor=best_ancestor,
             earlier_runs=earlier_runs,
         )
 

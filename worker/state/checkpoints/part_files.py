@@ -8,7 +8,7 @@ access the storage.
 from __future__ import annotations
 
 import itertools
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 
 from reknit._utils import msgpack_codec
 from reknit.checkpoint.manifest import INDEX_NUMBER
@@ -54,15 +54,12 @@ def index_share(parts: Sequence[Part]) -> Share:
     return Share({INDEX_NUMBER: index}, is_finite=lambda: True)
 
 
-def manifest_fields(
-    parts: Sequence[Part], *, after_failure: bool, evaluation: Mapping[str, float] | None
-) -> ManifestFields:
+def manifest_fields(parts: Sequence[Part], *, after_failure: bool) -> ManifestFields:
     """Return the metadata for the manifest, given the headers of all parts in rank order."""
     header = parts[0]
     fields = ManifestFields(
         has_parts=True,
         workers=len(parts),
-        evaluation=evaluation,
         after_failure=after_failure,
         ends_training=header.is_result,
         # An earlier training that saved no checkpoint has no directory.

@@ -89,15 +89,13 @@ class CheckpointSpec:
 class ManifestFields:
     """The fields of :class:`Manifest` that the creator of a checkpoint provides.
 
-    ``Manifest`` documents the fields, which have the same names and meanings except for these two.
+    ``Manifest`` documents the fields, which have the same names and meanings except for this one.
 
     Attributes:
-        evaluation: The manifest's field ``measured``.
         verified_steps: Computes the manifest's field of that name from the parent checkpoint.
     """
 
     workers: int = 0
-    evaluation: Mapping[str, float] | None = None
     after_failure: bool = False
     ends_training: bool = False
     requires: Sequence[str] = ()
@@ -244,12 +242,6 @@ class PendingCheckpoint:
         Retries do not count, because they may continue for as long as the storage fails.
         """
         return self.stage < stage and self.last_error is None
-
-    def value_of(self, metric: str) -> float | None:
-        """Return the value of a metric for the saved state, if it was evaluated."""
-        if self.manifest_fields.evaluation is None:
-            return None
-        return self.manifest_fields.evaluation.get(metric)
 
     def require_commit(self) -> None:
         """Before the start, request to retry errors and to wait for the manifest."""

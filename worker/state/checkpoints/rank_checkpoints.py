@@ -10,7 +10,7 @@ import itertools
 import os
 import socket
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 
 from reknit.checkpoint.naming import checkpoint_id
@@ -142,7 +142,6 @@ class Checkpoints:
         *,
         saver: int | None = None,
         after_failure: bool = False,
-        evaluation: Mapping[str, float] | None = None,
     ) -> None:
         """Start to write a snapshot as a checkpoint in the background.
 
@@ -157,7 +156,6 @@ class Checkpoints:
                 committed before :meth:`commit_and_wait`.
             after_failure: Whether the job is failing, so that the checkpoint must not displace
                 older ones.
-            evaluation: The value of the metric of ``--keep-best`` for this state, by name.
         """
         parts, writers = self._gather_parts(written)
         shares = part_files.chunk_shares(parts, written, self._committer.writer.chunk_bytes)
@@ -177,9 +175,7 @@ class Checkpoints:
             awaits_verification=saver is not None,
             # The next checkpoint replaces a failed one, but nothing replaces the result.
             retries_errors=saver is None and header.is_result,
-            manifest_fields=part_files.manifest_fields(
-                parts, after_failure=after_failure, evaluation=evaluation
-            ),
+            manifest_fields=part_files.manifest_fields(parts, after_failure=after_failure),
         )
         self._stalls.checkpoint_starts(is_writing=self.is_writing())
         self._queue.add(pending, header.snapshot)

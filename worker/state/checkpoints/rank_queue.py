@@ -98,13 +98,11 @@ class RankQueue:
 
     def drop_superseded(self) -> None:
         """Cancel the queued checkpoints that a new snapshot replaces, to bound their memory."""
-        queue = list(self._queue)
-        replaceable = [pending for pending in queue[1:] if pending not in self._final_checkpoints]
-        # `cancel_replaced` keeps the first entry, so that slow storage still completes a
-        # checkpoint. Passing the oldest checkpoint is therefore safe even if it is final.
-        remaining = self._committer.cancel_replaced(queue[:1] + replaceable)
-        for pending in set(replaceable) - set(remaining):
-            del self._queue[pending]
+        # The oldest checkpoint stays, because slow storage would otherwise never complete any.
+        for pending in self.queued[1:]:
+            if not self.is_final(pending):
+                del self._queue[pending]
+                self._committer.cancel(pending)
 
     def cancel_unless_final(self) -> None:
         """Dequeue and cancel all checkpoints that are not final. A commit in progress continues."""

@@ -253,7 +253,7 @@ class Loops:
         )
 
     def start_step(self) -> None:
-        """Discard the weights' evaluation and notify the guard, before a body may change them.
+        """Mark the training as unfinished and notify the guard, before the weights may change.
 
         ``ScriptLoop`` also calls this in outer loops, because only the body shows what is a step.
 

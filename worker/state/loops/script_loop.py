@@ -8,7 +8,6 @@ enclosing loops can be reentered. Each point has a further condition::
     before the first item      a postponed save    the iterable is anything but a stateful stream
     after a step               regular saves       the iterable can be saved, and either a later
                                                    step will run or the loop's length is 1
-    after an outer iteration   `--keep-best`       a later iteration remains
 
 If ``--skip-steps`` covers all remaining steps, no later step will run, so the current step is
 treated as the last one. A loop of unknown length is assumed to continue.
@@ -112,7 +111,6 @@ class ScriptLoop:
             self._return_from_body(loop, depth)
 
             if loop.iteration_has_inner_loop:
-                self._complete_outer_iteration(loop)
                 steps_in_a_row = 0
             else:
                 self._loops.skipped_steps.step_ends(skip_history)
@@ -153,13 +151,6 @@ class ScriptLoop:
                 "consecutive",
                 hint="wrap only one of them, or combine them in one dataset",
             )
-
-    def _complete_outer_iteration(self, loop: OpenLoop) -> None:
-        """Let the ranks save after an iteration that had an inner loop, such as an epoch."""
-        resumable = not loop.is_last_iteration and self._stack.can_reenter_enclosing_loops()
-        self._coordinator.epoch_boundaries.outer_iteration_completed(
-            self._loops.drain_and_capture, resumable=resumable
-        )
 
     def _record_loop_start(self, loop: OpenLoop) -> Iterations:
         """Report a new loop to the batch watcher and to ``SkippedSteps``.

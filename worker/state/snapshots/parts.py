@@ -53,7 +53,6 @@ class Part(StoredPart, frozen=True, kw_only=True):
         planned: Whether a restart must prefer this snapshot to the previous one, as after a stop.
         loop_ended: An outermost loop had ended, and a restart should repeat its last iteration.
         is_result: The checkpoint at the end of an outermost loop is written from this snapshot.
-        evaluation: The value of the metric of `--keep-best` for this state.
         losses: The loss history. Only the lowest rank that logs a loss saves it.
         final_checkpoints: In the part of rank 0: the directory of each earlier training's final
             checkpoint, if any.
@@ -75,7 +74,6 @@ class Part(StoredPart, frozen=True, kw_only=True):
     planned: bool = False
     loop_ended: bool = False
     is_result: bool = False
-    evaluation: float | None = None
     losses: LossHistory | None = None
     final_checkpoints: tuple[str | None, ...] = ()
     labels: dict[str, int] = msgspec.field(default_factory=dict)

@@ -68,9 +68,7 @@ class Placement:
     needed_bytes: dict[str, int]
 
 
-def place_replicas(
-    nodes: Sequence[NodeDemand], *, own_copies: int = MAX_COPIES_PER_PART
-) -> Placement:
+def place_replicas(nodes: Sequence[NodeDemand]) -> Placement:
     """Return the safest placement that fits into the nodes' budgets, or else the balanced one.
 
     The balanced placement may exceed a budget too, so the caller must check ``needed_bytes``. Each
@@ -78,21 +76,20 @@ def place_replicas(
 
     Args:
         nodes: The nodes in rank order.
-        own_copies: The number of copies of its own parts that a node may have to hold.
     """
     balanced = _balanced_placement(nodes)
     for holders in _separated_placements(balanced):
-        needed_bytes = _memory_needed(nodes, holders, own_copies)
+        needed_bytes = _memory_needed(nodes, holders)
         if all(needed_bytes[node.name] <= node.budget for node in nodes):
             return _avoid_leaving(holders, needed_bytes)
-    return _avoid_leaving(balanced, _memory_needed(nodes, balanced, own_copies))
+    return _avoid_leaving(balanced, _memory_needed(nodes, balanced))
 
 
 def _memory_needed(
-    nodes: Sequence[NodeDemand], holders: Mapping[NodeDemand, NodeDemand], own_copies: int
+    nodes: Sequence[NodeDemand], holders: Mapping[NodeDemand, NodeDemand]
 ) -> dict[str, int]:
     """Return the bytes that each node needs for its parts and for the replicas that it holds."""
-    needed_bytes = {node.name: own_copies * node.size for node in nodes}
+    needed_bytes = {node.name: MAX_COPIES_PER_PART * node.size for node in nodes}
     for node, holder in holders.items():
         needed_bytes[holder.name] += MAX_COPIES_PER_PART * node.size
     return needed_bytes

@@ -9,7 +9,7 @@ from reknit.config.child_process_env import RunContext
 from reknit.worker.state.group import Group
 
 from .inherited import InheritedSnapshots, Inventory
-from .placement import MAX_COPIES_PER_PART, Demand, NodeDemand, place_replicas
+from .placement import Demand, NodeDemand, place_replicas
 from .store import describe_shortage, memory_budget
 
 
@@ -45,7 +45,7 @@ class ReplicaPlanner:
 
         self._placed_demand = None
         nodes = self._node_demands(self._group.all_gather(demand, Demand))
-        placement = place_replicas(nodes, own_copies=self._own_copies())
+        placement = place_replicas(nodes)
         inventories = {inventory.node: inventory for inventory in self._inherited.inventories}
         holder = placement.holders.get(self._context.node)
         self.holder = None if holder is None else inventories[holder]
@@ -56,14 +56,6 @@ class ReplicaPlanner:
                 return describe_shortage(node.name, needed, node.budget)
         self._placed_demand = demand
         return None
-
-    def _own_copies(self) -> int:
-        """Return how many versions of its own parts a node may hold at the same time."""
-        if self._context.keep_best:
-            # During a storage outage, the best checkpoint waits in memory behind the one that is
-            # being written.
-            return MAX_COPIES_PER_PART + 1
-        return MAX_COPIES_PER_PART
 
     def _memory_budget(self) -> int:
         """Return the bytes that this node's snapshots may take.

@@ -44,11 +44,6 @@ assert counters["to_host"] <= loss.nbytes * (1 + time.monotonic() - started)
 while recorder.latest()["loss"].value != 2.0:
     reknit.log(loss=loss)
 assert not counters["syncs"]
-
-recorder.keep_best_metric = "val_loss"
-for value in (3.0, 4.0):
-    reknit.log(val_loss=loss.fill_(value))
-    assert recorder.evaluation == value
 """
 
 
@@ -83,10 +78,9 @@ def test_log_rejects_other_values_and_frameworks_skip_them(
 
 
 def test_number_of_metrics_is_bounded(recorder: metrics.Recorder) -> None:
-    recorder.keep_best_metric = "val_loss"
-    reknit.log(**{f"metric_{number}": number for number in range(1000)}, val_loss=1.0)
+    reknit.log(**{f"metric_{number}": number for number in range(1000)})
     recorder.record("loss", 2.0)
-    assert (len(recorder.latest()), recorder.evaluation) == (MAX_METRICS, 1.0)
+    assert len(recorder.latest()) == MAX_METRICS
     assert recorder.latest()["loss"].value == 2.0
 
 

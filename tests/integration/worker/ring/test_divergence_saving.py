@@ -55,7 +55,6 @@ class Harness:
             slots=4,
             total=10,
             checkpoint_dir=str(directory),
-            keep_best="min:loss",
             term=term,
         )
         if term is None:  # A launcher marks the directory that the nodes share.
@@ -218,7 +217,6 @@ def test_survivor_writes_the_whole_final_checkpoint(
     tmp_path: Path, survivor: str, lost: str
 ) -> None:
     harness = finishing(tmp_path, survivor)
-    harness.saving.record_evaluation(10, 0.5)
     with ThreadPoolExecutor(1) as pool:
         saved = pool.submit(harness.saving.save_final, LAST)
         wait_until(
@@ -232,7 +230,6 @@ def test_survivor_writes_the_whole_final_checkpoint(
         assert saved.result() is None
     path = Path(harness.written()[0].path)
     assert_files_hold_state(path, harness)
-    assert read_manifest(path).measured == {"loss": 0.5}
 
 
 def test_final_checkpoint_is_given_up_on_a_node_with_its_own_directory(

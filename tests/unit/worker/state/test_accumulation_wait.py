@@ -81,11 +81,9 @@ def test_non_finite_gradients_of_idle_optimizer_do_not_prevent_saves() -> None:
     assert saved == [0, 4, 8, 12]
 
 
-@pytest.mark.parametrize(("in_memory", "evaluated"), [(True, 0), (False, 0), (True, 1)])
-def test_stop_keeps_previous_state_when_gradients_are_suspect(
-    in_memory: bool, evaluated: int
-) -> None:
-    measured = replace(IDLE, step=5, stop_requested=1, evaluated=evaluated)
+@pytest.mark.parametrize("in_memory", [True, False])
+def test_stop_keeps_previous_state_when_gradients_are_suspect(in_memory: bool) -> None:
+    measured = replace(IDLE, step=5, stop_requested=1)
     planned = plan(
         Intervals(in_memory=in_memory),
         measured,
@@ -94,10 +92,6 @@ def test_stop_keeps_previous_state_when_gradients_are_suspect(
         checkpoint_step=0,
     )
     assert (planned.stop, planned.snapshot, planned.checkpoint) == (True, False, False)
-
-
-def test_evaluated_state_is_saved_without_waiting() -> None:
-    assert saved_steps(6, range(1, 3), evaluated=1) == [1, 2]
 
 
 def test_position_that_cannot_be_restored_is_never_saved() -> None:

@@ -14,7 +14,6 @@ from reknit.worker.state.schedule import (
     Wait,
     keeps_waiting,
     plan,
-    superseded,
 )
 from reknit.worker.state.snapshots.parts import Part, PartCopy, choose, complete_snapshots
 
@@ -67,12 +66,8 @@ def test_stop_saves_but_not_after_the_last_iteration_of_a_loop() -> None:
     assert (postponed.snapshot, postponed.stop, postponed.next_coordination) == (False, False, 8)
 
 
-def test_evaluation_does_not_save_an_incomplete_update() -> None:
-    assert not planned(Intervals(), Restrictions(incomplete_update=True), evaluated=True).snapshot
-
-
 def test_one_maximum_combines_the_measurements_of_the_ranks() -> None:
-    first = Measurements(step=3, lowest_step=3, stop_timeout=2.5, evaluated_on_all=True)
+    first = Measurements(step=3, lowest_step=3, stop_timeout=2.5)
     second = Measurements(step=4, lowest_step=4, stop_timeout=9, resize_window=ResizeWindow.NOW)
     combined = unpack(list(map(max, pack(first), pack(second))))
     assert combined == dataclasses.replace(second, lowest_step=3, stop_timeout=2.5)
@@ -135,7 +130,6 @@ def test_checkpoint_by_steps_is_postponed_while_storage_is_busy() -> None:
     intervals = Intervals(checkpoints=CheckpointSchedule(every_steps=5))
     assert not planned(intervals, writing=1).checkpoint
     assert planned(intervals, writing=0).checkpoint
-    assert planned(intervals, writing=1, evaluated=1).checkpoint
 
 
 @pytest.mark.parametrize(
@@ -154,10 +148,3 @@ def test_wait_for_storage_depends_on_its_progress(
     assert {
         wait for wait in Wait if keeps_waiting(wait, age=age, idle=idle, has_stalled=has_stalled)
     } == expected
-
-
-def test_only_the_oldest_and_the_best_checkpoint_stay_queued() -> None:
-    assert superseded([None, 2.0, 1.0, None], "min:loss") == [1, 3]
-    assert superseded([None, 2.0, 1.0, None], "max:accuracy") == [2, 3]
-    assert superseded([1.0, 1.0], "min:loss") == [1]
-    assert superseded([None, None], "") == [1]

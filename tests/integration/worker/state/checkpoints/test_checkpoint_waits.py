@@ -152,6 +152,18 @@ def test_stall_that_has_ended_does_not_shorten_the_final_save(
     assert checkpoints.commit_and_wait()
 
 
+def test_outage_keeps_only_the_oldest_and_the_latest_checkpoint(
+    checkpoints: Checkpoints, clock: SlowCommits, tmp_path: Path
+) -> None:
+    clock.commits_resume_at = math.inf
+    for step in range(1, 5):
+        checkpoints.drop_superseded()
+        start(checkpoints, step)
+    clock.commits_resume_at = clock.monotonic() + STALL_TIMEOUT / 2
+    assert checkpoints.commit_and_wait()
+    assert [listed.manifest.step for listed in list_manifests(tmp_path, JOB)] == [4, 1]
+
+
 def test_slow_storage_is_not_an_outage(
     checkpoints: Checkpoints, clock: SlowCommits, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -28,8 +28,8 @@ def test_replica_is_half_of_the_nodes_away_without_labels(count: int) -> None:
 
 
 def test_single_node_has_no_replica() -> None:
-    placement = place_replicas(in_racks("a"), own_copies=4)
-    assert (placement.holders, placement.needed_bytes) == ({}, {"a0": 4})
+    placement = place_replicas(in_racks("a"))
+    assert (placement.holders, placement.needed_bytes) == ({}, {"a0": 3})
 
 
 @pytest.mark.parametrize("count", range(2, 7))
