@@ -39,7 +39,7 @@ class LocalWorkers:
         self.orphan_killer = OrphanKiller()
         self._seen_tracebacks = SeenTracebacks()
         log_directory = Path(context.log_dir) if context.log_dir else None
-        self.logs = WorkerLogs(log_directory, context.log_bytes or None)
+        self.logs = WorkerLogs(log_directory)
 
     def add(
         self, worker: str, process: ForkedProcess, incarnation: int, oom_kills: procfs.OomKills

@@ -17,6 +17,7 @@ from .decision.log_space import Fault
 
 # `tail` does not queue a read if the writer thread has been blocked for longer than this.
 _MAX_BLOCKED_SECONDS = 5.0
+_MAX_FILE_BYTES = 100 << 20
 
 
 class WorkerLogs:
@@ -28,10 +29,10 @@ class WorkerLogs:
 
     Args:
         directory: The job's log directory. If it is None, the output is discarded.
-        max_bytes: The size at which a file is rotated, or None for no limit.
+        max_bytes: The size at which a file is rotated. The previous file gets the suffix `.1`.
     """
 
-    def __init__(self, directory: Path | None, max_bytes: int | None = None) -> None:
+    def __init__(self, directory: Path | None, max_bytes: int = _MAX_FILE_BYTES) -> None:
         # The free space at the latest probe; None if it is unknown.
         self.free_bytes: int | None = None
 

@@ -153,8 +153,6 @@ class RunContext(msgspec.Struct, frozen=True, kw_only=True):
     data_dir: str = ""
     # Maximum size of the file cache in GiB. 0 uses all but 10% of the disk.
     data_size: int = 0
-    # Number of nodes that cache each file.
-    data_copies: int = 2
 
 
 def matching_fields(
@@ -219,8 +217,6 @@ class AgentContext(RunContext, frozen=True, kw_only=True):
     # Whether `script` is a module name, as with `python -m`.
     module: bool = False
     log_dir: str = ""
-    # Size at which a worker's log file is rotated. 0 disables rotation.
-    log_bytes: int = 0
     # Memory limit for all workers of the node together. 0 means no limit.
     memory_bytes: int = 0
     # Seconds that an evicted but running worker has to rejoin before the agent kills and replaces

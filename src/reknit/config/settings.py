@@ -305,7 +305,6 @@ class JobSettings:
         False,
         "Allow `reknit debug chaos` to inject faults into the workers.",
         modes=RING,
-        env_aliases=("REKNIT_CHAOS",),
         hidden=True,
     )
     gossip: Literal["train", "off"] = _setting(
@@ -385,13 +384,6 @@ class NodeSettings:
         modes=BOTH,
         metavar="script:…|file:…",
     )
-    log_size: NonNegativeInt = _setting(
-        100,
-        "Size in MiB at which a worker's log file is rotated. The previous file is kept with the "
-        "suffix `.1`. 0 disables rotation.",
-        modes=BOTH,
-        metavar="MIB",
-    )
     preload: bool = _setting(
         True,
         "Speed up restarts with a standby process for each worker, which has already imported "
@@ -449,12 +441,6 @@ class NodeSettings:
         "Maximum size of the local data cache in GiB. 0 uses all but 10% of the disk.",
         modes=BOTH,
         metavar="GIB",
-    )
-    data_copies: PositiveInt = _setting(
-        2,
-        "Number of nodes that cache each data file, so that the file stays cached when a node "
-        "fails.",
-        modes=RING,
     )
     snapshot_memory: NonNegativeInt = _setting(
         0,

@@ -33,6 +33,7 @@ _STARTUP_TIMEOUT = 30.0  # Seconds for all services to start replying.
 # Seconds to wait for the heartbeats of running jobs. Nodes send at least two per second.
 _HEARTBEAT_WINDOW = 1.0
 _SERVICE_STOP_TIMEOUT = 5.0  # Seconds for the services to stop gracefully.
+_STOP_TIMEOUT = 15.0  # Seconds until `reknit down` kills the remaining processes.
 _KILL_TIMEOUT = 3.0  # Seconds for processes to exit after SIGKILL.
 UP_FILE = "up.json"
 
@@ -234,10 +235,8 @@ class _Supervisor:
         state_files.writer.offer(lambda: output.note(text))
 
 
-def stop(home: Home, timeout: float, *, force: bool) -> int:
+def stop(home: Home, *, force: bool) -> int:
     """Stop the broker and services of `reknit up`, and return the exit code.
-
-    Processes that are still running after ``timeout`` seconds are killed.
 
     Raises:
         UsageError: If jobs are running on the broker and ``force`` is not set.
@@ -277,7 +276,7 @@ def stop(home: Home, timeout: float, *, force: bool) -> int:
         supervisor = up_file.supervisor
     if supervisor is not None and supervisor not in processes:
         processes.insert(0, supervisor)
-    survivors = _terminate(supervisor, processes, timeout)
+    survivors = _terminate(supervisor, processes)
     _remove_runtime_files(directory)
     if survivors:
         names = ", ".join(f"{process.what} (pid {process.pid})" for process in survivors)
@@ -330,16 +329,14 @@ def _holder(directory: ControlDirectory) -> ProcessId | None:
     return ProcessId.of(int(pid), command)
 
 
-def _terminate(
-    supervisor: ProcessId | None, processes: list[ProcessId], timeout: float
-) -> list[ProcessId]:
+def _terminate(supervisor: ProcessId | None, processes: list[ProcessId]) -> list[ProcessId]:
     """Stop the processes of `reknit up`, and return those that could not be killed.
 
-    The supervisor receives SIGTERM. After `timeout` seconds, the remaining `processes` are killed.
+    The supervisor receives SIGTERM. After a timeout, the remaining `processes` are killed.
     """
     if supervisor is not None:
         _signal(supervisor, signal.SIGTERM)
-    _wait(processes, timeout)
+    _wait(processes, _STOP_TIMEOUT)
     for process in processes:
         _signal(process, signal.SIGKILL)
     return _wait(processes, _KILL_TIMEOUT)

@@ -78,7 +78,6 @@ def agent_program(
         identity=launch.identity,
         labels=launch.labels,
         log_dir=str(directory.logs),
-        log_bytes=node_settings.log_size << 20,
         memory_bytes=memory_bytes,
         ranks=msgspec.structs.replace(launch.ranks, console=console),
     )

@@ -180,7 +180,7 @@ def test_scale_rejects_invalid_worker_count(number: str) -> None:
     [
         (["scale", "3", "--jbo", "j"], "No such option: --jbo"),
         (["stop", "--wait", "x"], "'x' must be a number of at least 0"),
-        (["down", "--within", "-1"], "'-1' must be a number of at least 0"),
+        (["stop", "--wait", "-1"], "'-1' must be a number of at least 0"),
         (
             ["debug", "chaos", "flip-bit", "-w", "a-0", "--bit", "y"],
             "'y' must be an integer from -1 to",

@@ -65,7 +65,6 @@ def test_precedence(
         ("REKNIT_LAST_CALL", "0.5", ("job", "last_call"), 0.5),
         ("REKNIT_VERIFY_WEIGHTS", "0", ("job", "verify_weights"), False),
         ("REKNIT_NUMERICS", "relaxed", ("job", "numerics"), "relaxed"),
-        ("REKNIT_CHAOS", "1", ("job", "allow_chaos"), True),
     ],
 )
 def test_environment(

@@ -19,6 +19,9 @@ from reknit.events import Member
 from .disk_cache import ANY_RUN, CachedFile, CacheFullError, cache_key, write_and_hash
 from .peer_files import FileClient, disk_of, rank_nodes
 
+_COPIES = 2
+"""The number of nodes that cache each file, so that it stays cached when one of them fails."""
+
 _NOT_VERSION_KEYS = {"name", "size", "type", "mimetype", "url", "partial", "islink"}
 """Metadata keys that do not identify a file's version, because they can stay the same when the
 content changes.
@@ -30,10 +33,9 @@ def open(  # noqa: A001 - the same name as in fsspec and PIL
 ) -> BinaryIO:
     """Open a local or remote data file for binary reading, and cache it on the job's nodes.
 
-    Under ``reknit run``, the file is read from its origin once. It is then stored on
-    ``--data-copies`` nodes and on every node that has used it. A file that is read before the
-    ring has formed is stored only on the node that reads it. Without a launcher, the file is always
-    read from its origin.
+    Under ``reknit run``, the file is read from its origin once. It is then stored on two nodes and
+    on every node that has used it. A file that is read before the ring has formed is stored only on
+    the node that reads it. Without a launcher, the file is always read from its origin.
 
     Args:
         address: A path, for example on a slow network mount, or a URL that fsspec supports, such as
@@ -111,11 +113,10 @@ class Files:
         of the same version from any run, and the origin.
         """
         other_nodes = self._peers.nodes()
-        copies = self._context.data_copies
         ranking = rank_nodes(address, [*other_nodes, self._context.node])
         # Query one node more than there are copies, because a node that has just joined may have
         # displaced an owner.
-        owners = [other_nodes[node] for node in ranking[: copies + 1] if node in other_nodes]
+        owners = [other_nodes[node] for node in ranking[: _COPIES + 1] if node in other_nodes]
         keys = [run_key]
         cached = self._get_from_peers(owners, run_key)
         if cached is None:
@@ -134,7 +135,7 @@ class Files:
             else:
                 self._disk.link(keys, cached.digest)
 
-        for node in ranking[:copies]:
+        for node in ranking[:_COPIES]:
             if node in other_nodes:
                 self._peers.put(other_nodes[node], keys, cached.file, cached.digest)
         return cached.file

@@ -9,25 +9,13 @@ import typer
 from reknit.cli import options
 from reknit.cli.app import app, command_handler
 from reknit.config.home import Home
-from reknit.config.value_types import NonNegativeFloat
 from reknit.deploy import shared_control_plane
-
-_DEFAULT_TIMEOUT = 15.0
 
 
 @app.command()
 @command_handler
 def down(
     *,
-    timeout: Annotated[
-        float,
-        typer.Option(
-            "--within",
-            metavar="SECONDS",
-            parser=options.parser_for(NonNegativeFloat),
-            help="Seconds to wait before the remaining processes are killed.",
-        ),
-    ] = _DEFAULT_TIMEOUT,
     force: Annotated[
         bool, typer.Option("--force", help="Stop the broker even if jobs are running on it.")
     ] = False,
@@ -38,4 +26,4 @@ def down(
     kept and remain readable.
     """
     home = Home.at(options.resolve_and_export_settings().control.home)
-    return shared_control_plane.stop(home, timeout, force=force)
+    return shared_control_plane.stop(home, force=force)

@@ -36,7 +36,7 @@ fork = multiprocessing.get_context("fork")
 class Node:
     """A node with its own cache directory, file server and client."""
 
-    def __init__(self, directory: Path, name: str, run: str = "r1", copies: int = 2) -> None:
+    def __init__(self, directory: Path, name: str, run: str = "r1") -> None:
         self.directory = directory / name
         self.context = WorkerContext(
             endpoint=Endpoint(url="nats://nobody"),
@@ -47,7 +47,6 @@ class Node:
             incarnation=1,
             secret="s",
             data_dir=str(self.directory),
-            data_copies=copies,
         )
         self.server = FileServer(self.context)
         self.listener = Listener("j", f"{name}-0", "s", "127.0.0.1", self._arrived)
@@ -143,7 +142,7 @@ def test_same_path_in_two_archives_is_cached_separately(cluster: Cluster) -> Non
 
 
 def test_read_restores_missing_replica(cluster: Cluster) -> None:
-    a, b, c = (cluster.add_node(name, copies=2) for name in "abc")
+    a, b, c = (cluster.add_node(name) for name in "abc")
     address = f"{cluster.source.url}/7"
     name = cache_key("r1", address)
     owners = rank_nodes(address, "abc")[:2]
