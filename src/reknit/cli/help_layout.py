@@ -1,4 +1,4 @@
-"""Divides the commands of `reknit --help` and the options of `reknit run --help` into sections.
+"""Divides the commands of `reknit --help` and the options of `reknit run` into sections.
 
 typer's own help panels need its rich renderer, which is slow to import and truncates long flags at
 80 columns. The context and formatter arguments are typed as `Any` because typer does not export
@@ -10,8 +10,10 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+import typer
 from typer.core import TyperCommand, TyperGroup
 
+from reknit._utils import output
 from reknit.config.settings import NAMES, RESTART, RING, group_of, modes_of
 
 COMMAND_SECTIONS = {
@@ -29,34 +31,48 @@ Each command has a module of the same name in `commands`.
 MODE_SECTIONS = {RESTART: "Restart mode only", RING: "Ring mode only"}
 """The titles of the sections for the settings that only one mode uses."""
 
-OPTION_SECTIONS: dict[str, tuple[str, ...]] = {
-    "Common options": (
+COMMON_OPTIONS: dict[str, tuple[str, ...]] = {
+    "Launching": (
         "nproc_per_node",
         "nnodes",
         "rdzv_endpoint",
         "rdzv_id",
         "standalone",
         "module",
-        "max_restarts",
         "job",
+    ),
+    "Recovery": (
         "attach",
+        "max_restarts",
+        "test_resume",
+        "stuck_after",
+        "health_check",
+        "grace",
         "ring",
+    ),
+    "Checkpoints": (
         "checkpoint_dir",
         "checkpoint_every_steps",
+        "checkpoint_every_seconds",
+        "keep",
         "resume",
     ),
+}
+"""The settings that `reknit run --help` shows, by section."""
+
+OPTION_SECTIONS: dict[str, tuple[str, ...]] = {
+    "Job": (),
+    "Node": (),
     **dict.fromkeys(MODE_SECTIONS.values(), ()),
     "Checkpoints": (),
     "Failure detection": ("stuck_after", "gossip", "predict_failures"),
     "Scaling and preemption": ("last_call", "autoscale", "discover", "preempt_url", "preempt_file"),
-    "Job": (),
-    "Node": (),
     "Data cache": ("data_dir", "data_size"),
     "Control plane": (),
     "Security": ("secret_file", "encrypt_links", "trust_network"),
     "Other torchrun options": (),
 }
-"""The help sections of `reknit run`, in order.
+"""The sections of `reknit run --help-all`, in order.
 
 An unlisted setting goes into the section of its mode or its group.
 """
@@ -68,6 +84,8 @@ _SECTION_OF_GROUP = {
     "control": "Control plane",
     "torchrun": "Other torchrun options",
 }
+
+_SHOW_ALL = "reknit.help_all"  # A key in the `meta` of the context.
 
 
 class SectionedGroup(TyperGroup):
@@ -90,7 +108,7 @@ class SectionedCommand(TyperCommand):
     """A command with a flag for each setting, whose help lists the flags by section."""
 
     def format_options(self, ctx: Any, formatter: Any) -> None:
-        """Write the arguments and options in `--help`, with the options grouped into sections."""
+        """Write the arguments and the common options, or all options for `--help-all`."""
         rows = {}
         arguments = []
         for param in self.get_params(ctx):
@@ -99,13 +117,23 @@ class SectionedCommand(TyperCommand):
             if param.param_type_name == "argument":
                 arguments.append(str(param.name))
 
+        show_all = _SHOW_ALL in ctx.meta
+        layout = OPTION_SECTIONS if show_all else COMMON_OPTIONS
         sections = {"Arguments": arguments}
-        sections |= {title: list(names) for title, names in OPTION_SECTIONS.items()}
+        sections |= {title: list(names) for title, names in layout.items()}
         listed = {name for names in sections.values() for name in names}
         for name in rows:
-            if name not in listed:
+            if name not in listed and (show_all or name not in NAMES):
                 sections.setdefault(_default_section(name), []).append(name)
         _write_sections(formatter, sections, rows)
+
+
+def show_all_options(ctx: typer.Context, requested: bool) -> None:
+    """Handle the option `--help-all` of a `SectionedCommand`."""
+    if requested:
+        ctx.meta[_SHOW_ALL] = True
+        output.data(ctx.get_help())
+        raise typer.Exit
 
 
 def _default_section(name: str) -> str:

@@ -144,7 +144,7 @@ def _annotation(name: str) -> Any:
         help_text += _describe_default(field.default)
 
     flags = field.metadata["flags"] or [default_flag]
-    option = typer.Option(*flags, help=help_text, metavar=metavar, hidden=field.metadata["hidden"])
+    option = typer.Option(*flags, help=help_text, metavar=metavar)
     return Annotated[kind | None, option]
 
 

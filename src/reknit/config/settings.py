@@ -16,7 +16,7 @@ every field of the same name:
   which agents and workers read.
 
 The `modes` of a setting are those whose code reads it. `reknit.config.modes` checks them, and they
-select the section in `--help` and in the reference.
+select the section in `--help-all` and in the reference.
 """
 
 from __future__ import annotations
@@ -76,7 +76,6 @@ def _setting(
     env_aliases: tuple[str, ...] = (),
     flags: str | None = "",
     metavar: str = "",
-    hidden: bool = False,
     secret: bool = False,
     exported: bool = False,
 ) -> Any:
@@ -93,7 +92,6 @@ def _setting(
             has no flag.
         metavar: The name of the value in the help. The default is N for integers and SECONDS for
             other numbers.
-        hidden: Omit the flag from `--help`.
         secret: Mask the value in `reknit config show` and in error messages, and withhold it from
             the user's script.
         exported: Pass the value to child processes as `REKNIT_<NAME>`.
@@ -106,7 +104,6 @@ def _setting(
         "env_aliases": env_aliases,
         "flags": flag_names,
         "metavar": metavar or _default_metavar(default),
-        "hidden": hidden,
         "secret": secret,
         "exported": exported,
     }
@@ -305,7 +302,6 @@ class JobSettings:
         False,
         "Allow `reknit debug chaos` to inject faults into the workers.",
         modes=RING,
-        hidden=True,
     )
     gossip: Literal["train", "off"] = _setting(
         "train",
@@ -701,7 +697,6 @@ def _ignored_flag(flag: str, *variables: str) -> Any:
         f"Accepted for compatibility with torchrun's {flag}. Has no effect.",
         modes=BOTH,
         env_aliases=variables,
-        hidden=True,
     )
 
 
@@ -732,7 +727,6 @@ class TorchrunSettings:
         modes=BOTH,
         env_aliases=("PET_RUN_PATH",),
         flags="--run-path",
-        hidden=True,
     )
     standalone: bool = _setting(
         False,
@@ -763,7 +757,6 @@ class TorchrunSettings:
         "the nodes. With any other value, reknit assigns the node ranks.",
         modes=BOTH,
         env_aliases=("PET_RDZV_BACKEND",),
-        hidden=True,
     )
     rdzv_conf: KeyValues = _setting(
         "",
@@ -772,7 +765,6 @@ class TorchrunSettings:
         "seconds, and 0 means no limit.",
         modes=BOTH,
         env_aliases=("PET_RDZV_CONF",),
-        hidden=True,
     )
     node_rank: OptionalIndex = _setting(
         -1,
@@ -801,7 +793,6 @@ class TorchrunSettings:
         "Role name of the workers, as in torchrun. Sets ROLE_NAME and the line prefix of --tee.",
         modes=RESTART,
         env_aliases=("PET_ROLE",),
-        hidden=True,
     )
     log_dir: str = _setting(
         "",
@@ -841,7 +832,6 @@ class TorchrunSettings:
         "separate file.",
         modes=RESTART,
         env_aliases=("PET_DUPLICATE_STDOUT_FILTERS",),
-        hidden=True,
     )
     duplicate_stderr_filters: str = _setting(
         "",
@@ -849,7 +839,6 @@ class TorchrunSettings:
         "separate file.",
         modes=RESTART,
         env_aliases=("PET_DUPLICATE_STDERR_FILTERS",),
-        hidden=True,
     )
     signals_to_handle: SignalNames = _setting(
         "SIGTERM,SIGINT,SIGHUP,SIGQUIT",
@@ -866,7 +855,6 @@ class TorchrunSettings:
         modes=RESTART,
         env_aliases=("PET_VIRTUAL_LOCAL_RANK",),
         flags="--virtual-local-rank",
-        hidden=True,
     )
     numa_binding: Literal["off", "node", "socket", "exclusive", "core-complex"] = _setting(
         "off",

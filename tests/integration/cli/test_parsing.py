@@ -219,7 +219,7 @@ def test_mistyped_command_suggests_closest_match() -> None:
 
 
 def test_run_help_shows_only_nonzero_defaults() -> None:
-    shown = " ".join(call("run", "--help").stdout.split())
+    shown = " ".join(call("run", "--help-all").stdout.split())
     for default in ("[default: 30]", "[default: 100]", "[default: train]", "[default: 3]"):
         assert default in shown
     assert "[default: 0]" not in shown

@@ -11,13 +11,13 @@ import typer
 from typer.testing import CliRunner
 
 from reknit.cli.app import application
-from reknit.cli.help_layout import COMMAND_SECTIONS, MODE_SECTIONS, OPTION_SECTIONS
+from reknit.cli.help_layout import COMMAND_SECTIONS, COMMON_OPTIONS, MODE_SECTIONS, OPTION_SECTIONS
 from reknit.config.settings import BOTH, NAMES, field_of, flag_of, modes_of
 
 
-def help_text(*command: str) -> str:
+def help_text(*command: str, flag: str = "--help") -> str:
     """Return the help as it appears on a terminal with 80 columns, of which click uses 78."""
-    result = CliRunner().invoke(application(), [*command, "--help"], terminal_width=78)
+    result = CliRunner().invoke(application(), [*command, flag], terminal_width=78)
     assert result.exit_code == 0, result.output
     return result.stdout
 
@@ -56,30 +56,31 @@ def test_help_is_not_truncated_and_fits_80_columns(path: tuple[str, ...]) -> Non
     assert not [line for line in lines if len(line) > 80 or re.search(r"[a-z,;:]\.\.\.$", line)]
 
 
-def test_run_help_starts_with_a_dozen_common_options() -> None:
+def test_run_help_shows_only_the_common_options() -> None:
     shown = sections(help_text("run"))
-    assert list(shown) == ["Arguments", *OPTION_SECTIONS, "Other options"]
-    assert shown["Common options"] == [flag_of(name) for name in OPTION_SECTIONS["Common options"]]
-    assert len(shown["Common options"]) == 12
+    del shown["Arguments"]
+    assert shown.pop("Other options") == ["--help-all", "--help"]
+    assert shown == {title: list(map(flag_of, names)) for title, names in COMMON_OPTIONS.items()}
+    assert sum(map(len, shown.values())) <= 20
 
 
-def test_run_help_groups_the_flags_by_mode() -> None:
+def test_run_help_all_groups_the_flags_by_mode() -> None:
     declared = {flag_of(name): modes_of(name) for name in NAMES}
     modes_by_title = {title: modes for modes, title in MODE_SECTIONS.items()}
-    for title, flags in sections(help_text("run")).items():
+    for title, flags in sections(help_text("run", flag="--help-all")).items():
         assert {declared.get(flag, BOTH) for flag in flags} == {modes_by_title.get(title, BOTH)}, (
             title
         )
 
 
-def test_run_help_lists_each_visible_flag_once() -> None:
+def test_run_help_all_lists_each_flag_once() -> None:
     shown = [
         flag
-        for flags in sections(help_text("run")).values()
+        for flags in sections(help_text("run", flag="--help-all")).values()
         for flag in flags
         if flag.startswith("--")
     ]
     visible = [name for name in NAMES if field_of(name).metadata["flags"] is not None]
-    expected = [flag_of(name) for name in visible if not field_of(name).metadata["hidden"]]
-    assert sorted(shown) == sorted([*expected, "--help"])
+    expected = [flag_of(name) for name in visible]
+    assert sorted(shown) == sorted([*expected, "--help", "--help-all"])
     assert {name for names in OPTION_SECTIONS.values() for name in names} <= set(visible)

@@ -8,7 +8,7 @@ import typer
 
 from reknit.cli import options
 from reknit.cli.app import app, command_handler
-from reknit.cli.help_layout import SectionedCommand
+from reknit.cli.help_layout import SectionedCommand, show_all_options
 from reknit.config import torchrun_flags
 from reknit.config.settings import Settings
 
@@ -21,9 +21,8 @@ from reknit.config.settings import Settings
     },
     options_metavar="[OPTIONS]",
     epilog=(
-        "Options outside the sections for one mode apply to both modes. Restart mode accepts all "
-        "flags and PET_* variables of torchrun, including those not listed here. Every setting "
-        "is also read from REKNIT_<NAME> and reknit.toml: see `reknit config show`."
+        "Restart mode, the default, accepts all flags and PET_* variables of torchrun. Every "
+        "setting is also read from REKNIT_<NAME> and reknit.toml: see `reknit config show`."
     ),
 )
 @command_handler
@@ -45,6 +44,15 @@ def run(
             show_default=False,
         ),
     ] = None,
+    _help_all: Annotated[
+        bool,
+        typer.Option(
+            "--help-all",
+            callback=show_all_options,
+            is_eager=True,
+            help="Show all options and exit.",
+        ),
+    ] = False,
 ) -> int:
     """Run a training script, like torchrun.
 
