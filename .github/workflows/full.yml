@@ -31,7 +31,7 @@ jobs:
           git config --global --add safe.directory "$GITHUB_WORKSPACE"
           apt-get update
           apt-get install --yes --no-install-recommends chromium chromium-driver prometheus \
-            prometheus-alertmanager iproute2 iptables nftables fuse libfuse2
+            iproute2 iptables nftables fuse libfuse2
       - run: make setup
         env:
           PIP_EXTRA_INDEX_URL: https://download.pytorch.org/whl/cpu

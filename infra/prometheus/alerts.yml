@@ -1,4 +1,4 @@
-# These rules forward the monitor's alerts (`reknit_alerts`) to Alertmanager. They also detect what the monitor cannot:
+# These rules raise the monitor's alerts (`reknit_alerts`) in Prometheus. They also detect what the monitor cannot:
 # its own outage, and trends over several hours. Test them with `promtool test rules alerts.test.yml`.
 groups:
   - name: reknit

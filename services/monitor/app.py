@@ -9,7 +9,7 @@ import os
 import secrets
 import socket
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager
 from typing import Any
 
@@ -38,9 +38,8 @@ from .dashboard.routes import Jobs, worker_output
 from .dashboard.server import application, serving
 from .decide import QUIET_TICK, decide, is_restart_mode
 from .exporter import MetricsCollector, ProcessStatsPoller
-from .notifications import notification
 from .notifications.delivery import Notifier, recipients
-from .notifications.notification import Notification
+from .notifications.formats import Notification
 from .providers.provider import ProviderRequest
 from .providers.provision import Provisioner
 from .recovery_trace import RecoveryTrace
@@ -74,18 +73,12 @@ async def _run() -> None:
     async def run_background_tasks(bus: Bus, runner: Runner[View]) -> AsyncIterator[None]:
         await bus.serve("monitor", "status", _status_handler(runner))
 
-        def active_alerts() -> Iterator[Notification]:
-            for status in statuses(runner).values():
-                yield from notification.active_notifications(
-                    status, time.monotonic() + bus.clock_offset
-                )
-
         poller = ProcessStatsPoller()
         collector = MetricsCollector(
             lambda: runner.states, time.monotonic, poller, notifier.senders, watcher
         )
         async with (
-            notifier.sending(active_alerts),
+            notifier.sending(),
             provisioner.tasks,
             Tasks() as tasks,
             _dashboard(bus, runner, collector, settings),

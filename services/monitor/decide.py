@@ -7,13 +7,12 @@ from collections.abc import Mapping
 
 from reknit.bus.service_runner.reducer_types import Decision, Publication, ReducerInput
 from reknit.events import Alert, Event, Heartbeat
-from reknit.job.status.alerts import AlertType, silenced_until
+from reknit.job.status.alerts import AlertType
 from reknit.job.status.status import AlertKey
 
 from . import autoscaler, node_requests
 from .alerting import Finding, reconcile
-from .notifications import notification
-from .notifications.notification import Notification
+from .notifications.formats import Notification
 from .recovery_trace import RecoveryTrace, count_ended, traces_of
 from .rules import RULES
 from .rules.stragglers import slowness
@@ -47,8 +46,8 @@ def decide(view: View, item: ReducerInput) -> Decision[View]:
       than `BATCH_SECONDS` ago. The event then requests an extra tick instead.
     * A tick evaluates the rules if `_evaluation_interval` has passed.
 
-    Intervals use the local monotonic clock (`item.now`), and silences expire by the broker's clock
-    (`item.broker_time`). Notifications show the time of the alert (`item.publisher_time`).
+    Intervals use the local monotonic clock (`item.now`). Notifications show the time of the alert
+    (`item.publisher_time`).
     """
     if item.live and view.subscribed_at is None:
         view = dataclasses.replace(view, subscribed_at=item.now)
@@ -78,7 +77,7 @@ def _on_tick(view: View, item: ReducerInput) -> Decision[View]:
     if item.broker_time and abs(clock_offset - view.clock_offset) > CLOCK_TOLERANCE:
         view = dataclasses.replace(view, clock_offset=clock_offset)
     if item.now - view.rules_evaluated_at < _evaluation_interval(view):
-        return Decision(view, wake=_silence_check_delay(view, item.broker_time))
+        return Decision(view)
     return _decide_outputs(view, item, raised_at=view.status.raised_at)
 
 
@@ -88,13 +87,16 @@ def _decide_outputs(
     """Return the actions for an input, and the alerts unless a burst of events defers them."""
     event = item.event
     now = item.now
-    view, notifications = _notifications(view, item, raised_at)
     view, traces = _recovery_traces(view)
     if not item.live:
-        # During the replay at startup, the calls above only update the state. Old notifications and
+        # During the replay at startup, the call above only updates the state. Old notifications and
         # traces must not be sent again.
         return Decision(view)
-    actions = (*notifications, *traces, *node_requests.provider_requests(view, event))
+    actions = (
+        *_notifications(item, raised_at),
+        *traces,
+        *node_requests.provider_requests(view, event),
+    )
     is_large = len(view.status.workers) >= LARGE_JOB_WORKERS
     is_burst = isinstance(event, Event) and now - view.rules_evaluated_at < BATCH_SECONDS
     if is_large and is_burst:
@@ -108,8 +110,7 @@ def _decide_outputs(
     events = (publication.event for publication in publications)
     alerts = (event for event in events if isinstance(event, Alert))
     reason = "; ".join(f"{alert.alert} {alert.state}" for alert in alerts)
-    wake = _silence_check_delay(view, item.broker_time)
-    return Decision(view, publications, reason, actions, wake)
+    return Decision(view, publications, reason, actions)
 
 
 def is_restart_mode(view: View) -> bool:
@@ -137,38 +138,17 @@ def _evaluation_interval(view: View) -> float:
     return FINISHED_INTERVAL
 
 
-def _silence_check_delay(view: View, broker_time: float) -> float | None:
-    """Return the seconds until an extra tick must check for expired silences, or None.
-
-    A user can silence an alert for some time, and its notification is sent if it is still active
-    afterward. A timer is needed only after the run has finished, when ticks are rare.
-    """
-    if view.status.finished is None or not view.muted:
-        return None
-    next_end = min(silenced_until(view.status, *key) for key in view.muted)
-    # `_on_tick` skips a tick that follows an evaluation by less than `FINISHED_INTERVAL`.
-    return max(next_end - broker_time, FINISHED_INTERVAL)
-
-
 def _notifications(
-    view: View, item: ReducerInput, raised_at: Mapping[AlertKey, float]
-) -> tuple[View, tuple[Notification, ...]]:
-    """Return the monitor's new state and the alert notifications to send.
-
-    A notification is due when an alert is raised or cleared, and when the silence of an active
-    alert expires.
-    """
-    muted, notifications = notification.expire_silences(view.muted, view.status, item.broker_time)
-    if isinstance(alert := item.event, Alert):
-        since = item.publisher_time
-        if alert.state == "cleared":
-            since = raised_at.get((alert.alert, alert.subject), since)
-        latest = Notification(alert, item.id, item.job, since, item.publisher_time)
-        muted, latest = notification.apply_silences(muted, view.status, latest, item.broker_time)
-        notifications = (*notifications, latest)
-    if muted is not view.muted:
-        view = dataclasses.replace(view, muted=muted)
-    return view, notifications
+    item: ReducerInput, raised_at: Mapping[AlertKey, float]
+) -> tuple[Notification, ...]:
+    """Return the notification to send if the input raises or clears an alert."""
+    alert = item.event
+    if not isinstance(alert, Alert):
+        return ()
+    since = item.publisher_time
+    if alert.state == "cleared":
+        since = raised_at.get((alert.alert, alert.subject), since)
+    return (Notification(alert, item.id, item.job, since),)
 
 
 def _evaluate_rules(view: View, now: float) -> tuple[View, tuple[Publication, ...]]:

@@ -33,7 +33,6 @@ from reknit.job.status.status import AlertKey, Status
 from .alerting import PendingAlerts
 from .counters import Totals
 from .history import JobHistory
-from .notifications.notification import Muted
 from .scaling_policy import ScalingState
 from .trends import HealthSignals
 from .unresolved_failures import UnresolvedFailures
@@ -66,7 +65,6 @@ class View:
             nodes.
         totals: Counters for Prometheus.
         pending_alerts: Timers of the alerts that are about to be raised or cleared.
-        muted: The active alerts whose notifications a silence has suppressed.
         pending_heartbeats: Heartbeats that are not applied yet, with their receive times.
         subscribed_at: Monotonic time at which the replay of the event log ended, or None during
             replay.
@@ -90,7 +88,6 @@ class View:
     instance_id: str = ""
     totals: Totals = dataclasses.field(default_factory=Totals)
     pending_alerts: PendingAlerts = dataclasses.field(default_factory=PendingAlerts)
-    muted: Muted = dataclasses.field(default_factory=dict)
     pending_heartbeats: tuple[tuple[AnyHeartbeat, float], ...] = ()
     subscribed_at: float | None = None
     last_heartbeat: float = float("-inf")

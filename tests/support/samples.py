@@ -395,9 +395,6 @@ SAMPLES: tuple[events.Event | events.Heartbeat, ...] = (
         first="n1-0",
         detail="loss is 0.25 in the first result, but 0.5 in the second",
     ),
-    events.AlertSilenced(
-        alert="straggler", subject="n1-0", until=1.75e9, seconds=3600.0, reason="known"
-    ),
     events.Alert(
         alert="worker-lost",
         subject="n3-0",

@@ -10,27 +10,19 @@ from reknit.job.status import requests
 from reknit.job.status.status import Status
 
 FROM_DASHBOARD = "requested on the dashboard"
-MAX_SILENCE = 7 * 86400.0  # Maximum duration of a silence, in seconds.
 
 
 class ActionRequest(msgspec.Struct, frozen=True):
     """The JSON body of a request for a dashboard action."""
 
     job: str
-    action: str  # `drain`, `scale`, `checkpoint`, `stop` or `silence`.
-    target: str = ""  # The node or worker to drain, or the subject of the alert to silence.
+    action: str  # `drain`, `scale`, `checkpoint` or `stop`.
+    target: str = ""  # The node or worker to drain.
     workers: int = 0  # The number of workers to scale to.
-    alert: str = ""  # The name of the alert to silence.
-    seconds: float = 0.0  # The duration of the silence.
 
 
-def action_to_event(request: ActionRequest, status: Status, now: float) -> tuple[Event, str]:
+def action_to_event(request: ActionRequest, status: Status) -> tuple[Event, str]:
     """Return the event that carries out an action, and a confirmation for the user.
-
-    Args:
-        request: The requested action.
-        status: The current status of the job.
-        now: Unix time on the broker's clock.
 
     Raises:
         UsageError: If the job is not running, or the action is unknown or invalid.
@@ -52,12 +44,6 @@ def action_to_event(request: ActionRequest, status: Status, now: float) -> tuple
         case "stop":
             event = JobStopRequested(reason=FROM_DASHBOARD)
             return event, "Stopping the run after a final checkpoint."
-        case "silence":
-            seconds = min(max(request.seconds, 0.0), MAX_SILENCE)
-            event = requests.silence(
-                request.alert, request.target, seconds=seconds, now=now, reason=FROM_DASHBOARD
-            )
-            return event, f"Silenced {request.alert}."
     raise UsageError(f"unknown dashboard action {request.action!r}")
 
 

@@ -9,7 +9,7 @@
 | `/report?job=` | The goodput, the incidents and the advice, as in `reknit report --json`. |
 | `/runs?job=` | The loss of each run, by step. |
 | `/output?job=&worker=` | The latest output of a worker. |
-| `POST /ask` | Requests a drain, scale, checkpoint, stop or silence. |
+| `POST /ask` | Requests a drain, scale, checkpoint or stop. |
 """
 
 from __future__ import annotations
@@ -214,9 +214,7 @@ class _Handlers:
             view = self._jobs.views().get(action.job)
             if view is None:
                 raise HTTPException(404, "job not found")
-            event, message = action_to_event(
-                action, view.status, view.broker_time(self._jobs.clock())
-            )
+            event, message = action_to_event(action, view.status)
             await self._jobs.publish(action.job, event)
         except ReknitError as error:
             return JSONResponse({"error": str(error), "hint": error.hint}, 409)

@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import json
 import urllib.request
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from http.client import HTTPException
 from itertools import groupby
 from operator import attrgetter
@@ -14,12 +14,10 @@ from operator import attrgetter
 import stamina
 
 from reknit._utils import log
-from reknit._utils.background_tasks import Tasks
 from reknit.config.settings import MonitorSettings
 from reknit.services.monitor import user_command
 
-from .formats import FORMATS, Format, format_for, headline, text
-from .notification import SEVERITIES, Notification
+from .formats import FORMATS, SEVERITIES, Notification, format_for, headline, text
 
 # ----------------------------------------------------------------------- The queue of one recipient
 
@@ -48,7 +46,6 @@ class Sender:
         batch_seconds: Seconds for which further notifications are collected into a batch. None
             disables batching.
         severities: The severities of the alerts to deliver.
-        needs_renewal: Whether active alerts must be sent again periodically.
     """
 
     def __init__(
@@ -58,12 +55,10 @@ class Sender:
         *,
         batch_seconds: float | None,
         severities: Sequence[str],
-        needs_renewal: bool = False,
     ) -> None:
         self.recipient = recipient
         self.sent = 0
         self.dropped = 0
-        self.needs_renewal = needs_renewal
         self._deliver = deliver
         self._batch_seconds = batch_seconds
         self._severities = severities
@@ -138,7 +133,7 @@ WEBHOOK_TIMEOUT = 5.0
 
 
 def _webhook_delivery(
-    url: str, format_: Format
+    url: str, format_: str
 ) -> Callable[[Sequence[Notification]], Awaitable[None]]:
     """Return a function that posts notifications to `url`.
 
@@ -146,7 +141,7 @@ def _webhook_delivery(
     """
 
     async def deliver(notifications: Sequence[Notification]) -> None:
-        body = json.dumps(format_.body(notifications)).encode()
+        body = json.dumps(FORMATS[format_](notifications)).encode()
         try:
             await asyncio.to_thread(_post, url, notifications[0].id, body)
         except (OSError, HTTPException, ValueError) as error:  # A malformed URL raises ValueError.
@@ -156,9 +151,11 @@ def _webhook_delivery(
 
 
 def _post(url: str, id_: str, body: bytes) -> None:
-    headers = {"Content-Type": "application/json", "User-Agent": "reknit-monitor"}
-    if id_:  # Periodic repeats of an active alert have no ID.
-        headers["Idempotency-Key"] = id_
+    headers = {
+        "Content-Type": "application/json",
+        "User-Agent": "reknit-monitor",
+        "Idempotency-Key": id_,
+    }
     request = urllib.request.Request(url, body, headers, method="POST")  # noqa: S310 - The scheme was validated.
     with urllib.request.urlopen(request, timeout=WEBHOOK_TIMEOUT) as response:  # noqa: S310
         response.read()
@@ -209,15 +206,12 @@ def recipients(settings: MonitorSettings) -> list[Sender]:
     severities = SEVERITIES[SEVERITIES.index(settings.alert_severity) :]
     senders = []
     if url:
-        format_ = FORMATS[name]
-        batch_seconds = {"single": None, "queued": 0.0, "delayed": GROUP_SECONDS}[format_.batching]
         senders.append(
             Sender(
                 "webhook",
-                _webhook_delivery(url, format_),
-                batch_seconds=batch_seconds,
+                _webhook_delivery(url, name),
+                batch_seconds=GROUP_SECONDS if name == "slack" else None,
                 severities=severities,
-                needs_renewal=format_.needs_renewal,
             )
         )
     if command:
@@ -232,9 +226,6 @@ def recipients(settings: MonitorSettings) -> list[Sender]:
     return senders
 
 
-# Seconds between two repeats of the active alerts, for recipients that need them.
-RENEW_EVERY = 60.0
-
 _alert_log = log.get("monitor")
 
 
@@ -245,7 +236,7 @@ class Notifier:
         self.senders = senders
 
     def notify(self, notification: Notification) -> None:
-        """Log a notification, and queue it for delivery unless it is silenced."""
+        """Log a notification, and queue it for delivery."""
         alert = notification.alert
         fields = {
             "job": notification.job,
@@ -253,34 +244,16 @@ class Notifier:
             "subject": alert.subject,
             "number": alert.number,
         }
-        if notification.silenced:
-            fields["silenced"] = True
         is_problem = alert.state == "raised" and alert.severity != "info"
         write_log = _alert_log.warning if is_problem else _alert_log.info
         write_log(f"alert {alert.state}: {alert.reason}", **fields, severity=alert.severity)
-        if not notification.silenced:
-            for sender in self.senders:
-                sender.put(notification)
+        for sender in self.senders:
+            sender.put(notification)
 
     @contextlib.asynccontextmanager
-    async def sending(
-        self, active_alerts: Callable[[], Iterable[Notification]]
-    ) -> AsyncIterator[None]:
-        """Deliver alert notifications in the background while the context is active.
-
-        `active_alerts` returns the active alerts that are not silenced, for recipients that need
-        them resent periodically.
-        """
-        async with Tasks() as tasks, contextlib.AsyncExitStack() as stack:
-            tasks.start(self._renew(active_alerts))
+    async def sending(self) -> AsyncIterator[None]:
+        """Deliver alert notifications in the background while the context is active."""
+        async with contextlib.AsyncExitStack() as stack:
             for sender in self.senders:
                 await stack.enter_async_context(sender.sending())
             yield
-
-    async def _renew(self, active_alerts: Callable[[], Iterable[Notification]]) -> None:
-        senders = [sender for sender in self.senders if sender.needs_renewal]
-        while senders:
-            await asyncio.sleep(RENEW_EVERY)
-            for notification in active_alerts():
-                for sender in senders:
-                    sender.put(notification)

@@ -623,13 +623,10 @@ class MonitorSettings:
     alert_webhook: HttpUrl = _exported_setting(
         "", "URL to which alerts are posted.", modes=BOTH, secret=True
     )
-    alert_format: Literal["auto", "json", "slack", "alertmanager", "alertmanager-webhook"] = (
-        _exported_setting(
-            "auto",
-            "Payload format of the alert webhook: json, slack, alertmanager or "
-            "alertmanager-webhook. `auto` infers the format from the URL.",
-            modes=BOTH,
-        )
+    alert_format: Literal["auto", "json", "slack"] = _exported_setting(
+        "auto",
+        "Payload format of the alert webhook: json or slack. `auto` infers it from the URL.",
+        modes=BOTH,
     )
     alert_command: str = _exported_setting(
         "",

@@ -18,7 +18,7 @@ import functools
 import operator
 from typing import Protocol, TypeAlias
 
-from .alert import Alert, AlertSilenced, NodesRequested
+from .alert import Alert, NodesRequested
 from .checkpoint import (
     CheckpointCommitted,
     CheckpointDeleted,

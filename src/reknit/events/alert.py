@@ -1,4 +1,4 @@
-"""Events for alerts, alert silences, and scaling requests to a node provider."""
+"""Events for alerts and for scaling requests to a node provider."""
 
 from __future__ import annotations
 
@@ -41,24 +41,6 @@ class Alert(Event, frozen=True, tag="monitor.alert"):
     def incident(self) -> str:
         """The ID of this occurrence, which ensures that a remediation is applied only once."""
         return f"{self.alert}/{self.subject}/{self.number}"
-
-
-class AlertSilenced(Event, frozen=True, tag="monitor.silenced"):
-    """Notifications for matching alerts are suppressed for a period.
-
-    The alerts are still raised and cleared. A later silence for the same alerts replaces an earlier
-    one.
-    """
-
-    # Name of the alert to silence, or `all` for every alert.
-    alert: str
-    # End of the silence, as Unix time on the broker's clock. A past time removes the silence.
-    until: float
-    # Limits the silence to this worker, node (with its workers) or job. Empty matches all.
-    subject: str = ""
-    # Total duration of the silence.
-    seconds: float = 0.0
-    reason: str = ""
 
 
 class NodesRequested(Event, frozen=True, tag="monitor.nodes"):

@@ -69,7 +69,6 @@ _AGENT_EVENTS = {
         "numerical_fault",
         "usable_sizes",
     ),
-    "monitor": ("silenced",),
     "node": ("joined", "ready", "resizing", "prepared", "unhealthy", "left"),
     "reduction": ("joined", "left"),
     "work": ("requeued",),

@@ -50,7 +50,6 @@ def call(command: str, *, answer: str = "", code: int = 0) -> str:
         "restart",
         "scale 2",
         "drain n",
-        "alerts silence all",
         "checkpoints save",
         "checkpoints pin",
         "checkpoints rm 1",

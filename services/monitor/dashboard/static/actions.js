@@ -70,15 +70,6 @@ async function stop() {
   if (await dialog(`Stop ${job.job}?`, [make("p", {}, text)], "Stop the run", true)) submit({ action: "stop" });
 }
 
-export async function silence({ alert, subject }) {
-  const times = [["1 hour", 3600], ["8 hours", 28800], ["1 day", 86400]];
-  const values = await dialog(`Silence ${alert}?`, [
-    make("p", {}, `No notifications will be sent for this alert${subject ? ` on ${subject}` : ""} until the silence expires. It remains visible on the dashboard and in the event log.`),
-    make("label", {}, "Duration", make("select", { name: "seconds" }, ...times.map(([name, value]) => make("option", { value }, name)))),
-  ], "Silence");
-  if (values) submit({ action: "silence", alert, target: subject, seconds: Number(values.get("seconds")) });
-}
-
 on(["live"], () => $("actions").replaceChildren(...(job.live ? [
   make("button", { type: "button", click: checkpoint }, "Checkpoint"),
   make("button", { type: "button", click: scale }, "Scale"),

@@ -1,6 +1,5 @@
 // The job's active alerts, its latest checkpoints, and the summary of its sample ledger.
 
-import { silence } from "./actions.js";
 import { $, bytes, clock, count, syncChildren, make, number, setText } from "./elements.js";
 import { job, on } from "./job_state.js";
 
@@ -12,8 +11,6 @@ function alerts() {
   const list = raised.length ? raised : [["", null]];
   syncChildren($("alerts"), list, ([key]) => key, ([, alert]) => JSON.stringify([alert, job.services?.monitor]), ([, alert]) => alert ? make("li", {},
     make("b", { class: SEVERITY_CLASSES[alert.severity] }, alert.alert), alert.subject && alert.subject !== job.job ? ` ${alert.subject}: ` : ": ", alert.reason,
-    alert.silenced_until > Date.now() / 1000 ? make("span", { class: "soft" }, ` (silenced until ${clock(alert.silenced_until)})`) :
-    job.live ? make("button", { type: "button", "data-act": "silence", click: () => silence(alert) }, "silence") : null,
     alert.suggestion ? make("small", {}, alert.suggestion) : null) : make("li", { class: "soft" }, job.services?.monitor === false ? "Unknown, because the monitor is missing." : "No active alerts."));
 }
 
@@ -37,6 +34,6 @@ function ledger() {
   setText($("ledger"), committed ? `${count(committed, "step")} recorded, ${count(recomputed, "slot")} recomputed after failures${verified}. To check the ledger, run reknit ledger verify.` : "");
 }
 
-on(["alerts", "live", "services"], alerts);
+on(["alerts", "services"], alerts);
 on(["checkpoints", "checkpoint", "live"], checkpoints);
 on(["progress", "compared"], ledger);

@@ -25,7 +25,6 @@ import dataclasses
 from reknit.events import (
     AgentLeft,
     Alert,
-    AlertSilenced,
     Event,
     JobFinished,
     JobSubmitted,
@@ -73,10 +72,10 @@ def apply_event(timeline: Timeline, event: Event, status: Status, at: float) -> 
     timeline = _track_membership_service(timeline, event, status, at)
     if isinstance(event, JobSubmitted) and event.continuation is not None:
         timeline = dataclasses.replace(timeline, has_lost_events=True)
-    # `last_event_at` estimates when the nodes were last alive. Services and users can publish the
+    # `last_event_at` estimates when the nodes were last alive. Services can publish the
     # following events long after that, so these must not advance it.
     is_reported_loss = isinstance(event, AgentLeft) and event.is_third_party_report
-    if is_reported_loss or isinstance(event, Alert | AlertSilenced):
+    if is_reported_loss or isinstance(event, Alert):
         return timeline
     return dataclasses.replace(timeline, last_event_at=at)
 

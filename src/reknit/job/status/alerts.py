@@ -1,4 +1,4 @@
-"""Declares all alerts, and tracks, silences and groups those of a job. All functions are pure."""
+"""Declares all alerts, and tracks and groups those of a job. All functions are pure."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ from typing import Any, Literal
 
 from reknit._utils import frozen
 from reknit._utils.formatting import format_names
-from reknit.events import Alert, AlertSilenced
+from reknit.events import Alert
 
-from .status import AlertKey, Status
+from .status import Status
 
 Severity = Literal["info", "warning", "critical"]
 
@@ -20,7 +20,7 @@ Severity = Literal["info", "warning", "critical"]
 class AlertDefinition:
     """The name, severity, description and recommended action of one type of alert."""
 
-    name: str  # The name that silences and routing rules match.
+    name: str  # The name that routing rules match.
     variant: str = ""  # Distinguishes the forms or stages of one condition.
     severity: Severity
     description: str  # One sentence that states when the alert is raised.
@@ -528,9 +528,6 @@ class AlertType(enum.Enum):
     )
 
 
-NAMES = tuple(sorted({alert.value.name for alert in AlertType}))
-ALL = "all"  # A silence with this name matches every alert.
-
 _EFFECTS_OF_MISSING_SERVICE = {
     "membership": "the job cannot start, replace workers, resize or finish",
     "shards": "micro-batches and leased work items are not reassigned",
@@ -552,9 +549,7 @@ def alerts_of(status: Status) -> dict[str, Any]:
 
     These fields are preserved when a new run starts.
     """
-    return {
-        name: getattr(status, name) for name in ("alerts", "alert_numbers", "raised_at", "silences")
-    }
+    return {name: getattr(status, name) for name in ("alerts", "alert_numbers", "raised_at")}
 
 
 def with_alert(status: Status, event: Alert, wall: float) -> Status:
@@ -572,32 +567,6 @@ def with_alert(status: Status, event: Alert, wall: float) -> Status:
         raised_at[key] = wall
     alert_numbers = {**status.alert_numbers, key: event.number}
     return frozen.replace(status, alerts=alerts, raised_at=raised_at, alert_numbers=alert_numbers)
-
-
-def with_silence(status: Status, event: AlertSilenced) -> Status:
-    """Return the job status after a user has silenced an alert or ended its silence."""
-    return frozen.replace(status, silences={**status.silences, (event.alert, event.subject): event})
-
-
-def silence_of(status: Status, alert: str, subject: str) -> AlertSilenced | None:
-    """Return the user's request to silence an alert, or None if the alert was never silenced.
-
-    If several requests match, the one that ends last is returned, even if it has expired. Silencing
-    a node also silences its workers.
-    """
-    worker = status.workers.get(subject)
-    scopes = {subject, ""}
-    if worker is not None:
-        scopes.add(worker.node)
-    keys: list[AlertKey] = [(name, scope) for name in (alert, ALL) for scope in sorted(scopes)]
-    matching = [status.silences[key] for key in keys if key in status.silences]
-    return max(matching, key=lambda silence: silence.until, default=None)
-
-
-def silenced_until(status: Status, alert: str, subject: str) -> float:
-    """Return when an alert's silence ends on the broker's clock, or 0 if it was never silenced."""
-    silence = silence_of(status, alert, subject)
-    return silence.until if silence is not None else 0.0
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

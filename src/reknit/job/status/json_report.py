@@ -15,7 +15,6 @@ from reknit.config.host_list import HostIndex
 from reknit.events import Alert
 from reknit.job.leases.progress import progress_of
 
-from .alerts import silenced_until
 from .json_progress import progress_section, snapshot_section
 from .json_sections import (
     NO_STEP,
@@ -117,16 +116,6 @@ def report(status: Status, now: float | None = None) -> dict[str, Any]:
         "leases": progress_of(status.leases),
         "checkpoint": _checkpoint(status),
         "alerts": [_alert(status, alert) for alert in sort_by_severity(status.alerts)],
-        "silences": [
-            {
-                "alert": silence.alert,
-                "subject": silence.subject,
-                "until": silence.until,
-                "seconds": silence.seconds,
-                "reason": silence.reason,
-            }
-            for _, silence in sorted(status.silences.items())
-        ],
         "worlds": [_membership(record) for record in status.worlds],
     }
 
@@ -156,7 +145,6 @@ def _alert(status: Status, alert: Alert) -> dict[str, Any]:
         "details": alert.details,
         "number": alert.number,
         "since": status.raised_at.get((alert.alert, alert.subject), 0.0),
-        "silenced_until": silenced_until(status, alert.alert, alert.subject),
     }
 
 

@@ -16,7 +16,6 @@ from reknit.events import (
     AgentJoined,
     AgentLeft,
     Alert,
-    AlertSilenced,
     AnyHeartbeat,
     CheckpointCommitted,
     CheckpointFailed,
@@ -55,7 +54,7 @@ from reknit.job.leases import state as lease_state
 from reknit.job.run import history, lifecycle, retries, sizes
 
 from . import memberships, progress, ring_progress
-from .alerts import alerts_of, with_alert, with_silence
+from .alerts import alerts_of, with_alert
 from .nodes import (
     record_last_seen,
     with_dead_agent,
@@ -253,8 +252,6 @@ def _apply_job_event(  # noqa: PLR0911 - One case per event type.
             return frozen.replace(status, saving=_apply_checkpoint_event(status.saving, event, now))
         case Alert():
             return with_alert(status, event, wall)
-        case AlertSilenced():
-            return with_silence(status, event)
     return status
 
 

@@ -8,7 +8,6 @@ from __future__ import annotations
 from reknit._utils.errors import UsageError
 from reknit._utils.formatting import did_you_mean
 from reknit.events import (
-    AlertSilenced,
     CheckpointRequested,
     DrainRequested,
     HistoryRequest,
@@ -17,7 +16,6 @@ from reknit.events import (
 )
 from reknit.job.run import history, retries, sizes
 
-from .alerts import ALL, NAMES
 from .status import GONE, Status
 
 
@@ -178,29 +176,4 @@ def restart(status: Status, request: HistoryRequest | None) -> JobRestartRequest
         history.check_skips(request, status.history.skipped_steps, status.reported.step)
     return JobRestartRequested(
         run=status.run, reason=f"an operator ran `reknit restart {flags}`", request=request
-    )
-
-
-def silence(
-    alert: str, subject: str = "", *, seconds: float, now: float, reason: str = ""
-) -> AlertSilenced:
-    """Return the event that suppresses the notifications of an alert.
-
-    Args:
-        alert: The name of the alert, or `all`.
-        subject: The worker, node or job to which the silence applies. An empty string matches all
-            subjects.
-        seconds: The duration of the silence. 0 ends an existing silence.
-        now: The current Unix time on the broker's clock.
-        reason: An explanation, which is stored with the silence.
-
-    Raises:
-        UsageError: If the alert name is unknown.
-    """
-    if alert not in (ALL, *NAMES):
-        raise UsageError(
-            f"unknown alert {alert!r}", hint=did_you_mean(alert, (ALL, *NAMES), "alerts")
-        )
-    return AlertSilenced(
-        alert=alert, subject=subject, until=now + seconds, seconds=seconds, reason=reason
     )

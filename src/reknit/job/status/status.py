@@ -22,7 +22,6 @@ from reknit._utils import frozen
 from reknit._utils.formatting import format_names
 from reknit.events import (
     Alert,
-    AlertSilenced,
     GrowthDeferred,
     History,
     JobFinished,
@@ -378,8 +377,6 @@ class Status:
     alert_numbers: Mapping[AlertKey, int] = dataclasses.field(default_factory=dict)
     # Unix time at which each active alert was raised.
     raised_at: Mapping[AlertKey, float] = dataclasses.field(default_factory=dict)
-    # The latest silence for each (alert or `all`, subject or "") pair, including expired silences.
-    silences: Mapping[AlertKey, AlertSilenced] = dataclasses.field(default_factory=dict)
 
     def with_restart(self, **changes: Any) -> Status:
         """Return a copy with changes to the fields of `restart`."""

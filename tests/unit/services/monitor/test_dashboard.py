@@ -14,7 +14,6 @@ from hypothesis import strategies as st
 from reknit.bus.service_runner.reducer_types import ReducerInput, Tick
 from reknit.events import (
     Alert,
-    AlertSilenced,
     CheckpointFailed,
     DrainRequested,
     Event,
@@ -193,13 +192,10 @@ async def test_actions_require_token_and_same_origin(
     }
     await http.post("/ask", json={"job": "j", "action": "scale", "workers": 3}, headers=TOKEN)
     await http.post("/ask", json={"job": "j", "action": "stop"}, headers=TOKEN)
-    hour = {"job": "j", "action": "silence", "alert": "straggler", "target": "n-1", "seconds": 3600}
-    await http.post("/ask", json=hour, headers=TOKEN)
     assert [type(event) for event in published] == [
         DrainRequested,
         JobScaled,
         JobStopRequested,
-        AlertSilenced,
     ]
     assert (await http.get("/output?job=j&worker=n-0", headers=TOKEN)).text == "output of n-0"
     assert (await http.get("/output?job=j&worker=../secret", headers=TOKEN)).status_code == 404
