@@ -16,7 +16,6 @@ from collections.abc import Iterable
 
 from reknit._utils.formatting import format_count
 from reknit.config.scaling_goal import Goal, parse
-from reknit.events import Workload
 from reknit.job.status.alerts import AlertType
 from reknit.job.status.status import GONE
 
@@ -45,7 +44,7 @@ def is_steady(view: View, now: float) -> bool:
     if status.mode == "ring":
         return _is_ring_steady(view)
     are_active = all(worker.state == "active" for worker in status.members)
-    return are_active and _workload(view) is not None
+    return are_active and _step_work(view) is not None
 
 
 def _is_ring_steady(view: View) -> bool:
@@ -59,11 +58,11 @@ def _is_ring_steady(view: View) -> bool:
     return all(worker.state in (*GONE, "refused") for worker in non_members)
 
 
-def _workload(view: View) -> Workload | None:
+def _step_work(view: View) -> float | None:
     world = view.status.world
     if world is None:
         return None
-    return view.scaling.throughput.workload(world.generation)
+    return view.scaling.throughput.step_work(world.generation)
 
 
 def measure(view: View, now: float) -> ScalingState:
@@ -71,27 +70,20 @@ def measure(view: View, now: float) -> ScalingState:
     status = view.status
     if status.mode == "ring":
         return view.scaling.with_heartbeats(view.recent_heartbeats(now), status.slots, now)
-    workload = _workload(view)
-    if workload is None or status.reported.step is None or status.reported.step_seconds is None:
+    step_work = _step_work(view)
+    if step_work is None or status.reported.step is None or status.reported.step_seconds is None:
         return view.scaling
     throughput = view.scaling.throughput.observed(
-        len(status.members), status.reported.step, workload.step_work, now
+        len(status.members), status.reported.step, step_work, now
     )
     return dataclasses.replace(view.scaling, throughput=throughput)
 
 
-def _choose_for_ring(view: View, goal: Goal, bounds: Bounds, now: float) -> Choice | None:
-    """Return a better number of workers in ring mode, if there is one."""
-    remaining_steps = max(view.status.steps - view.status.committed, 0)
-    return choose(goal, view.scaling.speed, bounds, remaining_steps, view.broker_time(now))
-
-
 def _choose_for_restart(view: View, goal: Goal, bounds: Bounds, now: float) -> Choice | None:
     """Return a better world size for a steady job in restart mode, if one is known."""
-    workload = _workload(view)
-    assert workload is not None
-    throughput = view.scaling.throughput
-    step_times = throughput.step_times(workload.step_work)
+    step_work = _step_work(view)
+    assert step_work is not None
+    step_times = view.scaling.throughput.step_times(step_work)
     usable = usable_sizes(view, now)
     allowed = [size for size in usable if bounds.minimum <= size <= bounds.maximum]
     if not allowed or bounds.current not in step_times:
@@ -105,7 +97,7 @@ def _choose_for_restart(view: View, goal: Goal, bounds: Bounds, now: float) -> C
         waiting.append(statistics.fmean(window.waiting for window in heartbeat.waits.windows))
     model = ThroughputModel(step_times, usable, min(waiting, default=0.0))
     bounds = dataclasses.replace(bounds, minimum=allowed[0], maximum=allowed[-1])
-    return choose(goal, model, bounds, throughput.remaining_steps() or 0, view.broker_time(now))
+    return choose(goal, model, bounds)
 
 
 def recommend_size(view: View, now: float) -> Iterable[Finding] | None:
@@ -121,7 +113,7 @@ def recommend_size(view: View, now: float) -> Iterable[Finding] | None:
         return KEEP_ALERTS
     bounds = bounds_of(view, goal)
     if view.status.mode == "ring":
-        choice = _choose_for_ring(view, goal, bounds, now)
+        choice = choose(goal, view.scaling.speed, bounds)
     else:
         choice = _choose_for_restart(view, goal, bounds, now)
     if choice is None:

@@ -172,18 +172,12 @@ class ScalingState:
 
 
 # ------------------------------------------------------------------- Choosing the number of workers
-# The thresholds add hysteresis: the worker count changes only if the improvement exceeds the
+# The tolerance adds hysteresis: the worker count changes only if the improvement exceeds the
 # measurement noise.
 
 
 # Efficiency by which the current count may miss the goal. A larger count must beat it by half this.
 EFFICIENCY_TOLERANCE = 0.05
-# Safety factor on the predicted remaining time, which must fit before the deadline.
-DEADLINE_SAFETY_FACTOR = 1.1
-# The larger safety factor that applies before workers are released.
-SCALE_DOWN_SAFETY_FACTOR = 1.3
-# Another worker count must cost less than this fraction of the current cost.
-COST_THRESHOLD = 0.95
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -204,33 +198,15 @@ class Choice:
     reason: str
 
 
-def choose(
-    goal: Goal, speed: SpeedModel, bounds: Bounds, steps_left: int, now: float
-) -> Choice | None:
-    """Recommend a number of workers, or None if no change is needed or nothing is measured.
-
-    Args:
-        goal: The job's `--autoscale` goal.
-        speed: The step time model of the run.
-        bounds: The current worker count and its allowed range.
-        steps_left: The number of remaining steps, or 0 if unknown.
-        now: The current Unix time.
-    """
+def choose(goal: Goal, speed: SpeedModel, bounds: Bounds) -> Choice | None:
+    """Recommend a number of workers, or None if no change is needed or nothing is measured."""
     maximum = max(bounds.maximum, bounds.minimum)
     candidates = speed.candidate_counts(bounds.minimum, maximum)
     if not candidates:
         return None
     # A worker count outside the allowed range is evaluated as if it were at the nearest bound.
     current = min(max(bounds.current, bounds.minimum), maximum)
-    match goal.kind:
-        case "efficiency":
-            choice = _choose_by_efficiency(goal.efficiency, speed, candidates, current)
-        case "deadline":
-            choice = _choose_by_deadline(
-                goal.seconds_left(now), speed, candidates, current, steps_left
-            )
-        case _:
-            choice = _choose_by_cost(speed, candidates, current, bounds.per_node)
+    choice = _choose_by_efficiency(goal.efficiency, speed, candidates, current)
     if choice is None and current != bounds.current:
         choice = Choice(
             current,
@@ -281,64 +257,3 @@ def _compare_efficiency(speed: SpeedModel, current: int, count: int) -> str:
     if slower < 0.95:
         return f"{summary} and be {1 / slower:.1f} times as fast"
     return f"{summary} at the same speed"
-
-
-def _choose_by_deadline(
-    seconds: float, speed: SpeedModel, candidates: list[int], current: int, steps_left: int
-) -> Choice | None:
-    """Choose the smallest worker count that completes the remaining steps within `seconds`.
-
-    A job that would miss the deadline changes only to a faster count, and to the fastest one if no
-    count suffices. A job that is on time only shrinks, with `SCALE_DOWN_SAFETY_FACTOR` as a margin.
-    """
-    if steps_left <= 0:
-        return None
-    durations = {count: steps_left * speed.step_seconds(count) for count in {*candidates, current}}
-    misses_deadline = durations[current] * DEADLINE_SAFETY_FACTOR > seconds
-    safety_factor = DEADLINE_SAFETY_FACTOR if misses_deadline else SCALE_DOWN_SAFETY_FACTOR
-    enough = [count for count in candidates if durations[count] * safety_factor <= seconds]
-    if misses_deadline:
-        fastest = min(candidates, key=lambda count: (durations[count], count))
-        count = min(enough, default=fastest)
-        if durations[count] >= durations[current]:
-            return None
-    else:
-        count = min(enough, default=current)
-        if count > current:
-            return None
-
-    remaining = _format_duration(max(seconds, 0.0))
-    summary = (
-        f"{current} workers need another {_format_duration(durations[current])}, and the deadline "
-        f"is in {remaining}"
-    )
-    return Choice(count, f"{summary}; {count} would need {_format_duration(durations[count])}")
-
-
-def _choose_by_cost(
-    speed: SpeedModel, candidates: list[int], current: int, per_node: int
-) -> Choice | None:
-    """Choose the worker count with the lowest node time per step, or the largest in a tie.
-
-    Returns None if that count costs more than `COST_THRESHOLD` times the current cost.
-    """
-    cost = {}
-    for count in {*candidates, current}:
-        nodes = math.ceil(count / per_node)
-        cost[count] = nodes * speed.step_seconds(count)
-
-    count = min(candidates, key=lambda count: (cost[count], -count))
-    if count == current or cost[count] > COST_THRESHOLD * cost[current]:
-        return None
-    cost_ratio = cost[count] / cost[current]
-    return Choice(
-        count,
-        f"with {count} workers, a step would use {cost_ratio:.0%} of the node time that it uses "
-        f"with {current}",
-    )
-
-
-def _format_duration(seconds: float) -> str:
-    if seconds >= 5400:
-        return f"{seconds / 3600:.1f} h"
-    return f"{seconds / 60:.0f} min"

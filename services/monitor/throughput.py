@@ -2,7 +2,7 @@
 
 Step times at different world sizes are not comparable. For example, an epoch that has 100 steps
 with 2 ranks has 50 steps with 4 ranks, so each step does twice the work. The ranks therefore report
-the work of one step (`Workload.step_work`, here 1/100 and 1/50), and `Throughput` measures the time
+the work of one step (`step_work`, here 1/100 and 1/50), and `Throughput` measures the time
 per unit of work.
 
 `ThroughputModel` predicts other sizes with Amdahl's law: the same work takes
@@ -15,7 +15,7 @@ import dataclasses
 import math
 from collections.abc import Mapping, Sequence
 
-from reknit.events import MilestoneReached, Workload
+from reknit.events import MilestoneReached
 
 # Seconds after which a measurement expires, because network load varies during the day.
 MEASUREMENT_TTL = 6 * 3600.0
@@ -52,21 +52,11 @@ class Throughput:
     step: int | None = None
     step_at: float | None = None
 
-    def workload(self, generation: int) -> Workload | None:
-        """Return an attempt's workload, or None before its first step of ``reknit.State``."""
+    def step_work(self, generation: int) -> float | None:
+        """Return the work of one step of an attempt, or None before its first step."""
         if self.first_step is None or self.first_step.generation != generation:
             return None
-        return self.first_step.workload
-
-    def remaining_steps(self) -> int | None:
-        """Return the number of steps that remain at the current size, if it is known."""
-        first_step = self.first_step
-        if first_step is None or first_step.workload is None:
-            return None
-        if first_step.workload.remaining_steps is None:
-            return None
-        completed = 0 if self.step is None else self.step - first_step.step
-        return max(0, first_step.workload.remaining_steps - completed)
+        return self.first_step.step_work
 
     def observed(self, size: int, step: int, step_work: float, now: float) -> Throughput:
         """Record the current step.

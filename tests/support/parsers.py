@@ -353,7 +353,7 @@ add("address", lambda data: address.split(text(data)), b"[::1]:80", raises=(Valu
 add(
     "goal",
     lambda data: scaling_goal.parse(text(data)),
-    b"act,efficiency=0.8,deadline=6h",
+    b"act,efficiency=0.8,max=16",
     raises=(ValueError,),
 )
 

@@ -72,7 +72,7 @@ SAMPLES: tuple[events.Event | events.Heartbeat, ...] = (
         chaos=True,
         gossip="train",
         predict_failures="act",
-        autoscale="cost",
+        autoscale="act",
     ),
     events.JobScaled(workers=6),
     events.HostsListed(

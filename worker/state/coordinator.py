@@ -16,7 +16,7 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager, suppress
 from functools import partial
 
-from reknit.events import StepRanges, Workload
+from reknit.events import StepRanges
 from reknit.worker.process import rank_exit
 
 from . import prepared_schedulers
@@ -271,13 +271,13 @@ class Coordinator:
         return self._attached.allow_dataset_change
 
     @property
-    def has_workload(self) -> bool:
-        """Whether :meth:`set_workload` has been called."""
-        return self._milestones.workload is not None
+    def has_step_work(self) -> bool:
+        """Whether :meth:`set_step_work` has been called."""
+        return self._milestones.step_work is not None
 
-    def set_workload(self, workload: Workload) -> None:
-        """Set the workload that this rank reports in its ``MilestoneReached`` events."""
-        self._milestones.workload = workload
+    def set_step_work(self, step_work: float) -> None:
+        """Set the work of one step, which this rank reports in its ``MilestoneReached`` events."""
+        self._milestones.step_work = step_work
 
     def loop_ended(self, locate: Locate, *, resumable: bool) -> None:
         """Write and commit a checkpoint after an outermost ``state.loop()`` has finished.

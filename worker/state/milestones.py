@@ -5,7 +5,7 @@ from __future__ import annotations
 import socket
 from contextlib import suppress
 
-from reknit.events import Milestone, MilestoneReached, Workload
+from reknit.events import Milestone, MilestoneReached
 from reknit.worker.process import agent_channel, step_counter
 
 
@@ -35,8 +35,8 @@ class Milestones:
         self._counter = counter
         self.reached = attached.reached_step
         """The highest number of steps that an earlier attempt has completed."""
-        self.workload: Workload | None = None
-        """The workload, which the loops set before they count the first step."""
+        self.step_work: float | None = None
+        """The work of one step, which the loops set before they count the first step."""
         self._restored_step: int | None = None  # None until `restored` is called.
 
     def setup_completed(self) -> None:
@@ -70,7 +70,7 @@ class Milestones:
             step=step,
             repeated_steps=repeated_steps,
             saving_seconds=step_counter.read(self._counter).saving_before,
-            workload=self.workload,
+            step_work=self.step_work,
         )
         with suppress(OSError):  # A lost timing report must not interrupt the training.
             agent_channel.send(self._agent, agent_channel.MilestonePassed(event))

@@ -321,10 +321,9 @@ class JobSettings:
     )
     autoscale: ScalingGoal = _setting(
         "",
-        "Objective for autoscaling the number of workers: `efficiency=0.8`, `deadline=6h` or "
-        "`cost`. By default, reknit only suggests a number. Add the prefix `act,` to scale "
-        "automatically. In restart mode, this needs reknit.State, and adds or removes whole "
-        "nodes.",
+        "Goal for autoscaling the number of workers, such as `efficiency=0.8`. By default, reknit "
+        "only suggests a number. Add the prefix `act,` to scale automatically. In restart mode, "
+        "this needs reknit.State, and adds or removes whole nodes.",
         modes=BOTH,
         metavar="GOAL",
     )

@@ -222,9 +222,7 @@ Directory = Annotated[str, Meta(description="a path or a URL"), _without_file_sc
 HttpUrl = Annotated[str, _matching(r"|https?://.+", "a URL that starts with http:// or https://")]
 Labels = Annotated[str, Meta(description="a list of KEY=VALUE"), _labels]
 DiscoverySource = Annotated[str, Meta(description="script:PATH or file:PATH"), _host_source]
-ScalingGoal = Annotated[
-    str, Meta(description="a goal such as efficiency=0.8, deadline=6h or cost"), _scaling_goal
-]
+ScalingGoal = Annotated[str, Meta(description="a goal such as efficiency=0.8"), _scaling_goal]
 Steps = Annotated[
     str, Meta(description="steps from 1 on, such as 121 or 121,200-250, or none"), _steps
 ]

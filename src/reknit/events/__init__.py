@@ -90,7 +90,6 @@ from .job import (
     RunRefused,
     RunRemembered,
     RunRequested,
-    Workload,
 )
 from .lease import (
     FailedShard,

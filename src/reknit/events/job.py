@@ -337,15 +337,6 @@ class ResumeChecked(Event, frozen=True, tag="job.resume_checked"):
 Milestone = Literal["setup", "restore", "first_step", "repeated_steps"]
 
 
-class Workload(Record, frozen=True):
-    """Describes the steps of an attempt, so that speeds can be compared across world sizes."""
-
-    # The work of one step on all ranks, in a unit that does not depend on the world size.
-    step_work: float
-    # The number of steps until the outermost loop ends, if it is known.
-    remaining_steps: int | None = None
-
-
 class MilestoneReached(Event, frozen=True, tag="job.milestone"):
     """Reports that rank 0 has completed one part of a start or restart with `reknit.State`."""
 
@@ -360,8 +351,9 @@ class MilestoneReached(Event, frozen=True, tag="job.milestone"):
     repeated_steps: int = 0
     # Seconds for which saving has blocked the rank in this attempt.
     saving_seconds: float = 0.0
-    # Set from `first_step` on.
-    workload: Workload | None = None
+    # The work of one step on all ranks, in a unit that does not depend on the world size. It is set
+    # from `first_step` on.
+    step_work: float | None = None
 
 
 class LastStepReported(Event, frozen=True, tag="job.last_step"):

@@ -20,7 +20,7 @@ import msgspec
 from reknit._utils.errors import UsageError
 from reknit.checkpoint.object_store import storage_path
 from reknit.checkpoint.storage import CHECKPOINT_DIR_HINT
-from reknit.config import child_process_env, labels, scaling_goal
+from reknit.config import child_process_env, labels
 from reknit.config.child_process_env import RankOptions
 from reknit.config.home import JobDirectory, secret_check
 from reknit.config.host_discovery import HostSource, source_of
@@ -39,7 +39,6 @@ from .storage_checks import check_checkpoint_dir, check_data_dir, default_checkp
 from .user_script import Script
 
 _CONVERTED_SETTINGS = (
-    "autoscale",
     "checkpoint_dir",
     "gossip",
     "last_call",
@@ -211,7 +210,6 @@ def _build_submission(
             checkpointing.rollback_to, checkpointing.skip_steps, resume=checkpointing.resume
         ),
         chaos=job_settings.allow_chaos,
-        autoscale=_autoscale(job_settings.autoscale),
         gossip=gossip,
     )
 
@@ -321,11 +319,3 @@ def _check_reduction(settings: Settings) -> None:
         raise UsageError(
             "--reduction ring does not use --reduction-servers", hint="remove one of the two flags"
         )
-
-
-def _autoscale(text: str) -> str:
-    """Normalize an autoscaling goal, and make a relative deadline such as 6h absolute."""
-    goal = scaling_goal.parse(text)
-    if goal:
-        goal = goal.with_absolute_deadline(time.time())
-    return scaling_goal.text_of(goal)

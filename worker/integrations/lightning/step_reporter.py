@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from typing import Any
 
 from reknit._utils.errors import UsageError
@@ -38,9 +37,7 @@ class StepReporter:
             self._reject_replaced_optimizers()
             # The end of an epoch, with its hooks and validation, makes a step unusually long.
             has_ended_epoch = started == 0
-            loops.step_completed(
-                irregular=has_ended_epoch, remaining_steps=self._remaining_steps(started)
-            )
+            loops.step_completed(irregular=has_ended_epoch)
 
         self._has_run_batch = True
         loops.start_step()
@@ -61,19 +58,3 @@ class StepReporter:
                     "create all optimizers in configure_optimizers, or call fit once for each stage"
                 ),
             )
-
-    def _remaining_steps(self, started_batches: int) -> int | None:
-        """Return the number of steps until ``max_steps`` or ``max_epochs``, if it is known."""
-        trainer = self._trainer
-        limits = []
-        if trainer.max_steps >= 0:
-            limits.append(int(trainer.max_steps - trainer.global_step))
-
-        limits_epochs = trainer.max_epochs is not None and trainer.max_epochs >= 0
-        if limits_epochs and isinstance(trainer.num_training_batches, int):
-            epochs = trainer.max_epochs - trainer.current_epoch
-            accumulation = trainer.accumulate_grad_batches
-            # Lightning also steps on the incomplete accumulation at the end of each epoch.
-            steps_per_epoch = math.ceil(trainer.num_training_batches / accumulation)
-            limits.append(int(epochs * steps_per_epoch - started_batches // accumulation))
-        return min(limits, default=None)

@@ -293,8 +293,7 @@ class Training:
         self._record_time()
         irregular = starts_epoch or self._was_irregular
         self._was_irregular = False
-        remaining_steps = int(self._trainer.state.max_steps - self._counted_step)
-        self._loops.step_completed(irregular=irregular, remaining_steps=remaining_steps)
+        self._loops.step_completed(irregular=irregular)
 
     def finish(self, start_time: float) -> float:
         """End the loops, and return the start time from which the Trainer computes its speed.

@@ -7,6 +7,8 @@ preceded it in the same iteration of the enclosing loop.
 
 from __future__ import annotations
 
+import itertools
+import sys
 from collections.abc import Iterable
 from contextlib import suppress
 from typing import Any
@@ -21,7 +23,7 @@ from reknit.worker.state.declared import framework_checks, random_state
 from reknit.worker.state.declared.items import Items
 from reknit.worker.state.options import Options
 
-from . import accelerate_loaders, skipping, workload
+from . import accelerate_loaders, skipping
 from .data_order import DataOrder
 from .frames import NOT_REDISTRIBUTABLE, Frame, Moment, OpenLoop
 from .iterable_saver import IterableSaver
@@ -236,9 +238,9 @@ class Loops:
             resumable: Whether the script can resume after this step. If not, a save is postponed.
         """
         self._changes.step_completed(self._items)
-        if not self.coordinator.has_workload and self.stack.loops:
-            positions = [(loop.iterable, loop.remaining) for loop in self.stack.loops]
-            self.coordinator.set_workload(workload.of_loops(positions, self._group.size))
+        if not self.coordinator.has_step_work and self.stack.loops:
+            innermost = self.stack.loops[-1].iterable
+            self.coordinator.set_step_work(step_work(innermost, self._group.size))
 
         if len(self.stack.loops) > 1:
             earlier_epochs = self.stack.loops[-2].frame.started - 1
@@ -360,3 +362,18 @@ class Loops:
         self._group.report_once(
             f"warning: a loop over a {type(iterable).__name__} may not resume exactly: {reason}"
         )
+
+
+def step_work(iterable: object, world_size: int) -> float:
+    """Return the work of one step of a loop, with which the autoscaler compares world sizes.
+
+    The unit is arbitrary, but must not depend on the world size. It is one pass over the iterable
+    if that has a length, one step for ``itertools.count``, and one batch for a stream.
+    """
+    length = skipping.length(iterable)
+    if length and length != sys.maxsize:  # An endless loop iterates over `range(sys.maxsize)`.
+        # With more ranks, a loader has fewer batches, but a range of steps keeps its length.
+        return 1 / length
+    if isinstance(iterable, itertools.count):
+        return 1.0
+    return world_size  # Each rank takes one batch from a stream.

@@ -8,7 +8,6 @@ from collections.abc import Callable, Collection, Iterable, Iterator
 from typing import Any
 
 from reknit._utils.errors import UsageError
-from reknit.events import Workload
 
 from .frames import OpenLoop
 from .iterators import END
@@ -165,21 +164,16 @@ class TrainerLoops:
             functools.partial(self._loops.advance, self._batches, encloses_loops=False)
         )
 
-    def step_completed(
-        self, *, irregular: bool = False, remaining_steps: int | None = None
-    ) -> None:
+    def step_completed(self, *, irregular: bool = False) -> None:
         """Count a step, and save the state or stop if that is due.
 
         Args:
             irregular: Whether the step may have taken much longer than others, as it does with an
                 evaluation.
-            remaining_steps: The number of optimizer steps after this one, if it is known.
         """
         assert self._batches is not None
         # A step has the same global batch at every world size.
-        self._loops.coordinator.set_workload(
-            Workload(step_work=1.0, remaining_steps=remaining_steps)
-        )
+        self._loops.coordinator.set_step_work(1.0)
         self._loops.complete_step(irregular=irregular, resumable=True)
 
     def start_step(self) -> None:

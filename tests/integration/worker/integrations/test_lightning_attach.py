@@ -20,7 +20,6 @@ import reknit.lightning
 from reknit._utils.errors import StateError, UsageError
 from reknit.worker.integrations.lightning import _compat, api, batches
 from reknit.worker.integrations.lightning.checkpoint_files import CheckpointFiles
-from reknit.worker.integrations.lightning.step_reporter import StepReporter
 from reknit.worker.state.loops.pipeline import Pipeline
 
 pytestmark = pytest.mark.slow  # Importing Lightning takes several seconds.
@@ -201,15 +200,3 @@ def test_packed_batch_keeps_a_defaultdict_and_fields_without_init() -> None:
     batch = collections.defaultdict(WeightedBatch)
     batch["a"].weight = 2
     assert batches.unpack(batches.pack(batch)) == batch
-
-
-def test_remaining_steps_include_incomplete_accumulations() -> None:
-    trainer = SimpleNamespace(
-        max_steps=-1,
-        max_epochs=10,
-        current_epoch=0,
-        num_training_batches=5,
-        accumulate_grad_batches=4,
-    )
-    reporter = StepReporter(trainer)
-    assert [reporter._remaining_steps(started) for started in (0, 4)] == [20, 19]

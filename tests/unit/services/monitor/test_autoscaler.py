@@ -49,48 +49,37 @@ def speed(
 
 
 @pytest.mark.parametrize(
-    ("goal", "bounds", "left", "expected"),
+    ("goal", "bounds", "expected"),
     [
         # With 8 slots, 5 to 7 workers are no faster than 4.
-        ("efficiency=0.8", Bounds(2, 1, 7), 0, 4),
-        ("efficiency=0.8", Bounds(2, 1, 8), 0, 8),
-        ("efficiency=0.9", Bounds(2, 1, 8), 0, 4),
-        ("efficiency=0.8", Bounds(4, 1, 7), 0, None),
-        ("efficiency=0.8", Bounds(7, 1, 7), 0, 4),
-        # 10,000 steps take 2.3 h with 1 worker, 1.2 h with 2, 37 min with 4 and 20 min with 8.
-        ("deadline=3h", Bounds(1, 1, 8), 10_000, None),
-        ("deadline=2h", Bounds(1, 1, 8), 10_000, 2),
-        ("deadline=45m", Bounds(1, 1, 8), 10_000, 4),
-        ("deadline=5m", Bounds(1, 1, 8), 10_000, 8),
-        ("deadline=5m", Bounds(8, 1, 8), 10_000, None),
-        ("deadline=4h", Bounds(8, 1, 8), 10_000, 1),
-        ("deadline=4h", Bounds(8, 1, 8), 0, None),
-        # Cost is per node, so filling the existing node pays off but adding a node does not.
-        ("cost", Bounds(1, 1, 8, 4), 0, 4),
-        ("cost", Bounds(8, 1, 8, 4), 0, 4),
+        ("efficiency=0.8", Bounds(2, 1, 7), 4),
+        ("efficiency=0.8", Bounds(2, 1, 8), 8),
+        ("efficiency=0.9", Bounds(2, 1, 8), 4),
+        ("efficiency=0.8", Bounds(4, 1, 7), None),
+        ("efficiency=0.8", Bounds(7, 1, 7), 4),
         # The current number of workers is out of bounds.
-        ("cost", Bounds(8, 1, 2, 2), 0, 2),
-        ("efficiency", Bounds(1, 3, 3), 0, 3),
+        ("efficiency", Bounds(8, 1, 2, 2), 2),
+        ("efficiency", Bounds(1, 3, 3), 3),
     ],
 )
 def test_choose_returns_worker_count_that_meets_goal(
-    goal: str, bounds: Bounds, left: int, expected: int | None
+    goal: str, bounds: Bounds, expected: int | None
 ) -> None:
     wanted = parse(goal)
     assert wanted is not None
-    choice = choose(wanted.with_absolute_deadline(2e9), speed(), bounds, left, 2e9)
+    choice = choose(wanted, speed(), bounds)
     assert (choice.workers if choice else None) == expected
     assert choice is None or choice.reason
 
 
 def test_choose_reports_speedup_when_larger_count_barely_meets_goal() -> None:
-    choice = choose(Goal(kind="efficiency", efficiency=0.85), speed(), Bounds(7, 1, 8), 0, 0.0)
+    choice = choose(Goal(efficiency=0.85), speed(), Bounds(7, 1, 8))
     assert choice is not None
     assert choice.reason.endswith("8 would have 85% and be 1.8 times as fast")
 
 
 def test_choose_returns_none_without_measurements() -> None:
-    assert choose(Goal(), StepTimeModel(), Bounds(1, 1, 8), 0, 0.0) is None
+    assert choose(Goal(), StepTimeModel(), Bounds(1, 1, 8)) is None
 
 
 @given(
@@ -101,8 +90,6 @@ def test_choose_returns_none_without_measurements() -> None:
     least=st.integers(1, 5),
     most=st.integers(1, 40),
     share=st.floats(0.05, 1),
-    kind=st.sampled_from(["efficiency", "deadline", "cost"]),
-    left=st.integers(1, 10**6),
 )
 def test_choice_is_within_bounds_and_stable(
     slots: int,
@@ -112,18 +99,16 @@ def test_choice_is_within_bounds_and_stable(
     least: int,
     most: int,
     share: float,
-    kind: Any,
-    left: int,
 ) -> None:
     """Applying a recommendation does not immediately produce a different recommendation."""
-    goal = Goal(kind, efficiency=share, deadline_at=2e9 + share * 1e6)
+    goal = Goal(efficiency=share)
     bounds = Bounds(min(now, slots), min(least, slots), min(max(most, least), slots), 4)
     known = StepTimeModel(slots, slot, {1: (rest, 0.0)})
-    choice = choose(goal, known, bounds, left, 2e9)
+    choice = choose(goal, known, bounds)
     if choice is None:
         return
     assert bounds.minimum <= choice.workers <= max(bounds.maximum, bounds.minimum)
-    again = choose(goal, known, dataclasses.replace(bounds, current=choice.workers), left, 2e9)
+    again = choose(goal, known, dataclasses.replace(bounds, current=choice.workers))
     assert again is None, (choice, again)
 
 
@@ -135,8 +120,7 @@ def test_choice_is_within_bounds_and_stable(
         ("act", Goal(act=True)),
         ("efficiency>=0.9", Goal(efficiency=0.9)),
         ("act,efficiency=75%,max=6", Goal(efficiency=0.75, act=True, max_workers=6)),
-        ("deadline=90m,min=2", Goal("deadline", deadline_after=5400.0, min_workers=2)),
-        ("cost", Goal("cost")),
+        ("min=2", Goal(min_workers=2)),
     ],
 )
 def test_goal_round_trips_through_text(text: str, goal: Goal | None) -> None:
@@ -145,18 +129,11 @@ def test_goal_round_trips_through_text(text: str, goal: Goal | None) -> None:
 
 
 @pytest.mark.parametrize(
-    "text", ["fast", "efficiency=2", "deadline", "deadline=soon", "max=0", "min=4,max=2", "act=1"]
+    "text", ["fast", "efficiency=2", "efficiency=high", "max=0", "min=4,max=2", "act=1"]
 )
 def test_invalid_goal_is_rejected(text: str) -> None:
     with pytest.raises(UsageError):
         parse(text)
-
-
-def test_absolute_deadline_is_independent_of_start_time() -> None:
-    goal = parse("deadline=2026-12-24T08:00+00:00")
-    assert goal is not None
-    assert goal.with_absolute_deadline(1.0) == goal
-    assert parse(text_of(goal)) == goal
 
 
 class Cluster(MonitoredJob):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
 from typing import Any
 
 import pytest
@@ -11,7 +10,7 @@ from reknit import events
 from reknit.job.status.status import Status
 from reknit.services.monitor.decide import decide
 from reknit.services.monitor.state import View
-from reknit.worker.state.loops import workload
+from reknit.worker.state.loops.nested_loops import step_work
 from support.services.reducer_harness import ReducerHarness
 
 
@@ -29,7 +28,7 @@ class Job(ReducerHarness[View]):
             events.JobSubmitted(run="r", script="t.py", mode="restart", max_nodes=11, **spec)
         )
 
-    def start(self, size: int, work: events.Workload | None) -> None:
+    def start(self, size: int, work: float | None) -> None:
         self.generation += 1
         self.members = tuple(
             events.Member(
@@ -53,7 +52,7 @@ class Job(ReducerHarness[View]):
         if work is not None:
             self.publish(
                 events.MilestoneReached(
-                    "r", self.generation, "first_step", int(self.step), workload=work
+                    "r", self.generation, "first_step", int(self.step), step_work=work
                 )
             )
 
@@ -83,37 +82,24 @@ def test_recommendation_is_usable_and_independent_of_what_a_step_is(
     job = Job(autoscale="efficiency=0.8")
     for size, seconds, recommended in [(2, 70, "4"), (4, 340 if overhead else 70, expected)]:
         steps_per_update = 12 // size if counts_micro_batches else 1
-        job.start(size, workload.of_loops([(range(1000 * steps_per_update), None)], size))
+        job.start(size, step_work(range(1000 * steps_per_update), size))
         job.train(seconds, (overhead + 1.2 / size) / steps_per_update)
         assert job.recommended == [recommended]
 
 
-def test_deadline_uses_the_remaining_steps_of_the_loops() -> None:
-    work = workload.of_loops([(range(10), 3), (range(1000), 500)], 2)
-    assert work.remaining_steps == 3500
-    assert (
-        workload.of_loops([(itertools.count(), None), (range(1000), 500)], 2).remaining_steps
-        is None
-    )
-    job = Job(autoscale="deadline=3000s")
-    job.start(2, work)
-    job.train(70, 1.0)
-    assert job.recommended == ["3"]
-
-
 def test_nodes_are_released_only_after_the_job_has_trained_without_them() -> None:
-    job = Job(autoscale="act,cost")
-    job.start(4, events.Workload(1.0))
+    job = Job(autoscale="act")
+    job.start(4, 1.0)
     job.publish(events.JobScaled(2, alert="scaling"))
     job.train(30, 1.0)
     assert not job.events(events.NodesRequested)
-    job.start(2, events.Workload(1.0))
+    job.start(2, 1.0)
     job.train(30, 1.0)
     assert [request.nodes for request in job.events(events.NodesRequested)] == [2]
 
 
 def test_alerts_explain_why_a_job_without_state_is_not_changed() -> None:
-    job = Job(autoscale="act,cost", predict_failures="act")
+    job = Job(autoscale="act", predict_failures="act")
     job.start(2, None)
     job.train(90, None)
     assert ("scaling-recommended", "j") not in job.state.raised, "a long setup is no evidence"
@@ -127,7 +113,7 @@ def test_alerts_explain_why_a_job_without_state_is_not_changed() -> None:
 def test_leak_that_recurs_soon_after_a_restart_is_a_new_incident() -> None:
     job = Job(predict_failures="act")
     for _ in range(2):
-        job.start(1, events.Workload(1.0))
+        job.start(1, 1.0)
         for second in range(1, 25):
             job.rss = second << 27
             job.train(1, 1.0, memory_free=1 << 30)

@@ -33,7 +33,7 @@ def restrict(job: ElasticJob, *sizes: int) -> None:
 def test_remedy_needs_state_and_the_setting(
     remedy: str, target: str, uses_state: bool, acts: bool
 ) -> None:
-    settings = {"predict_failures": "act", "autoscale": "act,cost"} if acts else {}
+    settings = {"predict_failures": "act", "autoscale": "act"} if acts else {}
     job = ElasticJob("ab", uses_state=uses_state, **settings)
     job.run(5)
     propose(job, remedy, target)
@@ -66,7 +66,7 @@ def test_one_restart_replaces_all_leaking_ranks() -> None:
 
 
 def test_autoscaler_keeps_whole_nodes_and_a_usable_size() -> None:
-    job = ElasticJob("abcd", autoscale="act,cost")
+    job = ElasticJob("abcd", autoscale="act")
     job.run(20)
     restrict(job, 2, 4)
     propose(job, "scale", "1")
