@@ -80,23 +80,6 @@ def test_scale_replaces_a_drained_worker(sandbox: Sandbox) -> None:
     poll(lambda: len(members(sandbox, "t")) == 3, "the new worker")
 
 
-def test_ledger_show_attributes_a_sample_to_the_worker_of_its_slot(sandbox: Sandbox) -> None:
-    show = ("ledger", "show", "--job", "t")
-    use = json.loads(
-        poll(lambda: sandbox.call(*show, "--sample", "5", "--jsonl", code=None).out, "a record")[0]
-    )
-    spans = map(json.loads, sandbox.call(*show, "--jsonl").out)
-    (span,) = (span for span in spans if span["first"] <= use["step"] <= span["last"])
-    assert use["worker"] == next(
-        part["worker"] for part in span["ranges"] if use["slot"] < part["end"]
-    )
-    first_row = sandbox.call(*show, "--sample", "5").out[1]
-    assert (use["epoch"], first_row.split()[0]) == (0, "1"), (
-        "tables count epochs from 1, as progress lines do"
-    )
-    sandbox.call(*show, "--sample", "99999999", code=2)
-
-
 def test_draining_the_last_node_stops_the_job_with_a_checkpoint(
     sandbox: Sandbox, run: Command
 ) -> None:

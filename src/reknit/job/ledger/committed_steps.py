@@ -43,14 +43,6 @@ class LedgerCounts:
     compared: int = 0  # Micro-batches that two workers computed with equal results.
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class Inherited:
-    """A reference to the earlier run from whose checkpoint this run resumed at `step`."""
-
-    history: StepHistory
-    step: int
-
-
 class StepHistory:
     """A run's committed training steps, including which workers computed which micro-batches.
 
@@ -86,7 +78,7 @@ class StepHistory:
         self._has_own_steps = False
 
         # The origin of the steps that precede this run.
-        self.inherited: Inherited | None = None
+        self._has_inherited = False
         # Number of steps in a state that the script loaded itself. Their samples are unknown.
         self.script_loaded_steps = 0
         # Number of steps, from step 0 on, whose sample use was already checked when the restored
@@ -100,7 +92,7 @@ class StepHistory:
     @property
     def has_had_steps(self) -> bool:
         """Whether the run has ever committed or inherited steps."""
-        return self._has_own_steps or self.inherited is not None
+        return self._has_own_steps or self._has_inherited
 
     def configure(self, terms: RunConfiguration) -> None:
         """Replace the sample schedule. An invalid configuration is reported in `problems`."""
@@ -157,8 +149,6 @@ class StepHistory:
         still_verified = min(self.verified_steps, event.step)  # Later steps are computed again.
         self.verified_steps = max(still_verified, event.verified_steps)
         self.counts.lost_steps += self.steps.roll_back(restore)
-        if self.inherited is not None:
-            self.inherited = Inherited(self.inherited.history, min(self.inherited.step, event.step))
         if self._has_own_steps:
             self.counts.rollbacks += 1
         if event.chain:
@@ -181,7 +171,7 @@ class StepHistory:
         corresponding step number in this run. The two can differ if the global batch size has
         changed.
         """
-        self.inherited = Inherited(earlier, step)
+        self._has_inherited = True
         self.orders = earlier.orders | self.orders
         self.steps.copy_from(earlier.steps, end=original_step)
 

@@ -120,7 +120,7 @@ class SpanStore:
         if new.first >= self.end:
             self.spans.append(new)
             if len(self.spans) >= self._merge_threshold:
-                self.merge_old_spans(self._unmerged_spans)
+                self._merge_old_spans()
             return True
 
         # Cut the overlap wherever a span starts, ends or starts to differ. For example, an old span
@@ -198,13 +198,13 @@ class SpanStore:
         generation = min(new.generation, old.generation)
         self.contradictions.append(Contradiction(new.first, generation, text))
 
-    def merge_old_spans(self, unmerged_spans: int) -> None:
+    def _merge_old_spans(self) -> None:
         """Save memory by merging old step ranges and discarding their hashes.
 
         Only adjacent ranges with the same micro-batch assignment are merged. The latest
         `unmerged_spans` ranges are kept.
         """
-        cut = max(len(self.spans) - unmerged_spans, 0)
+        cut = max(len(self.spans) - self._unmerged_spans, 0)
         self.spans = merge_spans(self.spans[:cut], self._protected_ranges) + self.spans[cut:]
         self._merge_threshold = len(self.spans) + self._unmerged_spans
 

@@ -42,15 +42,10 @@ def _shuffled_block(samples: int, seed: int, epoch: int, block: int) -> npt.NDAr
     return ids
 
 
-def position(sample: int, samples: int, seed: int, epoch: int) -> int:
-    """Return the position of a sample in an epoch's shuffled order."""
-    return int(permute(np.array([sample], dtype=np.uint64), samples, seed, epoch, back=True)[0])
-
-
 def permute(
-    positions: npt.NDArray[np.uint64], samples: int, seed: int, epoch: int, *, back: bool = False
+    positions: npt.NDArray[np.uint64], samples: int, seed: int, epoch: int
 ) -> npt.NDArray[np.int64]:
-    """Map positions in a shuffled epoch to dataset indices, or the reverse if `back` is set."""
+    """Map positions in a shuffled epoch to dataset indices."""
     if samples == 1:
         return np.zeros(len(positions), dtype=np.int64)
 
@@ -62,8 +57,6 @@ def permute(
         np.uint64(xxhash.xxh3_64_intdigest(f"order/{seed}/{epoch}/{number}".encode()))
         for number in range(_ROUNDS)
     ]
-    if back:
-        keys.reverse()
 
     indices = positions.astype(np.uint64, copy=True)
     pending = np.ones(len(indices), dtype=bool)
@@ -71,12 +64,8 @@ def permute(
         values = indices[pending]
         left = values >> shift
         right = values & mask
-        if back:  # The inverse swaps the halves and applies the keys in reverse order.
-            left, right = right, left
         for key in keys:
             left, right = right, left ^ (_mix(right + key) & mask)
-        if back:
-            left, right = right, left
 
         values = (left << shift) | right
         indices[pending] = values

@@ -296,26 +296,6 @@ class IndexedSchedule(SampleSchedule):
             size += 1
         return start, start + size
 
-    def place_of(self, epoch: int, position: int) -> tuple[int, int] | None:
-        """Return the step and the slot that use a position in an epoch's sample order.
-
-        Returns None if `drop_last` drops that sample.
-        """
-        if position >= self.samples_per_epoch:
-            return None
-        step = epoch * self.steps_per_epoch + position // self.global_batch_size
-        first, end = self.span(step)
-        if position >= end:  # The last step borrowed this sample to avoid a single-sample batch.
-            step += 1
-            first, end = self.span(step)
-        size, extra = divmod(end - first, self.used_slots(step))
-        # Number of positions in the slots that have an extra sample.
-        large_slot_samples = extra * (size + 1)
-        offset = position - first
-        if offset < large_slot_samples:
-            return step, offset // (size + 1)
-        return step, extra + (offset - large_slot_samples) // size
-
     def slot_samples(self, step: int, slot: int) -> npt.NDArray[np.int64]:
         """Return the dataset indices of the samples in one micro-batch, with shape `(n,)`.
 
