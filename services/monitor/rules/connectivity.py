@@ -47,7 +47,9 @@ def _already_raised(view: View) -> Iterable[Finding]:
     """Keep the alerts about missed heartbeats active while the monitor cannot check them."""
     subjects = {name for worker in view.status.members for name in (worker.worker, worker.node)}
     for (name, subject), alert in view.raised.items():
-        if name == AlertType.HEARTBEATS_MISSED.value.name and subject in subjects:
+        # The variant for reduction servers has its own rule, and a server may be named like a node.
+        is_own = name == AlertType.HEARTBEATS_MISSED.value.name and not alert.variant
+        if is_own and subject in subjects:
             yield Finding(
                 AlertType.HEARTBEATS_MISSED, subject, alert.reason, release=HEARTBEAT_RELEASE
             )

@@ -85,7 +85,7 @@ def test_job_tolerates_frozen_and_jumping_wall_clocks(sandbox: Sandbox) -> None:
         e["alert"] for e in job.events("monitor.alert")[earlier_alerts:] if e["state"] == "raised"
     }
     assert alerts.isdisjoint(
-        {"heartbeats-missed", "no-progress", "checkpoint-overdue", "node-unreachable"}
+        {"heartbeats-missed", "no-progress", "checkpoint-overdue", "link-errors"}
     )
 
     job.stop()

@@ -49,12 +49,6 @@ class AlertType(enum.Enum):
         description="The script raised an exception in a worker, or a rank failed.",
         action="Read the traceback in the worker's log.",
     )
-    OUT_OF_MEMORY = AlertDefinition(
-        name="out-of-memory",
-        severity="critical",
-        description="The kernel killed a worker because its node ran out of memory.",
-        action="Run fewer workers per node, or use a smaller micro-batch.",
-    )
     RESTART_BUDGET_LOW = AlertDefinition(
         name="restart-budget-low",
         severity="warning",
@@ -78,23 +72,6 @@ class AlertType(enum.Enum):
             "other workers."
         ),
         action="Check the network between the hosts. The worker rejoins automatically.",
-    )
-    SYNC_STALLED = AlertDefinition(
-        name="worker-syncing",
-        variant="stalled",
-        severity="warning",
-        description="A joining worker has not caught up within 120 seconds.",
-        action="Check the worker's log and its network bandwidth.",
-    )
-    RECOVERY_STALLED = AlertDefinition(
-        name="job-recovering",
-        variant="stalled",
-        severity="warning",
-        description=(
-            "No step was committed for 10 seconds after a membership change, or for three step "
-            "times if that is longer."
-        ),
-        action="Check the phase of each worker with `reknit status`.",
     )
     INSUFFICIENT_WORKERS = AlertDefinition(
         name="insufficient-workers",
@@ -154,6 +131,19 @@ class AlertType(enum.Enum):
         ),
         action="Check the service's log, and start it with `reknit service NAME` or `reknit up`.",
     )
+    REDUCTION_SERVER_LOST = AlertDefinition(
+        name="heartbeats-missed",
+        variant="reduction-server",
+        severity="warning",
+        description=(
+            "A reduction server has sent no heartbeat for more than 15 seconds, although it was "
+            "not drained."
+        ),
+        action=(
+            "Check the server's machine, and restart the server under the same name. Training "
+            "continues without it."
+        ),
+    )
     HEARTBEATS_MISSED = AlertDefinition(
         name="heartbeats-missed",
         severity="warning",
@@ -164,7 +154,8 @@ class AlertType(enum.Enum):
         action="Check that the process is running and that it can reach the broker.",
     )
     NODE_UNREACHABLE = AlertDefinition(
-        name="node-unreachable",
+        name="link-errors",
+        variant="gossip",
         severity="warning",
         description="A node sends heartbeats, but cannot exchange gossip with its neighbors.",
         action="Allow UDP traffic between the nodes.",
@@ -178,18 +169,6 @@ class AlertType(enum.Enum):
         ),
         action="Check the node's network, or drain the node.",
     )
-    REDUCTION_SERVER_LOST = AlertDefinition(
-        name="reduction-server-lost",
-        severity="warning",
-        description=(
-            "A reduction server has sent no heartbeat for more than 15 seconds, although it was "
-            "not drained."
-        ),
-        action=(
-            "Check the server's machine, and restart the server under the same name. Training "
-            "continues without it."
-        ),
-    )
 
     # Progress
     WORKER_STUCK = AlertDefinition(
@@ -197,6 +176,23 @@ class AlertType(enum.Enum):
         severity="warning",
         description="A worker process is stopped or in uninterruptible sleep.",
         action="Resume a stopped process with `kill -CONT`. Otherwise, check the node's storage.",
+    )
+    SYNC_STALLED = AlertDefinition(
+        name="no-progress",
+        variant="sync",
+        severity="warning",
+        description="A joining worker has not caught up within 120 seconds.",
+        action="Check the worker's log and its network bandwidth.",
+    )
+    RECOVERY_STALLED = AlertDefinition(
+        name="no-progress",
+        variant="recovery",
+        severity="warning",
+        description=(
+            "No step was committed for 10 seconds after a membership change, or for three step "
+            "times if that is longer."
+        ),
+        action="Check the phase of each worker with `reknit status`.",
     )
     SLOW_USER_CODE = AlertDefinition(
         name="no-progress",
@@ -483,8 +479,16 @@ class AlertType(enum.Enum):
         ),
         action="Drain the node, or run fewer workers on it.",
     )
+    OUT_OF_MEMORY = AlertDefinition(
+        name="memory-low",
+        variant="killed",
+        severity="critical",
+        description="The kernel killed a worker because its node ran out of memory.",
+        action="Run fewer workers per node, or use a smaller micro-batch.",
+    )
     DISK_SPACE_LOW = AlertDefinition(
-        name="disk-space-low",
+        name="state-directory-failing",
+        variant="low-space",
         severity="warning",
         description=(
             "The disk that holds a node's logs has less than 64 MiB free, or will be full within "

@@ -130,10 +130,10 @@ def test_alert_is_active_until_lost_server_returns() -> None:
     job = MonitoredJob("w1-0")
     job.publish(JOINED)
     job.advance(20)
-    assert ("reduction-server-lost", "s") in job.state.raised
+    assert ("heartbeats-missed", "s") in job.state.raised
     job.heartbeat(HEARTBEAT)
     job.advance(2)
-    assert ("reduction-server-lost", "s") not in job.state.raised
+    assert ("heartbeats-missed", "s") not in job.state.raised
 
 
 def test_server_heartbeats_do_not_hide_that_the_job_is_unresponsive() -> None:

@@ -257,7 +257,7 @@ def test_degraded_reason_lists_missing_workers_without_duplicates() -> None:
     for raised in (
         alert("worker-failed", "b"),
         alert("checkpoint-failed", "j"),
-        alert("job-recovering", "j", "info"),
+        alert("no-progress", "j", "info"),
     ):
         status = apply_event(status, raised, 9.0)
     status = apply_event(status, alert("insufficient-workers", "j", "critical"), 9.0)

@@ -86,7 +86,7 @@ def test_node_with_filling_disk_is_drained_unless_all_disks_fill() -> None:
     for second in range(120):
         job.disks = {"w1": 50_000 * MIB, "w2": (20_000 - 40 * second) * MIB}
         job.advance(1)
-    alert = job.alert("disk-space-low")
+    alert = job.alert("state-directory-failing")
     assert (alert.subject, alert.remedy, alert.target) == ("w2", "drain", "w2")
     assert "2400 MiB per minute" in alert.reason
     same = MonitoredJob("w1-0", "w2-0")
@@ -94,7 +94,7 @@ def test_node_with_filling_disk_is_drained_unless_all_disks_fill() -> None:
         same.disks = dict.fromkeys(("w1", "w2"), (20_000 - 40 * second) * MIB)
         same.advance(1)
     assert {a[1] for a in same.alert_log()} == {"w1", "w2"}
-    assert same.alert("disk-space-low").remedy == ""
+    assert same.alert("state-directory-failing").remedy == ""
 
 
 @pytest.mark.parametrize("initial_free", [0, MIB])
@@ -104,7 +104,7 @@ def test_disk_without_free_space_raises_and_keeps_its_alert(initial_free: int) -
     job.advance(30)
     job.disks = {"w2": 0}
     job.advance(60)
-    assert job.alert_log() == [("disk-space-low", "w2", "raised")]
+    assert job.alert_log() == [("state-directory-failing", "w2", "raised")]
 
 
 def test_nodes_with_a_failing_state_directory_share_one_alert() -> None:

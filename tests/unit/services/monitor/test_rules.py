@@ -80,7 +80,7 @@ def test_node_quarantined_is_raised_until_quarantine_expires() -> None:
 
 
 @pytest.mark.parametrize("outside_ring", [True, False])
-def test_worker_syncing_is_raised_when_sync_stalls(outside_ring: bool) -> None:
+def test_no_progress_is_raised_when_sync_stalls(outside_ring: bool) -> None:
     job = MonitoredJob("w1-0", "w2-0")
     job.advance(5)
     job.publish(registered("w3-0", TERMS))
@@ -89,17 +89,15 @@ def test_worker_syncing_is_raised_when_sync_stalls(outside_ring: bool) -> None:
     job.advance(115)
     assert job.alert_log("warning") == []
     job.advance(10)
-    assert job.alert_log("warning") == [("worker-syncing", "w3-0", "raised")]
+    assert job.alert_log("warning") == [("no-progress", "w3-0", "raised")]
     incidents = [
-        (a.variant, a.state, a.number) for a in job.events(Alert) if a.alert == "worker-syncing"
+        (a.variant, a.state, a.number) for a in job.events(Alert) if a.alert == "no-progress"
     ]
-    assert incidents == [("stalled", "raised", 1)]
-    assert job.alert("worker-syncing").reason.startswith(
-        "w3-0 on w3 has not caught up within 120 s: "
-    )
+    assert incidents == [("sync", "raised", 1)]
+    assert job.alert("no-progress").reason.startswith("w3-0 on w3 has not caught up within 120 s: ")
     job.publish(WorkerCaughtUp(worker="w3-0", incarnation=1, generation=1, step=9))
-    assert ("worker-syncing", "w3-0", "cleared") in job.alert_log("warning")
-    assert ("worker-syncing", "w3-0") not in job.state.raised
+    assert ("no-progress", "w3-0", "cleared") in job.alert_log("warning")
+    assert ("no-progress", "w3-0") not in job.state.raised
 
 
 def test_worker_lost_clears_when_its_node_is_gone_and_training_continues() -> None:
@@ -114,14 +112,14 @@ def test_worker_lost_clears_when_its_node_is_gone_and_training_continues() -> No
     assert ("worker-lost", "w3-0", "cleared") in job.alert_log()
 
 
-def test_worker_syncing_is_not_escalated_when_worker_dies() -> None:
+def test_sync_is_not_reported_as_stalled_when_worker_dies() -> None:
     job = MonitoredJob("w1-0", "w2-0")
     job.advance(5)
     job.publish(registered("w3-0", TERMS))
     job.advance(60)
     job.publish(exited("w3-0", code=-9))
     job.advance(120)
-    assert not [a for a in job.alert_log("warning") if a[0] == "worker-syncing"]
+    assert not [a for a in job.alert_log("warning") if a[0] == "no-progress"]
 
 
 def test_worker_lost_is_raised_for_partitioned_workers_until_they_rejoin() -> None:
@@ -152,12 +150,12 @@ def test_worker_lost_is_not_raised_on_graceful_leave() -> None:
     assert job.alert_log("warning") == []
 
 
-def test_job_recovering_is_raised_only_when_recovery_stalls() -> None:
+def test_no_progress_is_raised_only_when_recovery_stalls() -> None:
     job = MonitoredJob("w1-0", "w2-0", "w3-0")
     job.advance(5)
     job.change("w1-0", "w2-0", removed=("w3-0",), reason="w3-0 died")
     assert job.alert("worker-lost").reason == "w3-0 died"
-    assert "job-recovering" not in {name for name, _, _ in job.alert_log()}, (
+    assert "no-progress" not in {name for name, _, _ in job.alert_log()}, (
         "one failure must raise only one alert"
     )
     job.advance(1)
@@ -165,9 +163,9 @@ def test_job_recovering_is_raised_only_when_recovery_stalls() -> None:
     job.advance(9, steps=0)
     assert job.alert_log("warning") == []
     job.advance(3, steps=0)
-    assert job.alert_log("warning") == [("job-recovering", "j", "raised")]
+    assert job.alert_log("warning") == [("no-progress", "j", "raised")]
     job.advance(1)
-    assert job.alert_log("warning")[-1] == ("job-recovering", "j", "cleared")
+    assert job.alert_log("warning")[-1] == ("no-progress", "j", "cleared")
 
 
 def test_insufficient_workers_is_critical_until_job_resumes() -> None:
@@ -248,7 +246,7 @@ def test_out_of_memory_restart_budget_and_job_failed_alerts() -> None:
     job = MonitoredJob("w1-0", "w2-0", max_restarts=3)
     job.advance(5)
     job.publish(exited("w2-0", out_of_memory=True, last_step=19))
-    assert ("out-of-memory", "w2-0", "raised") in job.alert_log("critical")
+    assert ("memory-low", "w2-0", "raised") in job.alert_log("critical")
     job.change("w1-0", removed=("w2-0",), restarts=2)
     assert [a for a in job.alert_log() if a[0] == "restart-budget-low"] == []
     job.change("w1-0", restarts=3)
@@ -260,7 +258,7 @@ def test_out_of_memory_restart_budget_and_job_failed_alerts() -> None:
     job.tick(20)
     raised = {(a, s) for a, s, state in job.alert_log() if state == "raised"}
     cleared = {(a, s) for a, s, state in job.alert_log() if state == "cleared"}
-    assert raised - cleared == {("job-failed", "j"), ("out-of-memory", "w2-0")}
+    assert raised - cleared == {("job-failed", "j"), ("memory-low", "w2-0")}
 
 
 def test_checkpoint_failed_is_raised_until_next_commit() -> None:

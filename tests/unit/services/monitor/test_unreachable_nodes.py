@@ -28,7 +28,7 @@ def make_job() -> MonitoredJob:
 
 
 def unreachable_alerts(job: MonitoredJob) -> list[tuple[str, str, str]]:
-    return [t for t in job.alert_log("warning") if t[0] == "node-unreachable"]
+    return [t for t in job.alert_log("warning") if t[0] == "link-errors"]
 
 
 def test_alert_is_raised_while_enough_neighbors_cannot_reach_node() -> None:
@@ -37,11 +37,11 @@ def test_alert_is_raised_while_enough_neighbors_cannot_reach_node() -> None:
     job.advance(4)
     assert unreachable_alerts(job) == []
     job.advance(4)
-    assert unreachable_alerts(job) == [("node-unreachable", "w3", "raised")]
-    assert "not evicted" in job.alert("node-unreachable").reason
+    assert unreachable_alerts(job) == [("link-errors", "w3", "raised")]
+    assert "not evicted" in job.alert("link-errors").reason
     job.misses = {}
     job.advance(4)
-    assert unreachable_alerts(job)[1:] == [("node-unreachable", "w3", "cleared")]
+    assert unreachable_alerts(job)[1:] == [("link-errors", "w3", "cleared")]
 
 
 def test_single_neighbor_report_raises_no_alert() -> None:
@@ -59,7 +59,7 @@ def test_unreachable_observer_does_not_count_against_a_node_that_it_reaches() ->
     for node in healthy[: threshold - 1]:
         job.misses[node] = (*job.misses.get(node, ()), "w3")
     job.advance(8)
-    assert unreachable_alerts(job) == [("node-unreachable", faulty, "raised")]
+    assert unreachable_alerts(job) == [("link-errors", faulty, "raised")]
 
 
 def test_alert_is_not_raised_when_node_also_misses_heartbeats() -> None:
@@ -73,4 +73,4 @@ def test_alert_is_raised_for_isolated_node() -> None:
     job = make_job()
     job.isolated = {"w2"}
     job.advance(8)
-    assert unreachable_alerts(job) == [("node-unreachable", "w2", "raised")]
+    assert unreachable_alerts(job) == [("link-errors", "w2", "raised")]
