@@ -7,8 +7,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from . import errors
+
 if TYPE_CHECKING:
-    from ._utils.errors import ShardsFailed
     from .checkpoint.formats.state_dicts import load
     from .launcher.subscription import subscribe
     from .worker.leases.api import lease
@@ -23,10 +24,10 @@ if TYPE_CHECKING:
 __all__ = [
     "GradientNoise",
     "Ring",
-    "ShardsFailed",
     "State",
     "Step",
     "accumulation_steps",
+    "errors",
     "join",
     "lease",
     "load",
@@ -39,7 +40,6 @@ _LAZY_IMPORTS = {
     "GradientNoise": "reknit.worker.ring.gradients.accumulation_schedule",
     "join": "reknit.worker.ring.training.ring_api",
     "lease": "reknit.worker.leases.api",
-    "ShardsFailed": "reknit._utils.errors",
     "load": "reknit.checkpoint.formats.state_dicts",
     "log": "reknit.worker.process.metrics",
     "open": "reknit.worker.leases.file_cache.open_file",
