@@ -118,7 +118,8 @@ $(LLAMAFACTORY)/.ready: tests/e2e/frameworks/requirements-llamafactory.txt $(STA
 # -P keeps this directory out of sys.path. DeepSpeed looks for ninja on the PATH.
 test-frameworks: $(FRAMEWORKS)/.ready $(LLAMAFACTORY)/.ready  ## Install further frameworks and tools under build/, and test all of them
 	PATH="$(CURDIR)/$(FRAMEWORKS)/bin:$$PATH" $(FRAMEWORKS)/bin/python -P -m pytest \
-		-m '' --no-skips $(BY_FILE) tests/e2e/frameworks
+		-m '' --no-skips $(BY_FILE) tests/e2e/frameworks \
+		tests/integration/worker/integrations/test_optional_frameworks.py
 
 # This environment sees .venv only after torch is installed, so that it gets its own copies of NVIDIA's packages.
 CUDA_VENV := build/cuda

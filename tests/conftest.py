@@ -12,9 +12,7 @@ import pytest
 from hypothesis import settings
 
 from harness import sweeper
-from harness.sandbox import Sandbox
-from reknit.config.child_process_env import Endpoint
-from support.buses import Broker
+from harness.sandbox import RING_MODULES, Sandbox
 
 # Results should depend neither on the load of the machine nor on random draws. To search for new
 # counterexamples, pass
@@ -34,9 +32,7 @@ os.register_at_fork(after_in_parent=_resume_collector, after_in_child=_resume_co
 
 # All tests of a process share one forkserver, and any of them may start it. Without these modules,
 # each worker would import them again. The first optimizer imports torch._dynamo.
-multiprocessing.set_forkserver_preload(
-    ["torch", "torch._dynamo", "reknit", "reknit.worker.ring.training.ring_api"]
-)
+multiprocessing.set_forkserver_preload(["torch", "torch._dynamo", *RING_MODULES])
 
 
 @pytest.fixture
@@ -44,20 +40,6 @@ def sandbox(tmp_path: Path) -> Iterator[Sandbox]:
     """Provide a temporary state directory, and kill all processes that the test leaves running."""
     with Sandbox(tmp_path) as created:
         yield created
-
-
-@pytest.fixture
-def broker(tmp_path: Path) -> Iterator[Broker]:
-    """A running nats-server for one test."""
-    broker = Broker(tmp_path / "broker")
-    broker.start()
-    yield broker
-    broker.stop()
-
-
-@pytest.fixture
-def endpoint(broker: Broker) -> Endpoint:
-    return broker.endpoint
 
 
 @pytest.fixture

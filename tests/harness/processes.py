@@ -10,6 +10,20 @@ from pathlib import Path
 
 import psutil
 
+SERVICES = ("membership", "shards", "checkpoint", "monitor")
+
+# Each of these is a word in the command line of one kind of process.
+AGENT_PROCESS = "reknit.worker.agent"
+NUMA_QUERY_PROCESS = "reknit.worker.restart.numa_binding"
+
+AGENT_VARIABLE = "REKNIT_AGENT"
+"""The environment variable that marks an agent, and contains its password for the broker."""
+
+
+def service_process(name: str = "") -> str:
+    """Return a part of the command line of one service, or by default of every service."""
+    return f"reknit.services.{name}"
+
 
 def find_by_environment(*prefixes: str) -> list[int]:
     """Return the sorted PIDs of the other live processes that have a matching variable.

@@ -21,13 +21,15 @@ from harness.processes import find_by_environment, kill, send_signal
 from harness.waiting import TIMEOUT, WaitFailed, until
 
 REKNIT = [sys.executable, "-m", "reknit.cli"]
-WITHOUT_TORCH = {"REKNIT_PRELOAD_MODULES": "reknit.worker.ring.training.process_main"}
+PRELOAD_VARIABLE = "REKNIT_PRELOAD_MODULES"
+"""The comma-separated modules that the agent imports once for all of its workers."""
+WITHOUT_TORCH = {PRELOAD_VARIABLE: "reknit.worker.ring.training.process_main"}
 """Environment for scripts that do not need torch.
 
 The agent starts three times faster without preloading it.
 """
 WITH_TORCH = {
-    "REKNIT_PRELOAD_MODULES": "torch,torch._dynamo,reknit.worker.restart.rank_process,"
+    PRELOAD_VARIABLE: "torch,torch._dynamo,reknit.worker.restart.rank_process,"
     "reknit.worker.state.api,reknit.worker.state.loops.script_loop"
 }
 """Environment for restart mode tests that are not about preloading.
@@ -35,12 +37,26 @@ WITH_TORCH = {
 The agent imports torch once, not once per rank.
 """
 WITHOUT_OPTIMIZER = {
-    "REKNIT_PRELOAD_MODULES": WITH_TORCH["REKNIT_PRELOAD_MODULES"].replace("torch._dynamo,", "")
+    PRELOAD_VARIABLE: WITH_TORCH["REKNIT_PRELOAD_MODULES"].replace("torch._dynamo,", "")
 }
 """Like `WITH_TORCH`, but without `torch._dynamo`, which optimizers and DDP import."""
-
+RING_MODULES = ["reknit", "reknit.worker.ring.training.ring_api"]
+"""The modules that `reknit.join` needs."""
+SCRIPT_MODULES = Path(__file__).parent / "script_modules"
+"""The part of the harness that training scripts can import."""
 
 _TAG_VARIABLE = "SANDBOX_TAG"
+
+
+def with_memory_limit(mebibytes: int) -> dict[str, str]:
+    """Return the environment in which an agent assumes that its node has this much memory."""
+    return {"REKNIT_MEMORY_LIMIT": str(mebibytes)}
+
+
+def with_preloaded(*, before: Sequence[str] = (), after: Sequence[str] = ()) -> dict[str, str]:
+    """Like `WITH_TORCH`, with further modules that the agent imports before or after those."""
+    modules = [*before, WITH_TORCH[PRELOAD_VARIABLE], *after]
+    return {PRELOAD_VARIABLE: ",".join(modules)}
 
 
 class Command:
@@ -175,6 +191,8 @@ class Sandbox:
         self.home = directory / "home"
         self.env = {k: v for k, v in os.environ.items() if not k.startswith(("REKNIT_", "PET_"))}
         self.env |= {"REKNIT_HOME": str(self.home), "NO_COLOR": "1"}
+        path = [self.env.get("PYTHONPATH"), str(SCRIPT_MODULES)]
+        self.env["PYTHONPATH"] = os.pathsep.join(filter(None, path))
         self.commands: list[Command] = []
         self.cleanup = contextlib.ExitStack()
 

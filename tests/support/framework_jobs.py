@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from harness.job import reknit_run
-from harness.sandbox import WITH_TORCH, Command, Sandbox
+from harness.sandbox import Command, Sandbox, with_preloaded
 from harness.waiting import TIMEOUT
 from support.launcher_comparison import SCRIPTS
 
@@ -31,8 +31,7 @@ def require(package: str) -> None:
 
 def preloading(modules: str) -> dict[str, str]:
     """Return the environment with which the agent imports modules once for all of its ranks."""
-    common = f"{WITH_TORCH['REKNIT_PRELOAD_MODULES']},reknit.worker.state.api"
-    return {"REKNIT_PRELOAD_MODULES": f"{modules},{common}", **_WITHOUT_THREADS}
+    return with_preloaded(before=[modules]) | _WITHOUT_THREADS
 
 
 def script_source(name: str) -> str:

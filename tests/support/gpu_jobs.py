@@ -30,7 +30,7 @@ from pathlib import Path
 from typing import Any
 
 from harness.job import Job, reknit_run, torchrun
-from harness.sandbox import REKNIT, WITH_TORCH, Command, Sandbox
+from harness.sandbox import REKNIT, Command, Sandbox, with_preloaded
 from support.launcher_comparison import start
 
 JOB = "gpu"
@@ -78,9 +78,7 @@ class GpuJobs(Job):
     def __init__(self, sandbox: Sandbox, references: Path) -> None:
         super().__init__(sandbox, JOB)
         sandbox.env |= GPU_VARIABLES
-        sandbox.env["REKNIT_PRELOAD_MODULES"] = (
-            WITH_TORCH["REKNIT_PRELOAD_MODULES"] + ",torch.distributed.fsdp"
-        )
+        sandbox.env |= with_preloaded(after=["torch.distributed.fsdp"])
         self._references = references
 
     def start(

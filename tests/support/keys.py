@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import re
 import shutil
 import socket
 import threading
@@ -45,19 +44,6 @@ class Keys:
 
     def __getitem__(self, name: str) -> str:
         return str(key_path(self.directory, name))
-
-
-def permission_violations(home: Path) -> list[str]:
-    """Return the denied publishes and subscriptions that the brokers of a state directory have
-    logged.
-    """
-    logs = list(home.rglob("nats.log"))
-    assert logs
-    return [
-        line
-        for log in logs
-        for line in re.findall(r"(?:Publish|Subscription) Violation.*", log.read_text())
-    ]
 
 
 @contextlib.asynccontextmanager

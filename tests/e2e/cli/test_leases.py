@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from harness.sandbox import WITHOUT_TORCH, Sandbox
+from harness.state_directory import cached_data
 from harness.waiting import TIMEOUT, until
 from support.runs.probes import events, poll
 
@@ -71,9 +72,7 @@ def test_all_shards_complete_when_the_launcher_and_later_a_worker_are_killed(
         0,
     )
     assert [event["workers"] for event in events(sandbox, "j", "job.scaled")] == [3]
-    assert [file.read_bytes() for file in sandbox.home.glob("data/data/*/*")] == [
-        script.read_bytes()
-    ]
+    assert cached_data(sandbox.home) == [script.read_bytes()]
     sandbox.assert_no_processes()
 
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import fcntl
-import json
 import os
 import signal
 import socket
@@ -15,7 +14,9 @@ import termios
 import psutil
 import pytest
 
+from harness.processes import service_process
 from harness.sandbox import REKNIT, WITHOUT_TORCH, Sandbox
+from harness.state_directory import endpoint_file, job_directory, recorded_pids, secret_file
 from harness.waiting import TIMEOUT, until
 from support.runs.probes import GATED, GATED_RING, events, poll, wait_for_scripts
 
@@ -42,10 +43,10 @@ def test_completed_job_can_be_inspected_and_its_name_reused(sandbox: Sandbox) ->
     assert any("to stderr" in line for line in run.err)
     sandbox.assert_no_processes()
 
-    directory = sandbox.home / "jobs" / "hello"
+    directory = job_directory(sandbox.home, "hello")
     assert stat.S_IMODE(directory.stat().st_mode) == 0o700
-    for name in ("endpoint.json", "secret"):
-        assert stat.S_IMODE((directory / name).stat().st_mode) == 0o600
+    for file in (endpoint_file(sandbox.home, "hello"), secret_file(sandbox.home, "hello")):
+        assert stat.S_IMODE(file.stat().st_mode) == 0o600
     status = sandbox.json("status")
     assert (status["job"], status["mode"], status["state"]) == ("hello", "restart", "completed")
 
@@ -121,7 +122,7 @@ def test_second_launcher_joins_the_control_plane_of_the_first(sandbox: Sandbox) 
     assert len(sandbox.pids("nats-server")) == 1
     assert "--nnodes" in sandbox.call(*command, "--node", "c", "s.py", code=2).shown
 
-    assert len(sandbox.pids("reknit.services.")) == 4
+    assert len(sandbox.pids(service_process())) == 4
     sandbox.open("gate")
     assert [first.wait(TIMEOUT), second.wait(TIMEOUT)] == [0, 0], first.shown + second.shown
     sandbox.assert_no_processes()
@@ -140,22 +141,17 @@ def test_second_launcher_gives_up_when_the_launcher_with_the_broker_does_not_ret
     assert second.wait(TIMEOUT) == 69, second.shown
 
 
-def recorded_pids(sandbox: Sandbox) -> set[int]:
-    nodes = json.loads((sandbox.home / "jobs/j/run.json").read_text())["nodes"].values()
-    return {child["pid"] for node in nodes for child in node["children"]}
-
-
 def test_launcher_restarts_broker_services_and_agent(sandbox: Sandbox) -> None:
     run = sandbox.start("run", "--max-restarts=3", "--job", "j", str(sandbox.script("s.py", GATED)))
     wait_for_scripts(run)
-    for name in ("reknit.services.shards", "nats-server", "reknit.services.membership"):
+    for name in (service_process("shards"), "nats-server", service_process("membership")):
         killed = sandbox.pids(name)[0]
         os.kill(killed, signal.SIGKILL)
         poll(
             lambda name=name, killed=killed: (
-                (set(sandbox.pids(name)) - {killed}) & recorded_pids(sandbox)
+                (set(sandbox.pids(name)) - {killed}) & recorded_pids(sandbox.home, "j")
             ),
-            f"a new {name} in run.json",
+            f"the record of a new {name}",
         )
     os.kill(events(sandbox, "j", "node.joined")[-1]["pid"], signal.SIGKILL)
     wait_for_scripts(run, 2)
@@ -171,7 +167,7 @@ def test_job_is_listed_as_interrupted_when_its_membership_service_keeps_crashing
     wait_for_scripts(run)
 
     def kill_service_until_launcher_exits() -> bool:
-        for pid in sandbox.pids("reknit.services.membership"):
+        for pid in sandbox.pids(service_process("membership")):
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
         return run.process.poll() is not None

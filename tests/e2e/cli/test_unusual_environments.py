@@ -7,6 +7,7 @@ import sys
 from pathlib import Path
 
 from harness.sandbox import WITHOUT_TORCH, Sandbox
+from harness.state_directory import endpoint_file
 from harness.waiting import TIMEOUT
 
 UNUSUAL_NAME = "ho me' \"$x ü\\ {a} #c \udccf\udcf0"
@@ -85,4 +86,4 @@ def test_run_works_with_closed_streams_minimal_environment_and_very_many_argumen
         == 0
     )
     assert (sandbox.directory / "arguments").read_text().split() == numbers
-    assert (sandbox.directory / ".local/state/reknit/jobs/j/endpoint.json").exists()
+    assert endpoint_file(sandbox.directory / ".local/state/reknit", "j").exists()

@@ -12,10 +12,21 @@ from pathlib import Path
 
 import pytest
 
+from harness.checkpoints import add_empty_checkpoint
+from harness.control_plane import external_broker
+from harness.processes import AGENT_PROCESS, AGENT_VARIABLE, service_process
 from harness.sandbox import WITHOUT_TORCH, Sandbox
+from harness.state_directory import (
+    broker_login,
+    default_checkpoint_dir,
+    endpoint_file,
+    has_any_job_started,
+    has_own_broker,
+    has_recorded_control_plane,
+    job_names,
+    share_control_plane,
+)
 from harness.waiting import TIMEOUT, until
-from reknit.checkpoint.manifest import Manifest, StoredFile, write_manifest
-from reknit.deploy.embedded_broker import Broker
 from support.runs.probes import GATED, events, poll, wait_for_scripts
 
 
@@ -30,19 +41,11 @@ def up(module_sandbox: Sandbox) -> Sandbox:
     return module_sandbox
 
 
-def credentials(sandbox: Sandbox) -> tuple[str, str]:
-    """Return the broker's URL with its credentials, and the password."""
-    endpoint = json.loads((sandbox.home / "up/endpoint.json").read_text())
-    return endpoint["url"].replace("//", f"//{endpoint['user']}:{endpoint['password']}@"), endpoint[
-        "password"
-    ]
-
-
 def test_runs_and_a_second_up_use_the_running_control_plane(up: Sandbox) -> None:
     up.call("up")
     assert len(up.pids("nats-server")) == 1
-    assert len(up.pids("reknit.services.membership")) == 1
-    assert not (up.home / "jobs/one/broker").exists()
+    assert len(up.pids(service_process("membership"))) == 1
+    assert not has_own_broker(up.home, "one")
 
 
 def test_unnamed_jobs_are_independent(up: Sandbox) -> None:
@@ -51,7 +54,7 @@ def test_unnamed_jobs_are_independent(up: Sandbox) -> None:
         for node in "ab"
     ]
     assert [run.wait(TIMEOUT) for run in runs] == [0, 0], "\n\n".join(run.shown for run in runs)
-    jobs = [directory.name for directory in (up.home / "jobs").glob("empty-*")]
+    jobs = [name for name in job_names(up.home) if name.startswith("empty-")]
     assert sorted([event["node"] for event in events(up, job, "node.joined")] for job in jobs) == [
         ["a"],
         ["b"],
@@ -59,22 +62,15 @@ def test_unnamed_jobs_are_independent(up: Sandbox) -> None:
 
 
 def test_checkpoints_are_located_through_the_broker_from_another_machine(up: Sandbox) -> None:
-    index = StoredFile(number=-1, bytes=0, hash="", worker="w")
-    chunk = StoredFile(number=0, bytes=0, hash="", worker="w")
-    manifest = Manifest(
-        checkpoint="r-1", number=1, job="one", run="r", step=7, index=index, chunks=(chunk,)
-    )
-    directory = up.home / "jobs/one/checkpoints/one" / manifest.directory
-    directory.mkdir(parents=True)
-    write_manifest(directory, manifest)
+    add_empty_checkpoint(default_checkpoint_dir(up.home, "one"), "one", run="r", step=7)
     elsewhere = up.env | {"REKNIT_HOME": f"{up.home}/elsewhere"}
-    broker = ("--nats", str(up.home / "up/endpoint.json"))
+    broker = ("--nats", str(endpoint_file(up.home)))
     listed = up.call("checkpoints", "ls", "--job", "one", *broker, "--json", env=elsewhere)
     assert [row["step"] for row in json.loads("\n".join(listed.out))] == [7]
 
 
 def test_wrong_password_is_rejected_and_not_printed(up: Sandbox) -> None:
-    url, password = credentials(up)
+    url, password = broker_login(up.home)
     run = up.call("run", "--nats", url.replace(password, "hunter2"), "empty.py", code=77)
     assert url.rpartition("@")[2] in run.shown
     assert "hunter2" not in run.shown
@@ -83,10 +79,10 @@ def test_wrong_password_is_rejected_and_not_printed(up: Sandbox) -> None:
 def test_agent_is_not_restarted_when_the_broker_rejects_its_credentials(
     up: Sandbox, tmp_path: Path
 ) -> None:
-    url, password = credentials(up)
+    url, password = broker_login(up.home)
     (tmp_path / "sitecustomize.py").write_text(
-        "import os\nif 'REKNIT_AGENT' in os.environ:\n    os.environ['REKNIT_AGENT'] = "
-        f"os.environ['REKNIT_AGENT'].replace({password!r}, 'wrong')\n    print(os.getppid(), "
+        f"import os\nif {AGENT_VARIABLE!r} in os.environ:\n    os.environ[{AGENT_VARIABLE!r}] = "
+        f"os.environ[{AGENT_VARIABLE!r}].replace({password!r}, 'wrong')\n    print(os.getppid(), "
         f"file=open({str(tmp_path / 'parents')!r}, 'a'), flush=True)\n"
     )
     path = os.pathsep.join(filter(None, [str(tmp_path), up.env.get("PYTHONPATH")]))
@@ -108,7 +104,7 @@ def test_running_job_rejects_a_wrong_secret_and_replaces_a_frozen_service(up: Sa
     command = (
         "run",
         "--nats",
-        credentials(up)[0],
+        broker_login(up.home)[0],
         "--job",
         "j",
         "--nnodes",
@@ -127,16 +123,16 @@ def test_running_job_rejects_a_wrong_secret_and_replaces_a_frozen_service(up: Sa
     # The job's directory is hidden, as if its nodes ran on other machines.
     elsewhere = up.directory / "control-plane-only"
     elsewhere.mkdir()
-    (elsewhere / "up").symlink_to(up.home / "up")
+    share_control_plane(up.home, elsewhere)
     assert (
         "still used by j"
         in up.call("down", code=2, env=up.env | {"REKNIT_HOME": str(elsewhere)}).shown
     )
 
-    frozen = up.pids("reknit.services.shards")
+    frozen = up.pids(service_process("shards"))
     for pid in frozen:
         os.kill(pid, signal.SIGSTOP)
-    poll(lambda: set(up.pids("reknit.services.shards")) - set(frozen), "another shards service")
+    poll(lambda: set(up.pids(service_process("shards"))) - set(frozen), "another shards service")
     up.open("gate")
     assert run.wait(TIMEOUT) == 0, run.shown
 
@@ -145,20 +141,15 @@ def test_node_gives_up_when_the_broker_dies_before_its_agent_joins(sandbox: Sand
     # The agent must not connect before the broker is dead, so it waits for the gate when it starts.
     sandbox.script(
         "sitecustomize.py",
-        "import os, time\nwhile 'REKNIT_AGENT' in os.environ and not "
+        f"import os, time\nwhile {AGENT_VARIABLE!r} in os.environ and not "
         f"os.path.exists({str(sandbox.directory / 'gate')!r}):\n    time.sleep(0.05)\n",
     )
     path = os.pathsep.join(filter(None, [str(sandbox.directory), sandbox.env.get("PYTHONPATH")]))
     sandbox.env |= WITHOUT_TORCH | {"PYTHONPATH": path}
-    broker = Broker(sandbox.directory / "store")
-    endpoint = broker.start()
-    try:
-        url = endpoint.url.replace("//", f"//{endpoint.user}:{endpoint.password}@")
+    with external_broker(sandbox.directory / "store") as url:
         membership = sandbox.start("service", "membership", "--nats", url)
         run = sandbox.start("run", "--job", "t", "--nats", url, str(sandbox.script("empty.py", "")))
-        until(lambda: sandbox.pids("reknit.worker.agent"), "the agent", TIMEOUT, every=0.1)
-    finally:
-        broker.kill()
+        until(lambda: sandbox.pids(AGENT_PROCESS), "the agent", TIMEOUT, every=0.1)
     sandbox.open("gate")
     assert run.wait(TIMEOUT) == 75, run.shown
     membership.signal(signal.SIGKILL)
@@ -170,12 +161,8 @@ def test_node_waits_for_the_services_of_an_external_broker_and_starts_none(
     sandbox: Sandbox,
 ) -> None:
     sandbox.env |= WITHOUT_TORCH
-    broker = Broker(sandbox.directory / "store")
-    endpoint = broker.start()
-    try:
-        sandbox.env["REKNIT_NATS"] = endpoint.url.replace(
-            "//", f"//{endpoint.user}:{endpoint.password}@"
-        )
+    with external_broker(sandbox.directory / "store") as url:
+        sandbox.env["REKNIT_NATS"] = url
         run = sandbox.start("run", "--no-python", "true")
         impatient = sandbox.call(
             "run", "--rdzv-conf=join_timeout=0.1", "--no-python", "true", code=75
@@ -184,15 +171,13 @@ def test_node_waits_for_the_services_of_an_external_broker_and_starts_none(
         run.until("no membership service")
         sandbox.start("service", "membership")
         assert run.wait(TIMEOUT) == 0, run.shown
-        assert not list(sandbox.home.glob("jobs/*/logs/monitor.log"))
-    finally:
-        broker.kill()
+        assert not has_any_job_started(sandbox.home, "monitor")
 
 
 def test_down_stops_everything_and_keeps_the_event_log(up: Sandbox) -> None:
     up.call("down")
     up.assert_no_processes()
-    assert not (up.home / "up/up.json").exists()
+    assert not has_recorded_control_plane(up.home)
     up.call("down")
     assert up.json("status", "--job", "one")["state"] == "completed"
     up.assert_no_processes()

@@ -15,6 +15,7 @@ import torch
 from safetensors.torch import load_file
 
 from harness.sandbox import WITH_TORCH, Command, Sandbox
+from harness.state_directory import endpoint_file
 from harness.waiting import TIMEOUT, until
 from support.documentation import CodeBlock, code_blocks, program
 
@@ -65,7 +66,7 @@ def test_subscriber_receives_only_the_latest_run_without_credentials(cluster: Sa
                 "the alert",
                 TIMEOUT,
             )
-        endpoint = str(cluster.home / "up" / "endpoint.json")
+        endpoint = str(endpoint_file(cluster.home))
         subscriber = start_subscriber(
             cluster, other_machine(cluster, "laptop"), "--job", "twice", "--nats", endpoint
         )

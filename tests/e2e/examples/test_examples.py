@@ -13,6 +13,7 @@ import pytest
 import torch
 
 from harness.sandbox import WITH_TORCH, Sandbox
+from harness.state_directory import directories_shared_by_jobs
 
 EXAMPLES = Path(__file__).parents[3] / "examples"
 
@@ -37,7 +38,7 @@ def test_demo_passes_its_checks_and_cleans_up(
     sandbox.env["TMPDIR"] = str(tmpdir)
     run_python(sandbox, script)
     # All jobs of a user share this directory. It must be empty.
-    for shared in tmpdir.glob("reknit-members-*"):
+    for shared in directories_shared_by_jobs(tmpdir):
         shared.rmdir()
     assert [path for path in tmpdir.iterdir() if not path.name.startswith("torchinductor_")] == []
 

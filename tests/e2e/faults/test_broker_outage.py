@@ -6,7 +6,6 @@ All tests share the job, and the last one verifies its steps.
 from __future__ import annotations
 
 import contextlib
-import shutil
 import signal
 import time
 from collections.abc import Iterator
@@ -15,6 +14,7 @@ import psutil
 import pytest
 
 from harness.processes import send_signal
+from harness.state_directory import delete_stored_events
 from support.runs.multi_host_job import CONTROL_PLANE, MultiHostJob, multi_host_job
 
 LONG_OUTAGE_STEPS = 20
@@ -93,9 +93,7 @@ def control_plane_killed(job: MultiHostJob) -> Iterator[None]:
 
 
 def delete_event_log(job: MultiHostJob) -> None:
-    for path in (job.home(CONTROL_PLANE) / "up" / "broker").iterdir():
-        if path.is_dir():  # The files hold the broker's port and credentials.
-            shutil.rmtree(path)
+    delete_stored_events(job.home(CONTROL_PLANE))
 
 
 def test_first_ring_order_avoids_a_path_with_low_bandwidth(job: MultiHostJob) -> None:

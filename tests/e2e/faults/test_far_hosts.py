@@ -20,13 +20,13 @@ from pathlib import Path
 
 import pytest
 
+from harness.clusters import CONFIG
+from harness.control_plane import broker_executable
 from harness.hosts import Host, Hosts
+from harness.processes import SERVICES
 from harness.sandbox import Command, Sandbox
 from harness.step_log import StepLog
 from harness.waiting import TIMEOUT, until
-from reknit.deploy.embedded_broker import binary
-from reknit.deploy.service_health import SERVICES
-from support.clusters import CONFIG
 from support.runs.multi_host_job import network
 from support.runs.step_notes import SCRIPT, assert_matches_baseline, wait_until_training_together
 from support.runs.timings import record
@@ -65,7 +65,9 @@ def broker(sandbox: Sandbox, hosts: Hosts, host: Host) -> Command:
         f"REKNIT_NATS_{name}": value
         for name, value in (variables | {"ROUTE_PASSWORD": "p3"}).items()
     }
-    return Command(sandbox, [*host.wrap, str(binary()), "-c", str(CONFIG)], env, subprocess.DEVNULL)
+    return Command(
+        sandbox, [*host.wrap, broker_executable(), "-c", str(CONFIG)], env, subprocess.DEVNULL
+    )
 
 
 def leader(hosts: Hosts) -> str:

@@ -6,11 +6,9 @@ import os
 import signal
 import time
 
+from harness.checkpoints import latest_run, saved_checkpoints
 from harness.sandbox import Sandbox
 from harness.waiting import TIMEOUT, until
-from reknit.checkpoint.listing import list_manifests
-from reknit.checkpoint.naming import is_final_checkpoint
-from reknit.checkpoint.run_record import RunRecords
 from support.faulty_file_system import FaultyFileSystem
 from support.ring_jobs import JOB, finish
 from support.runs.disturbed_job import kill_workers, saved_step, start_on
@@ -53,9 +51,7 @@ def test_job_fails_after_script_ends_when_disk_stays_full(
     sandbox.open("gate")
     assert finish(node, 1)
     assert "the final checkpoint was not saved" in node.shown
-    record = RunRecords(storage.backing, JOB).latest()
-    assert record is not None
-    assert not record.completed
+    assert not latest_run(storage.backing, JOB).completed
 
 
 def test_survivor_saves_when_a_writer_of_the_final_checkpoint_dies(
@@ -74,4 +70,4 @@ def test_survivor_saves_when_a_writer_of_the_final_checkpoint_dies(
     storage.heal()
     assert node.wait() == 143, node.shown
     assert saved_step(storage.backing) > 0
-    assert any(is_final_checkpoint(item.path.name) for item in list_manifests(storage.backing, JOB))
+    assert any(item.is_final for item in saved_checkpoints(storage.backing, JOB))

@@ -7,28 +7,12 @@ import signal
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
-import nats
-
-from harness.processes import send_signal
+from harness.control_plane import flood_broker
+from harness.processes import send_signal, service_process
 from harness.sandbox import Sandbox
 from harness.step_log import StepLog
 from harness.waiting import TIMEOUT, until
-from reknit.config.child_process_env import Endpoint
-from reknit.config.home import Home
 from support.runs.step_notes import SCRIPT, assert_matches_baseline, wait_until_training_together
-
-SUBJECTS = ("reknit.t.heartbeat.n-0", "live.reknit.t.world.changed")
-MESSAGES_PER_SUBJECT = 50_000
-
-
-async def flood(endpoint: Endpoint) -> None:
-    client = await nats.connect(endpoint.url, user=endpoint.user, password=endpoint.password)
-    for count in range(MESSAGES_PER_SUBJECT):
-        for subject in SUBJECTS:
-            await client.publish(subject, b"\xc1junk" * 20)
-        if count % 1000 == 0:
-            await client.flush(int(TIMEOUT))
-    await client.drain()
 
 
 def test_no_event_is_lost_when_the_broker_is_flooded(sandbox: Sandbox) -> None:
@@ -42,10 +26,10 @@ def test_no_event_is_lost_when_the_broker_is_flooded(sandbox: Sandbox) -> None:
     def events(kind: str) -> list[dict[str, Any]]:
         return [row["event"] for row in sandbox.json("events") if row["event"]["kind"] == kind]
 
-    monitor = sandbox.pids("reknit.services.monitor")
+    monitor = sandbox.pids(service_process("monitor"))
     send_signal(signal.SIGSTOP, *monitor)
     with ThreadPoolExecutor() as executor:
-        flooding = executor.submit(asyncio.run, flood(Home(sandbox.home).job("t").endpoint()))
+        flooding = executor.submit(asyncio.run, flood_broker(sandbox.home, "t", "n-0", 50_000))
         send_signal(signal.SIGKILL, pids["n-1"])
         until(
             lambda: any(s.slots and s.pid not in pids.values() for s in notes.read()),

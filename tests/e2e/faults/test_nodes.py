@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from harness.processes import send_signal
+from harness.processes import AGENT_PROCESS, send_signal, service_process
 from support.runs.multi_host_job import CONTROL_PLANE, MultiHostJob, multi_host_job
 from support.runs.timings import record
 
@@ -34,7 +34,7 @@ def test_job_starts_when_a_worker_freezes_after_it_registers(job: MultiHostJob) 
 def test_launcher_restarts_an_agent_that_is_killed_with_its_worker(job: MultiHostJob) -> None:
     with job.recovers(restarted={"b-0"}):
         killed_at = send_signal(
-            signal.SIGKILL, *job.pids("b", "reknit.worker.agent"), job.worker_pids()["b-0"]
+            signal.SIGKILL, *job.pids("b", AGENT_PROCESS), job.worker_pids()["b-0"]
         )
         record("agent and worker killed", job.wait_for_recovery(killed_at, job.workers - {"b-0"}))
 
@@ -62,7 +62,7 @@ def test_job_restarts_when_all_nodes_are_replaced_while_the_broker_is_frozen(
     """The broker stores the departures late, and the job briefly has no members."""
     job.wait_for_event("checkpoint.committed")
     (broker,) = job.pids(CONTROL_PLANE, "nats-server")
-    services, incarnations = job.pids(CONTROL_PLANE, "reknit.services."), job.incarnations()
+    services, incarnations = job.pids(CONTROL_PLANE, service_process()), job.incarnations()
     send_signal(signal.SIGSTOP, broker)
 
     def signal_launchers() -> bool:
@@ -78,7 +78,7 @@ def test_job_restarts_when_all_nodes_are_replaced_while_the_broker_is_frozen(
     send_signal(signal.SIGCONT, broker)
     job.wait_until_training()
     assert all(job.incarnations()[worker] > incarnations[worker] for worker in job.workers)
-    assert job.pids(CONTROL_PLANE, "reknit.services.") == services
+    assert job.pids(CONTROL_PLANE, service_process()) == services
 
 
 def test_all_steps_are_bitwise_identical_to_a_run_without_failures(job: MultiHostJob) -> None:

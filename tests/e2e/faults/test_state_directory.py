@@ -17,7 +17,9 @@ from pathlib import Path
 import pytest
 
 from harness.job import Job
+from harness.processes import AGENT_PROCESS, service_process
 from harness.sandbox import WITH_TORCH, Sandbox, kill_control_plane, until_or_exit
+from harness.state_directory import broker_working_directory
 from harness.waiting import until
 from support.faulty_file_system import mount_or_skip
 
@@ -119,7 +121,7 @@ def test_job_recovers_and_completes_while_the_state_directory_fails(
         home.heal()
         assert "completed" in sandbox.call("status", wrap=home.wrap).shown
         assert "goodput" in sandbox.call("report", wrap=home.wrap).shown.lower()
-        assert not Path((home.backing / "jobs/j/broker/working-directory").read_text()).exists()
+        assert not broker_working_directory(home.backing, "j").exists()
 
 
 @pytest.mark.parametrize("full", ["both", "temporary"])
@@ -155,7 +157,7 @@ def test_job_continues_when_its_broker_restarts_from_an_outdated_copy(sandbox: S
         home.fill()
         job.kill_worker_and_wait_for_resume()
         kill_control_plane(sandbox)
-        shutil.rmtree((home.backing / "up/broker/working-directory").read_text())
+        shutil.rmtree(broker_working_directory(home.backing))
         home.heal()
         sandbox.call("up", wrap=home.wrap)
         job.launcher.until("the broker has a new event log")
@@ -209,9 +211,9 @@ def test_event_loops_use_no_files_during_training_and_recovery(sandbox: Sandbox,
     job = TrainingJob(sandbox, mode)
     job.launcher.until("dashboard")
     [agent] = [
-        pid for pid, command in sandbox.processes().items() if "-m reknit.worker.agent" in command
+        pid for pid, command in sandbox.processes().items() if f"-m {AGENT_PROCESS}" in command
     ]
-    services = sandbox.pids("reknit.services.")
+    services = sandbox.pids(service_process())
     bus_threads = {int(thread) for thread in re.findall(r"threads=(\d+)", job.launcher.shown)}
     assert services
     assert bus_threads or mode == "restart"

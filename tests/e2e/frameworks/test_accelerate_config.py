@@ -8,12 +8,12 @@ import sys
 
 import pytest
 
+from harness.clusters import free_ports
 from harness.sandbox import Sandbox
 from harness.waiting import TIMEOUT
-from reknit.launcher.accelerate_config import default_file
-from support.clusters import free_ports
 from support.framework_jobs import require
 
+DEFAULT_FILE = "accelerate/default_config.yaml"  # Relative to HF_HOME.
 SCRIPT = """
 import json, os, pathlib, sys
 if sys.argv[1] == "restarted" and os.environ["TORCHELASTIC_RESTART_COUNT"] == "0":
@@ -41,7 +41,7 @@ def configure(sandbox: Sandbox, config: str) -> None:
         "DS_ACCELERATOR": "cpu",
         "OMP_NUM_THREADS": "1",
     }
-    path = default_file(sandbox.env)
+    path = sandbox.directory / DEFAULT_FILE
     path.parent.mkdir(exist_ok=True)
     path.write_text(f"mixed_precision: bf16\n{config}\n")
 
@@ -80,7 +80,7 @@ def test_restarted_ranks_of_two_nodes_have_the_fsdp_settings(sandbox: Sandbox) -
     configure(sandbox, CONFIGS["fsdp"] + "\nnum_machines: 2")
     [port] = free_ports(1)
     flags = ["--nnodes=2", "--rdzv-backend=c10d", f"--rdzv-endpoint=localhost:{port}"]
-    flags += ["--max-restarts=1", f"--accelerate-config={default_file(sandbox.env)}"]
+    flags += ["--max-restarts=1", f"--accelerate-config={sandbox.directory / DEFAULT_FILE}"]
     for node in [sandbox.start("run", *flags, "train.py", "restarted") for _ in range(2)]:
         assert node.wait() == 0, node.shown
     assert environments(sandbox, "restarted") == expected

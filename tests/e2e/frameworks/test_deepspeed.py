@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from harness.job import reknit_run, torchrun
+from harness.job import reknit_run
 from harness.sandbox import Sandbox
 from support.framework_jobs import (
     RANKS,
@@ -73,8 +73,3 @@ def test_engine_of_a_framework_resumes_bitwise_identically(
 
     assert job.shown.count("from memory, repeating") == 3, job.shown
     assert results(sandbox.directory / "actual") == results(references / framework), job.shown
-
-
-def test_state_rejects_what_it_cannot_save(sandbox: Sandbox) -> None:
-    require("deepspeed")
-    run_source(sandbox, torchrun(1), script_source("deepspeed_mistakes"), "mistakes")

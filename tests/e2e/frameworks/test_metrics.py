@@ -9,7 +9,7 @@ from support.framework_jobs import preloading, require
 
 COMMON = """
 import torch
-from reknit.worker.process.metrics import recorder
+from rank_probes import last_logged_step, last_logged_value
 
 torch.manual_seed(0)
 data = [{"x": x} for x in torch.randn(80, 4)]
@@ -68,8 +68,8 @@ trainer.train()
 }
 MODULES = {"lightning": "lightning", "transformers": "transformers.trainer"}
 CHECK = """
-assert recorder.latest()["loss"].step == 29, recorder.latest()
-assert recorder.latest()["eval_score"].value == 10.0, recorder.latest()
+assert last_logged_step("loss") == 29, last_logged_step("loss")
+assert last_logged_value("eval_score") == 10.0, last_logged_value("eval_score")
 """
 
 

@@ -12,10 +12,10 @@ from typing import Any
 
 import pytest
 
+from harness.clusters import free_ports
 from harness.job import reknit_run
 from harness.sandbox import REKNIT, Command, Sandbox
 from harness.waiting import TIMEOUT, until
-from support.clusters import free_ports
 from support.framework_jobs import Reference, preloading, run_references, script_source
 from support.launcher_comparison import start
 from support.restart_jobs import wait_for_worker_process

@@ -3,15 +3,12 @@
 from __future__ import annotations
 
 import json
-import runpy
 from pathlib import Path
 
 import pytest
 
 from harness.job import reknit_run
 from harness.sandbox import Sandbox
-from reknit._utils.errors import UsageError
-from reknit.worker.state.batch_plan import BatchPlan
 from support.framework_jobs import (
     Reference,
     preloading,
@@ -20,7 +17,7 @@ from support.framework_jobs import (
     run_source,
     script_source,
 )
-from support.launcher_comparison import SCRIPTS, run
+from support.launcher_comparison import run
 
 METHODS = ("GRPO", "RLOO", "DPO")
 SFT = {"FEATURES": "sft quantized lora"}
@@ -71,27 +68,3 @@ def test_reference_model_and_buffered_generations_are_restored(
         assert "resume differs" not in job.shown, job.shown
     actual = (sandbox.directory / "actual/result-0").read_text()
     assert actual == (references / method / "result-0").read_text()
-
-
-def test_probe_finds_the_generation_buffers_and_rejects_renamed_ones(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    require("trl")
-    from reknit.worker.integrations.transformers import _compat, resizing
-
-    monkeypatch.syspath_prepend(SCRIPTS)
-    monkeypatch.setenv("OUT", str(tmp_path))
-    monkeypatch.setenv("RANK", "0")
-    script = tmp_path / "create_trainer.py"
-    source = script_source("trl_trainers")
-    script.write_text(source.partition("trainer.train()")[0].replace('ddp_backend="gloo", ', ""))
-    for method in ("GRPO", "RLOO"):
-        monkeypatch.setattr("sys.argv", [str(script), method])
-        trainer = runpy.run_path(str(script))["trainer"]
-        _compat.probe_generation_buffers(trainer)
-        assert "generated completions" in resizing.fixed_size_reason(
-            trainer, None, BatchPlan(1, 4, 1)
-        )
-        del trainer._buffered_inputs
-        with pytest.raises(UsageError, match="_buffered_"):
-            _compat.probe_generation_buffers(trainer)

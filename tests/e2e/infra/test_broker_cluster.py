@@ -12,13 +12,12 @@ from collections.abc import Iterator
 
 import pytest
 
+from harness.clusters import Cluster
 from harness.job import Job
-from harness.processes import send_signal
+from harness.processes import SERVICES, send_signal
 from harness.sandbox import Sandbox
 from harness.step_log import Step, StepLog
 from harness.waiting import TIMEOUT, until
-from reknit.deploy.service_health import SERVICES
-from support.clusters import Cluster
 from support.runs.step_notes import SCRIPT, assert_matches_baseline, wait_until_training_together
 from support.runs.timings import record
 
@@ -65,7 +64,7 @@ def job(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterJob]:
     sandbox.script("train.py", SCRIPT)
     with Cluster(tmp_path_factory.mktemp("brokers")) as cluster, sandbox:
         asyncio.run(cluster.formed())
-        nats = f"--nats=nats://reknit:p-one@{cluster.endpoint.url.replace('nats://', '')}"
+        nats = f"--nats=nats://reknit:p-one@{cluster.url.replace('nats://', '')}"
         for service in SERVICES:
             sandbox.start("service", service, nats)
         job = ClusterJob(sandbox, cluster)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import shutil
 from collections.abc import Iterator
 from pathlib import Path
@@ -11,12 +10,10 @@ from typing import Any
 import pytest
 import yaml
 
+from harness.providers import request_pods
 from harness.sandbox import Sandbox
 from harness.step_log import StepLog
 from harness.waiting import until
-from reknit.events import JobSubmitted
-from reknit.services.monitor.providers import kubernetes as provider
-from reknit.services.monitor.providers.provider import ProviderRequest
 from support.runs.step_notes import SCRIPT, assert_matches_baseline, wait_until_training_together
 from support.servers.kubernetes import JOBS, SPACE, Kubernetes, cluster, is_ready
 
@@ -70,8 +67,7 @@ def test_pods_are_scaled_evicted_within_their_budget_and_replaced(
 
     def scale(what: str, nodes: int, account: str = "monitor") -> None:
         (kube.directory / "token").write_text(kube.kubectl("create", "token", account))
-        wanted = ProviderRequest("digits", nodes, (), JobSubmitted(run="r", script="s"))
-        asyncio.run(provider.Kubernetes(f"{what}@{kube.server}", kube.directory).provide(wanted))
+        request_pods(f"{what}@{kube.server}", kube.directory, "digits", nodes)
 
     def evict(pod: dict[str, Any]) -> int:
         eviction = {

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import sys
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -12,6 +11,8 @@ from typing import Any
 
 import pytest
 
+from harness.checkpoints import readable_checkpoints
+from harness.providers import node_request_command
 from harness.sandbox import WITH_TORCH
 from harness.step_log import StepLog
 from harness.waiting import until
@@ -125,7 +126,7 @@ def test_state_resumes_exactly_when_nodes_are_preempted(
     slurm("sbatch", "-Jt", *submission, *flags, STATE_SCRIPT, steps, **WITH_TORCH)
     notes = StepLog(steps)
     ranks = wait_until_training_together(notes, 3)
-    until(lambda: any(checkpoints.glob("t/step-*/manifest.json")), "a checkpoint", 120, 0.5)
+    until(lambda: readable_checkpoints(checkpoints, "t"), "a checkpoint", 120, 0.5)
     slurm("sbatch", "-Jurgent", "-phigh", "-o/dev/null", "--wrap=true")
     wait_for_restart(notes, ranks)
     (steps / "go").touch()
@@ -189,27 +190,10 @@ def test_jobs_of_two_users_are_independent_when_they_share_name_and_nodes(slurm:
     wait_until_training_together(notes["bin"], 2)
 
 
-PROVIDE = """
-import asyncio, sys
-from reknit.events import JobSubmitted
-from reknit.services.monitor.providers.provider import ProviderRequest
-from reknit.services.monitor.providers.provision import create_provider
-submitted = JobSubmitted(run="r", script="/train.py")
-wanted = ProviderRequest("t", int(sys.argv[2]), tuple(sys.argv[3:]), submitted)
-print(*asyncio.run(create_provider(sys.argv[1]).provide(wanted)))
-"""
-
-
 def test_provider_counts_pending_jobs_and_cancels_them_first(slurm: Slurm) -> None:
     def provide(nodes: int, *present: str, options: str = "--hold") -> list[str]:
-        return slurm(
-            sys.executable,
-            "-c",
-            PROVIDE,
-            f"slurm:{options} {FILES}/elastic.sbatch",
-            nodes,
-            *present,
-        ).split()
+        provider = f"slurm:{options} {FILES}/elastic.sbatch"
+        return slurm(*node_request_command(provider, "t", nodes, *present)).split()
 
     present = [
         f"slurm-{slurm('sbatch', '--parsable', '-Jt', '--wrap=sleep 600').strip()}-0"

@@ -9,19 +9,13 @@ from __future__ import annotations
 
 import os
 import signal
-import time
 from collections.abc import Iterator
 
 import pytest
 
+from harness.control_plane import LiveStatus
 from harness.sandbox import Sandbox
 from harness.waiting import TIMEOUT, until
-from reknit.bus.bus import Received
-from reknit.bus.bus_thread import BusThread
-from reknit.config.home import Home
-from reknit.events import Alert
-from reknit.job.status.reducer import apply_event
-from reknit.job.status.status import Status, sort_by_severity
 
 STUCK_AFTER = 12
 SAVE_EVERY = 8
@@ -70,7 +64,7 @@ with reknit.join(state) as ring:
 """
 
 
-class Run:
+class Run(LiveStatus):
     """A job with three workers, and its status according to the event log."""
 
     def __init__(self, sandbox: Sandbox) -> None:
@@ -90,21 +84,8 @@ class Run:
             "run", "--ring", "--job", "reports", *flags, *limit, str(script), str(sandbox.directory)
         )
         self.command.until("http://", TIMEOUT)
-        endpoint = Home.at(str(sandbox.home)).job("reports").endpoint()
-        assert endpoint is not None
-        self.status = Status("reports")
-        self.alerts: list[Alert] = []
-        self.bus = BusThread(endpoint, "test")
-        self.bus.start()
-        self.bus.follow(self._receive, job="reports")
+        super().__init__(sandbox.home, "reports")
         self.wait_for_steps()
-
-    def _receive(self, received: Received) -> None:
-        self.status = apply_event(
-            self.status, received.event, time.monotonic(), received.time, received.seq
-        )
-        if isinstance(received.event, Alert):
-            self.alerts.append(received.event)
 
     def raised(self, alert: str, since: int = 0) -> list[str]:
         """Return the subjects for which this alert was raised, skipping the first ``since`` alert
@@ -112,12 +93,9 @@ class Run:
         """
         return [a.subject for a in self.alerts[since:] if (a.alert, a.state) == (alert, "raised")]
 
-    def pids(self) -> dict[str, int]:
-        return {worker.worker: worker.pid for worker in self.status.members}
-
     def wait_for_steps(self) -> None:
-        step = self.status.committed
-        until(lambda: self.status.committed > step + 20, "steps", TIMEOUT)
+        step = self.committed_steps()
+        until(lambda: self.committed_steps() > step + 20, "steps", TIMEOUT)
 
     def wait_until_healthy(self) -> None:
         """Wait until all workers are members and no alert reports a failure."""
@@ -127,9 +105,6 @@ class Run:
             TIMEOUT,
         )
 
-    def active(self) -> set[str]:
-        return {alert.alert for alert in sort_by_severity(self.status.alerts)}
-
 
 @pytest.fixture(scope="module")
 def run(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Run]:
@@ -137,7 +112,7 @@ def run(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Run]:
     try:
         run = Run(sandbox)
         yield run
-        run.bus.close(0.0)
+        run.close()
     finally:
         sandbox.clean()
 
@@ -151,17 +126,17 @@ def test_straggler_is_identified_although_step_times_are_equal(run: Run) -> None
         slow.unlink()
     until(lambda: "straggler" not in run.active(), "the alert to clear", TIMEOUT)
     # The subject of the variant `imbalance` is the job.
-    assert [subject for subject in run.raised("straggler") if subject != run.status.job] == ["n-1"]
+    assert [subject for subject in run.raised("straggler") if subject != run.job] == ["n-1"]
 
 
 def test_slow_save_that_blocks_heartbeats_is_not_a_failure(run: Run) -> None:
-    before, world = len(run.alerts), run.status.world
+    before, world = len(run.alerts), run.membership()
     (run.directory / "hold-n-1").touch()
     until((run.directory / "held-n-1").exists, "a save", TIMEOUT)
     until((run.directory / "released-n-1").exists, "the end of the save", TIMEOUT)
     run.wait_for_steps()
     run.wait_until_healthy()
-    assert run.status.world is world
+    assert run.membership() is world
     assert {alert.alert for alert in run.alerts[before:]}.isdisjoint(FAILURE_ALERTS)
 
 
@@ -174,10 +149,8 @@ def test_death_during_a_save_raises_one_alert(run: Run) -> None:
     run.wait_until_healthy()
     # This takes longer than STUCK_AFTER, so a save that never ends would be reported.
     for _ in range(3):
-        saved = run.status.saving.step or 0
-        until(
-            lambda saved=saved: run.status.saving.covers(saved + 1), "the next checkpoint", TIMEOUT
-        )
+        saved = run.saved_step()
+        until(lambda saved=saved: run.saved_step() > saved, "the next checkpoint", TIMEOUT)
     assert run.raised("worker-lost", before) == ["n-2"]
     assert run.raised("no-progress", before) == run.raised("checkpoint-overdue", before) == []
 

@@ -9,6 +9,7 @@ import re
 import signal
 
 from harness.sandbox import Sandbox
+from harness.state_directory import dashboard_token
 from harness.waiting import until
 from support.servers.browser import (
     OVERFLOWING,
@@ -81,7 +82,7 @@ def test_dashboard_shows_and_controls_a_job_and_is_served_again_afterwards(
     run.until("http://")
     address = re.search(r"(http://\S+)#token=", run.shown)
     assert address is not None
-    token = (sandbox.home / "jobs" / "seen" / "monitor.token").read_text().strip()
+    token = dashboard_token(sandbox.home, "seen")
     with chromium() as driver:
         page = Page(driver)
         driver.get(f"{address[1]}?job=seen#token={token}")

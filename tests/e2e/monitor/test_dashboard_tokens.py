@@ -12,6 +12,7 @@ from urllib.parse import urljoin
 import httpx
 
 from harness.sandbox import Sandbox
+from harness.state_directory import dashboard_token
 from harness.waiting import TIMEOUT, until
 from support.servers.browser import By, Keys, Page, chromium, needs_chromium
 
@@ -51,7 +52,7 @@ def test_url_in_the_log_shows_the_job_and_only_the_access_token_controls_it(
     )
     run = sandbox.start(*command)
     url = until(lambda: re.search(r"http://\S+", run.shown), "the dashboard's URL", TIMEOUT, 0.1)[0]
-    token = (sandbox.home / "jobs/t/monitor.token").read_text().strip()
+    token = dashboard_token(sandbox.home, "t")
     assert sandbox.call("dashboard").out == [url.replace("#", "?job=t#")]
     with chromium() as driver:
         page = Page(driver)

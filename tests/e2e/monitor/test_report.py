@@ -16,6 +16,7 @@ from typing import Any
 import pytest
 
 from harness.sandbox import WITH_TORCH, Command, Sandbox
+from harness.state_directory import recorded_traces
 from harness.waiting import until
 
 SCRIPT = Path(__file__).parents[2] / "support" / "scripts" / "timestamped_steps.py"
@@ -62,14 +63,6 @@ def lost_seconds(logged: list[dict[str, Any]]) -> float:
     return sum(intervals) - len(intervals) * statistics.mean(
         one for one in intervals if one < usual
     )
-
-
-def recovery_traces(sandbox: Sandbox) -> dict[str, list[dict[str, Any]]]:
-    traces: dict[str, list[dict[str, Any]]] = {}
-    for file in Path(sandbox.env["REKNIT_HOME"]).glob(f"jobs/{JOB}/traces/*.jsonl"):
-        for span in map(json.loads, file.read_text().splitlines()):
-            traces.setdefault(span["trace"], []).append(span)
-    return traces
 
 
 @pytest.mark.parametrize("mode", ["restart", "ring"])
@@ -144,7 +137,7 @@ def test_lost_time_agrees_with_the_timestamps_of_the_script(sandbox: Sandbox, mo
         assert all(
             incident["resume"] == "verified" for incident in incidents if incident["repeated_steps"]
         )
-        traces = recovery_traces(sandbox)
+        traces = recorded_traces(sandbox.home, JOB)
         for incident in incidents:
             root, *phases = sorted(
                 traces.pop(incident["trace"]), key=lambda span: (span["start"], -span["end"])

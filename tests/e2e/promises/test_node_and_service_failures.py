@@ -13,7 +13,8 @@ from collections.abc import Iterator
 import psutil
 import pytest
 
-from harness.processes import kill
+from harness.checkpoints import readable_checkpoints
+from harness.processes import AGENT_PROCESS, kill, service_process
 from harness.sandbox import kill_control_plane
 from support.promises.ring_job import JOB, WORKER_LOST_ALERT, RingJob, members, ring_job
 
@@ -34,7 +35,7 @@ def job(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RingJob]:
         # The first launcher submits the job, and its --nproc-per-node determines the maximum number
         # of workers.
         start_node(job, "a")
-        job.wait_for(lambda: job.sandbox.pids("reknit.worker.agent"), "the first agent")
+        job.wait_for(lambda: job.sandbox.pids(AGENT_PROCESS), "the first agent")
         start_node(job, "b")
         job.follow_events()
         yield job
@@ -58,14 +59,14 @@ def test_training_continues_when_a_service_is_down(
     """
     workers = job.wait_for_ring(3)
     since = job.mark()
-    instances = set(job.sandbox.pids(f"reknit.services.{service}"))
+    instances = set(job.sandbox.pids(service_process(service)))
     assert instances
     for pid in instances:
         os.kill(pid, signal.SIGSTOP)
     job.wait_for_steps(workers)
     kill(*instances)
     job.wait_for(
-        lambda: set(job.sandbox.pids(f"reknit.services.{service}")) - instances,
+        lambda: set(job.sandbox.pids(service_process(service))) - instances,
         f"a new {service} service",
     )
 
@@ -93,8 +94,8 @@ def test_steps_and_checkpoints_continue_when_the_broker_is_down_and_a_worker_die
     job.wait_for_steps(survivors)
 
     def saved_steps() -> list[int]:
-        manifests = (job.sandbox.directory / "checkpoints" / JOB).glob("step-*/manifest.json")
-        return [int(manifest.parent.name.split("-")[1]) for manifest in manifests]
+        saved = readable_checkpoints(job.sandbox.directory / "checkpoints", JOB)
+        return [checkpoint.step for checkpoint in saved]
 
     job.wait_for(lambda: max(saved_steps(), default=0) > step, "a checkpoint without the broker")
 

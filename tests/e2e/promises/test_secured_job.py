@@ -6,11 +6,11 @@ import json
 import shutil
 import socket
 from collections.abc import Iterator
-from pathlib import Path
 from urllib.parse import urlsplit
 
 import pytest
 
+from harness.state_directory import broker_url
 from harness.waiting import TIMEOUT
 from support.promises.ring_job import JOB, RingJob, ring_job
 from support.promises.workload import STEPS_PER_EPOCH
@@ -54,7 +54,7 @@ def test_two_nodes_complete_a_job_with_one_credentials_file(job: RingJob) -> Non
 
 
 def test_broker_requires_tls_and_credentials(job: RingJob) -> None:
-    url = json.loads(Path(job.sandbox.home, "up", "endpoint.json").read_text())["url"]
+    url = broker_url(job.sandbox.home)
     address = urlsplit(url)
     with socket.create_connection((address.hostname, address.port), TIMEOUT) as connection:
         greeting = connection.makefile().readline()

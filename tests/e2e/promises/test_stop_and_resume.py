@@ -14,6 +14,7 @@ import pytest
 from safetensors.torch import load_file
 
 import reknit
+from harness.checkpoints import flip_data_bit
 from harness.processes import kill
 from support.promises.ring_job import Json, Mark, RingJob, Worker, ring_job
 from support.promises.workload import digest
@@ -163,10 +164,7 @@ def test_damaged_checkpoint_is_skipped(job: RingJob) -> None:
     intact = latest_checkpoint(job)
     workers = ensure_running(job)
     damaged = stop(job)
-    file = max(Path(damaged["path"]).glob("*.safetensors"), key=lambda file: file.stat().st_size)
-    content = bytearray(file.read_bytes())
-    content[-1] ^= 1
-    file.write_bytes(content)
+    flip_data_bit(Path(damaged["path"]))
     assert [row["state"] for row in job.json("checkpoints", "ls", "--verify", code=1)[:2]] == [
         "damaged",
         "verified",

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from harness.checkpoints import is_claimed_by_a_launcher
 from harness.sandbox import Command, Sandbox
 
 SCRIPT = """
@@ -39,4 +40,4 @@ def test_submission_is_refused_while_the_run_is_alive_and_waits_while_it_stops(
     assert not second.out + requeued.out
     sandbox.open("gate")
     assert [first.wait(), requeued.wait()] == [143, 0], first.shown + requeued.shown
-    assert not list((sandbox.directory / "shared/j/run-records/leases").iterdir())
+    assert not is_claimed_by_a_launcher(sandbox.directory / "shared", "j")

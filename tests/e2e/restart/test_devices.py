@@ -7,13 +7,10 @@ import torch
 
 from harness.job import reknit_run, torchrun
 from harness.sandbox import Sandbox
-from reknit._utils import memfd
-from reknit.worker.state.snapshots.file import SnapshotFile, pinning_device
 from support.launcher_comparison import result_line, run, start
 from support.restart_jobs import READY
 
 GPUS = torch.cuda.device_count()
-DEVICES = ["cpu", pytest.param("cuda", marks=pytest.mark.gpu)]
 
 
 @pytest.mark.gpu
@@ -35,18 +32,3 @@ def test_stock_ddp_resumes_exactly_from_standbys_when_a_rank_is_killed(sandbox: 
     assert "failed to pin" not in actual.shown
     assert result_line(actual.out) == result_line(expected.out)
     sandbox.assert_no_processes()
-
-
-@pytest.mark.parametrize("device", DEVICES)
-def test_snapshot_memory_is_pinned_for_gpus_and_receives_asynchronous_copies(device: str) -> None:
-    """The second size makes the file grow, which unpins the first mapping."""
-    file = SnapshotFile(memfd.create("snapshot"))
-    for size in (1 << 20, 1 << 24):
-        source = torch.randint(256, (size,), dtype=torch.uint8, device=device)
-        target = torch.from_numpy(file.allocate(size, pin_for=pinning_device([source])))
-        target.copy_(source, non_blocking=True)
-        if source.is_cuda:
-            torch.cuda.synchronize()
-        assert target.is_pinned() == source.is_cuda
-        assert torch.equal(target, source.cpu())
-        del target

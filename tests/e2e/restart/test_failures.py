@@ -6,6 +6,7 @@ import os
 import signal
 
 from harness.events import job_events
+from harness.processes import service_process
 from harness.sandbox import WITHOUT_OPTIMIZER, Sandbox
 from harness.waiting import TIMEOUT, until
 from support.restart_jobs import JOB, READY, RestartJob
@@ -95,7 +96,7 @@ def test_ranks_keep_running_during_hang_and_control_plane_failure(sandbox: Sandb
     events.stop_following()
     assert job.status()["world"]["restarts"] == 0
 
-    for pid in sandbox.pids("nats-server") + sandbox.pids("membership"):
+    for pid in sandbox.pids("nats-server") + sandbox.pids(service_process("membership")):
         os.kill(pid, signal.SIGKILL)
     job.command(1, "raise ValueError('bad batch')")
     job.ranks(1, 2)

@@ -70,7 +70,7 @@ def test_output_is_complete_when_the_reader_is_slow(sandbox: Sandbox) -> None:
         "train.py",
         "for line in range(200_000):\n    print(f'{line:099}')\nopen('printed', 'w').close()",
     )
-    slow_reader = f"{sys.executable} -m reknit.cli run train.py 2>/dev/null | (sleep 8; wc -c)"
+    slow_reader = f"{sys.executable} -m reknit run train.py 2>/dev/null | (sleep 8; wc -c)"
     counted = subprocess.run(
         ["sh", "-c", slow_reader],
         cwd=sandbox.directory,

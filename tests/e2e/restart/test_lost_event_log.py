@@ -3,19 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-import shutil
-import time
 
-import msgspec
-
+from harness.control_plane import expire_finished_jobs
 from harness.job import Job
 from harness.sandbox import WITH_TORCH, Sandbox, kill_control_plane
+from harness.state_directory import delete_stored_events
 from harness.step_log import StepLog
-from reknit.config.child_process_env import Endpoint
-from reknit.events import JobExpired
-from reknit.job.run import expiry
-from reknit.services.membership.job_expiry import expire_jobs
-from support.buses import joined
 from support.runs.state_steps import (
     STATE_SCRIPT,
     assert_resumed_exactly,
@@ -25,20 +18,9 @@ from support.runs.state_steps import (
 from support.runs.step_notes import wait_until_training_together
 
 
-async def expire(sandbox: Sandbox) -> None:
-    endpoint = msgspec.json.decode((sandbox.home / "up/endpoint.json").read_text(), type=Endpoint)
-    async with joined(endpoint) as bus:
-        await expire_jobs(bus, time.time() + expiry.RETENTION_SECONDS)
-        assert {type(received.event) for received in await bus.backlog(areas=("job", "world"))} == {
-            JobExpired
-        }
-
-
 def restart_control_plane_without_its_events(sandbox: Sandbox) -> None:
     kill_control_plane(sandbox)
-    for path in (sandbox.home / "up" / "broker").iterdir():
-        if path.is_dir():  # The files hold the broker's port and credentials.
-            shutil.rmtree(path)
+    delete_stored_events(sandbox.home)
     sandbox.call("up")
 
 
@@ -50,7 +32,7 @@ def test_job_repeats_no_step_when_its_events_expire_or_are_lost(sandbox: Sandbox
     ranks = wait_until_training_together(steps, 2)
     sandbox.call("stop", "--job=t")
     job.wait()
-    asyncio.run(expire(sandbox))
+    asyncio.run(expire_finished_jobs(sandbox.home))
 
     job = sandbox.start(*command, env=sandbox.env | WITH_TORCH)
     ranks = wait_for_restart(steps, ranks)

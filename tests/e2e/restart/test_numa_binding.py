@@ -13,14 +13,15 @@ import pytest
 import torch
 from torch.numa import binding
 
+from harness.processes import NUMA_QUERY_PROCESS
 from harness.sandbox import Sandbox
 from harness.waiting import until
 from support.restart_jobs import READY
 
 # Only the GPUs are simulated. torch reads the real topology of the machine.
-SITE = """
+SITE = f"""
 import sys
-if "reknit.worker.restart.numa_binding" in sys.orig_argv:
+if {NUMA_QUERY_PROCESS!r} in sys.orig_argv:
     import types, torch
     gpu = types.SimpleNamespace(pci_domain_id=0, pci_bus_id=0, pci_device_id=0)
     torch.cuda.device_count, torch.cuda.get_device_properties = lambda: 2, lambda _: gpu

@@ -11,11 +11,9 @@ import psutil
 import pytest
 
 from harness.hosts import Host, Hosts, NoHosts
+from harness.processes import AGENT_PROCESS
 from harness.sandbox import WITH_TORCH, WITHOUT_TORCH, Command, Sandbox
 from harness.waiting import until
-from reknit.config.home import Home
-from reknit.config.torchrun_flags import Rendezvous
-from reknit.deploy.rendezvous import locate
 
 DDP = """
 import os, torch, torch.distributed as dist
@@ -193,10 +191,7 @@ def test_node_whose_agent_keeps_dying_reports_the_cause_while_the_job_continues(
     def kill_agent() -> bool:
         for process in psutil.process_iter():
             with contextlib.suppress(psutil.NoSuchProcess):
-                if (
-                    process.ppid() == other.process.pid
-                    and "reknit.worker.agent" in process.cmdline()
-                ):
+                if process.ppid() == other.process.pid and AGENT_PROCESS in process.cmdline():
                     process.kill()
         return other.process.poll() is not None
 
@@ -223,26 +218,6 @@ def test_jobs_with_the_same_rdzv_id_and_state_directory_are_independent(
         node.until("of 2 gate")
     sandbox.open("gate")
     assert sorted(outputs(*nodes)) == [["rank 0 of 2 gate"]] * 2 + [["rank 1 of 2 gate"]] * 2
-
-
-def test_other_nodes_learn_the_name_and_whether_to_resume_from_the_host(
-    sandbox: Sandbox, port: int
-) -> None:
-    on_loopback(sandbox, port, "gate", "--job=named")
-    at = Rendezvous("localhost", port, is_host=False, timeout=120)
-    handler = signal.getsignal(signal.SIGTERM)
-    try:
-        role = locate(
-            at,
-            job_id="",
-            choose_name=pytest.fail,
-            secret="s",
-            home=Home(sandbox.home),
-            local_address="",
-        )
-    finally:
-        signal.signal(signal.SIGTERM, handler)
-    assert (role.job, role.resumes) == ("named", True)
 
 
 def test_occupied_port_is_reported(sandbox: Sandbox, port: int) -> None:

@@ -16,12 +16,12 @@ from pathlib import Path
 import psutil
 import pytest
 
+from harness.checkpoints import readable_checkpoints
 from harness.hosts import Host, Hosts, NoHosts
 from harness.job import Job
-from harness.processes import send_signal
-from harness.sandbox import WITH_TORCH, Command, Sandbox
+from harness.processes import AGENT_PROCESS, send_signal
+from harness.sandbox import PRELOAD_VARIABLE, WITH_TORCH, Command, Sandbox
 from harness.waiting import until
-from reknit.checkpoint.listing import list_manifests
 from support.launcher_comparison import forking_torchrun
 
 STEPS, LOST_AT, SNAPSHOT_EVERY = 60, 30, 5
@@ -200,7 +200,7 @@ def test_replacement_with_another_script_does_not_join_the_run(
     sandbox: Sandbox, hosts: list[Host]
 ) -> None:
     job = RendezvousJob(sandbox, hosts, "restart", "static", shared=False)
-    del job.variables["REKNIT_PRELOAD_MODULES"]
+    del job.variables[PRELOAD_VARIABLE]
     job.variables["PET_MAX_RESTARTS"] = "3"
     sandbox.script("train.py", IDLE_SCRIPT)
     for node in job.start(0, "first"), job.start(1, "survivor"):
@@ -234,8 +234,10 @@ def test_partitioned_node_commits_no_checkpoint_after_it_was_replaced(
 
     def committed_steps() -> list[int]:
         root = sandbox.directory / "checkpoints"
-        listed = [one for path in root.glob("job*") for one in list_manifests(root, path.name)]
-        return [one.manifest.step for one in listed if one.manifest]
+        listed = [
+            one for path in root.glob("job*") for one in readable_checkpoints(root, path.name)
+        ]
+        return [one.step for one in listed]
 
     hold(LOST_AT, "first", "survivor")
     # No checkpoint may be in progress at the partition, because both sides would repeat it after
@@ -304,7 +306,7 @@ def test_job_continues_if_the_only_surviving_agent_was_restarted(
     (agent,) = (
         child
         for child in psutil.Process(survivor.pid).children()
-        if "reknit.worker.agent" in child.cmdline()
+        if AGENT_PROCESS in child.cmdline()
     )
     agent.kill()
     survivor.until("restarting it")

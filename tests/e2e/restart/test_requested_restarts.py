@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import shutil
 
-from harness.sandbox import WITH_TORCH, Sandbox
+from harness.checkpoints import overwrite_data_file
+from harness.sandbox import PRELOAD_VARIABLE, WITH_TORCH, Sandbox
 from support.restart_jobs import READY
 
 WITHOUT_STATE = """
@@ -23,7 +24,7 @@ for step in reknit.State(model=model, snapshot_every=10).loop(range(1, 2001)):
     model.weight += -step if is_faulty and step > 400 else step
     print(f"completed {step}.")
     if step == 403 and os.path.exists("crash"):
-        raise reknit._utils.errors.UsageError("crash")
+        raise reknit.errors.UsageError("crash")
     dist.barrier()
     if step >= 800 and not os.path.exists("finish"):
         time.sleep(0.3)
@@ -59,7 +60,7 @@ def test_rollback_of_running_job_survives_crash_and_lost_event_log(sandbox: Sand
     run.until("completed 815.")
     assert "400, 800" in sandbox.call("restart", "--job", "t", "--rollback-to", "500", code=2).shown
     sandbox.call("restart", "--job", "t", "--skip-steps", "5", code=2)
-    next(sandbox.directory.glob("saved/t/step-00000800-*/chunk-00000-*")).write_bytes(b"damaged")
+    overwrite_data_file(sandbox.directory / "saved", "t", 800)
     assert "refused" in sandbox.call("restart", "--job", "t", "--rollback-to", "800", code=2).shown
     run.until("from memory, repeating 0 completed steps")
     run.until("reknit: resume ")
@@ -129,7 +130,7 @@ print("sum", state.total)
 
 
 def test_trainer_refuses_skip_and_rolls_back(sandbox: Sandbox) -> None:
-    sandbox.env["REKNIT_PRELOAD_MODULES"] = "lightning,torch._dynamo"
+    sandbox.env[PRELOAD_VARIABLE] = "lightning,torch._dynamo"
     sandbox.script("train.py", TRAINER)
     run = sandbox.start(
         "run", "--job", "t", "--checkpoint-every-steps", "100", "--keep", "9", "train.py"

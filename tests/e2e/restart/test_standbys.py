@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from harness.job import torchrun
-from harness.sandbox import Command, Sandbox
+from harness.sandbox import Command, Sandbox, with_memory_limit
 from harness.waiting import TIMEOUT, until
 from support.restart_jobs import READY
 
@@ -246,7 +246,7 @@ def test_import_that_fails_in_a_standby_is_left_to_the_script(
     ("setting", "message"),
     [
         ({"REKNIT_PRELOAD": "0"}, ""),
-        ({"REKNIT_MEMORY_LIMIT": "64"}, "standby processes are turned off"),
+        (with_memory_limit(64), "standby processes are turned off"),
     ],
 )
 def test_standbys_can_be_off(

@@ -6,9 +6,9 @@ from __future__ import annotations
 
 import psutil
 
+from harness.checkpoints import contains_checkpoint
 from harness.sandbox import WITH_TORCH, Sandbox
 from harness.waiting import TIMEOUT, until
-from reknit._utils.errors import MISSING_NODES_EXIT_CODE
 from support.restart_jobs import IDLE_SCRIPT, JOB, RestartJob
 
 SCRIPT = """
@@ -74,5 +74,5 @@ def test_job_saves_and_exits_when_a_needed_node_stays_unresponsive(sandbox: Sand
     launcher = psutil.Process(other.pid)
     for process in (launcher, *launcher.children(recursive=True)):
         process.suspend()
-    assert survivor.wait(TIMEOUT) == MISSING_NODES_EXIT_CODE, survivor.shown
-    assert list(sandbox.directory.rglob("manifest.json")), survivor.shown
+    assert survivor.wait(TIMEOUT) == 69, survivor.shown
+    assert contains_checkpoint(sandbox.directory), survivor.shown

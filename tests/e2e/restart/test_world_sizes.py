@@ -4,19 +4,18 @@ from __future__ import annotations
 
 import signal
 
+from harness.checkpoints import saved_checkpoints
 from harness.sandbox import WITH_TORCH, Command, Sandbox
 from harness.waiting import TIMEOUT
-from reknit.checkpoint.local_cache import list_checkpoints
 
 JOB = "sizes"
 
 WITHOUT_STATE = """
 import os, pathlib, time
-from reknit.events import UsableSizes
-from reknit.worker.process import usable_sizes
+from rank_probes import require_world_size_to_divide
 
 size = int(os.environ["WORLD_SIZE"])
-usable_sizes.report("batch", UsableSizes.divisors_of(4, "the batch has 4 samples"), world_size=size)
+require_world_size_to_divide(4)
 assert size != 4, "out of memory"
 print(f"running at {size}")
 while not pathlib.Path("finish").exists():
@@ -106,10 +105,8 @@ def test_restore_and_final_save_include_the_parts_on_a_spare(sandbox: Sandbox) -
         assert node.wait(TIMEOUT) == 69, node.shown
     assert "size 1 resumed=True" in first.shown + spare.shown
     assert "from checkpoint" not in first.shown
-    manifests = [one.manifest for one in list_checkpoints(directory, JOB)]
-    assert [(manifest.step >= 4, manifest.workers) for manifest in manifests] == [(True, 3)], (
-        first.shown
-    )
+    saved = saved_checkpoints(directory, JOB)
+    assert [(one.step >= 4, one.workers) for one in saved] == [(True, 3)], first.shown
 
 
 def test_scaled_job_returns_when_its_first_optimizer_step_fails(sandbox: Sandbox) -> None:

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 import torch
 
+from harness.checkpoints import saved_checkpoints
 from harness.job import reknit_run
 from harness.sandbox import WITH_TORCH, Sandbox
 from support.launcher_comparison import (
@@ -127,8 +128,7 @@ def test_elastic_script_calls_reset_callbacks_when_world_size_changes(sandbox: S
         KILL_AT="10",
         **WITH_TORCH,
     )
-    manifests = (sandbox.directory / "checkpoints" / "digits").glob("step-*/manifest.json")
-    step = max(int(manifest.parent.name.split("-")[1]) for manifest in manifests)
+    step = max(one.step for one in saved_checkpoints(sandbox.directory / "checkpoints", "digits"))
     resumed = run(sandbox, reknit_run(1, *flags), "horovod_elastic", "actual", **WITH_TORCH)
     # The script trains twice, and the state of each training was saved by two ranks.
     assert resumed.shown.count("RESET size=1") == 2, resumed.shown

@@ -15,8 +15,11 @@ import pytest
 import torch
 
 import reknit
+from harness.checkpoints import saved_checkpoints
 from harness.events import job_events
+from harness.processes import AGENT_PROCESS
 from harness.sandbox import REKNIT, WITH_TORCH, Command, Sandbox
+from harness.state_directory import default_checkpoint_dir
 from harness.waiting import TIMEOUT, until
 from support.framework_jobs import preloading
 from support.launcher_comparison import (
@@ -35,7 +38,7 @@ FSDP = {"FSDP": "1", "ACCUMULATE": "3", "EPOCHS": "8"}  # 96 steps on two ranks.
 
 @pytest.fixture(scope="module")
 def ddp_under_torchrun(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Outcome]:
-    scripts = {"state_training": {"ACCUMULATE": "3"}, "bucket_order": {}}
+    scripts = {"state_training": {"ACCUMULATE": "3"}}
     return run_in_sequence(tmp_path_factory.mktemp("torchrun"), forking_torchrun(3), scripts)
 
 
@@ -74,7 +77,7 @@ def wait_for_step(sandbox: Sandbox, step: int, size: int) -> None:
 
 
 def assert_checkpoint_has_final_weights(sandbox: Sandbox, step: int) -> None:
-    checkpoint = max((sandbox.home / "jobs" / JOB / "checkpoints" / JOB).glob("step-*"))
+    checkpoint = saved_checkpoints(default_checkpoint_dir(sandbox.home, JOB), JOB)[0].path
     loaded, weights = reknit.load(checkpoint), torch.load(sandbox.directory / "weights.pt")
     assert loaded["step"] == step
     expected = {name.removeprefix("module."): tensor for name, tensor in weights.items()}
@@ -104,13 +107,6 @@ def test_ddp_result_is_bitwise_identical_after_kills(
     sandbox.call("checkpoints", "verify", "--job", JOB)
     sandbox.call("checkpoints", "export", "--job", JOB, "--to", "model.safetensors")
     sandbox.assert_no_processes()
-
-
-def test_new_ddp_instance_with_restored_buckets_matches_stock_ddp(
-    ddp_under_torchrun: dict[str, Outcome],
-) -> None:
-    """The assertions are in the script."""
-    assert ddp_under_torchrun["bucket_order"].result == "RESULT passed"
 
 
 def test_each_kind_of_loader_resumes_exactly(sandbox: Sandbox) -> None:
@@ -242,7 +238,7 @@ def test_same_command_resumes_after_ctrl_c_and_after_stop_without_broker(
     os.kill(node.pid, signal.SIGSTOP)  # The launcher would restart the broker.
     for pid in sandbox.pids("nats-server"):
         os.kill(pid, signal.SIGKILL)
-    for pid in sandbox.pids("reknit.worker.agent"):
+    for pid in sandbox.pids(AGENT_PROCESS):
         os.kill(pid, signal.SIGTERM)
     until(lambda: not sandbox.pids("reknit worker"), "the ranks stop", TIMEOUT, 0.2)
     node.signal(signal.SIGKILL)

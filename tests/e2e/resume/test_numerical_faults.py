@@ -8,9 +8,9 @@ from typing import Any
 
 import pytest
 
+from harness.checkpoints import saved_checkpoints
 from harness.events import job_events
 from harness.sandbox import Command, Sandbox
-from reknit.checkpoint.listing import list_manifests
 from support import framework_jobs
 from support.gpu_jobs import JOB, GpuJobs, Reference, results
 from support.launcher_comparison import forking_torchrun, start
@@ -53,8 +53,8 @@ def faults(jobs: GpuJobs, *fields: str) -> dict[str, list[tuple[Any, ...]]]:
 
 
 def saved_steps(jobs: GpuJobs) -> dict[int, bool]:
-    listed = list_manifests(jobs.sandbox.directory / "checkpoints", JOB)
-    return {entry.manifest.step: entry.manifest.finite for entry in listed}
+    listed = saved_checkpoints(jobs.sandbox.directory / "checkpoints", JOB)
+    return {entry.step: entry.finite for entry in listed}
 
 
 def test_transient_faults_are_rolled_back_without_using_restarts(jobs: GpuJobs) -> None:

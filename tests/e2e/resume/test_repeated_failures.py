@@ -39,16 +39,7 @@ def test_resume_that_differs_is_reported_after_the_job_has_completed(sandbox: Sa
     """The script sends the verdict itself, because only the path from the rank to the user is under
     test.
     """
-    sandbox.script(
-        "train.py",
-        """
-from reknit.config.child_process_env import WORKER, WorkerContext, from_env
-from reknit.events import ResumeChecked
-from reknit.worker.process import agent_channel as channel
-event = ResumeChecked(from_env(WORKER, WorkerContext).run, 1, 40, "differs", "the weights differ")
-channel.send(channel.to_agent(), channel.ResumeCompared(event))
-""",
-    )
+    sandbox.script("train.py", "import rank_probes\nrank_probes.report_inexact_resume(step=40)")
     job = sandbox.call("run", "--job", JOB, "train.py")
     assert "resume differs after step 40" in job.err[-2]  # The goodput follows.
     assert sandbox.json("status", "--job", JOB)["resume"]["mismatch"]["step"] == 40

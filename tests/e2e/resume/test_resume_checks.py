@@ -7,9 +7,9 @@ import sys
 
 import pytest
 
+from harness.checkpoints import can_verify_resume_from, saved_checkpoints
 from harness.job import reknit_run
 from harness.sandbox import WITH_TORCH, Command, Sandbox, until_or_exit
-from reknit.checkpoint.listing import list_manifests
 from support.launcher_comparison import SCRIPTS, result_line, run, start
 
 
@@ -64,7 +64,7 @@ def test_resume_that_differs_can_stop_the_job_without_a_checkpoint(sandbox: Sand
     assert "RESULT" not in job.shown
     assert "resume-differs" in sandbox.call("alerts", "--all", "--job=checked", code=None).shown
     assert "differs" in sandbox.call("status", "--job=checked", code=None).shown
-    assert list_manifests(sandbox.directory / "checkpoints", "checked") == []
+    assert saved_checkpoints(sandbox.directory / "checkpoints", "checked") == []
 
 
 def test_item_that_ignores_its_state_fails_the_job_without_another_restart(
@@ -92,7 +92,7 @@ def test_omitted_item_is_found_from_memory_and_from_a_periodic_checkpoint(
     )
     until_or_exit(
         [first],
-        lambda: any(sandbox.directory.glob("checkpoints/*/step-00000032-*/step-record")),
+        lambda: can_verify_resume_from(sandbox.directory / "checkpoints", 32),
         "record",
     )
     first.until(expected)

@@ -8,9 +8,9 @@ import shutil
 
 import pytest
 
+from harness.checkpoints import saved_checkpoints
 from harness.job import reknit_run
 from harness.sandbox import WITH_TORCH, WITHOUT_OPTIMIZER, Command, Sandbox
-from reknit.checkpoint.listing import list_manifests
 from support.launcher_comparison import forking_torchrun, result_line, run, run_in_sequence
 
 
@@ -57,8 +57,8 @@ def test_final_states_survive_retention_a_higher_limit_and_a_resize(
     shortened = run_folds(sandbox, "--resume=latest", ranks=1, code=1, FOLDS="1")
     assert "must start the same trainings" in shortened.shown
 
-    latest = list_manifests(sandbox.directory / "checkpoints", "folds")[0]
-    shutil.rmtree(latest.path.with_name(latest.manifest.requires[1]))
+    latest = saved_checkpoints(sandbox.directory / "checkpoints", "folds")[0]
+    shutil.rmtree(latest.earlier_trainings[1])
     failed = run_folds(sandbox, "--resume=latest", "--max-restarts=0", ranks=1, code=1)
     assert "the final state of training 2 is unavailable" in failed.shown
 

@@ -7,17 +7,15 @@ from __future__ import annotations
 import json
 import os
 import signal
-from pathlib import Path
 
 import pytest
 
+from harness.checkpoints import saved_checkpoints
 from harness.events import job_events
 from harness.job import reknit_run
 from harness.sandbox import REKNIT, WITH_TORCH, Command, Sandbox
+from harness.snapshots import damage_snapshots
 from harness.waiting import TIMEOUT, until
-from reknit.checkpoint.listing import list_manifests
-from reknit.worker.state.snapshots import header
-from reknit.worker.state.snapshots.file import DATA_OFFSET
 from support.framework_jobs import preloading
 from support.launcher_comparison import (
     Outcome,
@@ -48,27 +46,6 @@ def paused_ranks(sandbox: Sandbox) -> list[int]:
     return [int(file.read_text()) for file in files]
 
 
-def damage(pid: int, steps: set[int]) -> None:
-    """Flip a byte in those of a rank's own snapshot files that have the given steps."""
-    links = [
-        link
-        for link in Path(f"/proc/{pid}/fd").iterdir()
-        if "reknit-snapshot" in str(link.readlink())
-    ]
-    files = {link.stat().st_ino: link for link in links}
-    damaged = set()
-    for link in files.values():
-        with link.open("r+b") as file:
-            if (part := header.read(file.fileno())) is not None and part.step in steps:
-                os.pwrite(
-                    file.fileno(),
-                    bytes([os.pread(file.fileno(), 1, DATA_OFFSET + 1000)[0] ^ 1]),
-                    DATA_OFFSET + 1000,
-                )
-                damaged.add(part.step)
-    assert damaged == steps
-
-
 def kill_and_finish(sandbox: Sandbox, pid: int, *nodes: Command) -> str:
     sandbox.open("resumed")
     os.kill(pid, signal.SIGKILL)
@@ -87,7 +64,7 @@ def test_resume_uses_the_latest_intact_state(
     """The result also shows that the diverged table and the changed teacher were not omitted."""
     job = start_paused(sandbox, reknit_run(2, "--checkpoint-every-steps=20"))
     pid = paused_ranks(sandbox)[1]
-    damage(pid, damaged)
+    damage_snapshots(pid, damaged)
     shown = kill_and_finish(sandbox, pid, job)
     assert source in shown
     assert shown.count("is damaged") == len(damaged)
@@ -101,7 +78,7 @@ def test_damaged_snapshot_is_read_from_its_replica(sandbox: Sandbox, under_torch
     second = start_paused(sandbox, [*REKNIT, "run", f"--job={JOB}", "--nnodes=2", "--node=b"])
     pid = paused_ranks(sandbox)[1]
     # The replica of step 52 is certainly complete, and that of step 56 may be.
-    damage(pid, {52, 56})
+    damage_snapshots(pid, {52, 56})
     shown = kill_and_finish(sandbox, pid, first, second)
     assert "from memory" in shown
     assert result_line(first.out) == under_torchrun["state_snapshots"].result
@@ -131,7 +108,7 @@ def test_failing_job_saves_its_snapshot_without_displacing_a_checkpoint(
     )
     failed = run(sandbox, launcher, "full_disk", "out", code=1, FULL="always", **WITH_TORCH)
     assert "No space left on device" in failed.err[-2] + failed.err[-1], failed.shown
-    assert [one.manifest.after_failure for one in list_manifests(directory, JOB)] == [
+    assert [one.after_failure for one in saved_checkpoints(directory, JOB)] == [
         True,
         False,
     ], failed.shown

@@ -12,12 +12,11 @@ from collections.abc import Iterable
 import psutil
 import pytest
 
+from harness.checkpoints import intact_step, saved_checkpoints
 from harness.events import job_events
 from harness.job import reknit_run
 from harness.sandbox import WITH_TORCH, Command, Sandbox
 from harness.waiting import TIMEOUT, until
-from reknit.checkpoint.chunks import verify
-from reknit.checkpoint.listing import list_manifests
 from support.launcher_comparison import forking_torchrun, result_line, run, run_in_sequence, start
 
 JOB = "stopped"
@@ -69,7 +68,7 @@ def processes_of(node: Command) -> list[int]:
 
 
 def wait_for_checkpoint(sandbox: Sandbox) -> None:
-    until(lambda: list_manifests(sandbox.directory / "saved", JOB), "a checkpoint", TIMEOUT, 0.2)
+    until(lambda: saved_checkpoints(sandbox.directory / "saved", JOB), "a checkpoint", TIMEOUT, 0.2)
 
 
 def wait_for_exit(*nodes: Command) -> None:
@@ -85,8 +84,8 @@ def assert_resumes(sandbox: Sandbox, step: int, expected: str) -> None:
 
 
 def latest_saved_step(sandbox: Sandbox) -> int:
-    latest = list_manifests(sandbox.directory / "saved", JOB)[0]
-    return verify(latest.path).step
+    latest = saved_checkpoints(sandbox.directory / "saved", JOB)[0]
+    return intact_step(latest)
 
 
 def test_snapshot_is_saved_during_a_hang(sandbox: Sandbox) -> None:
@@ -144,14 +143,14 @@ def test_reknit_stop_returns_once_the_snapshot_is_saved_during_the_setup_of_a_re
     send(sandbox.pids(f"reknit worker {JOB}/a-1"), signal.SIGKILL)
     until((sandbox.directory / "in-setup").exists, "the restart", TIMEOUT)
     sandbox.call("stop", f"--job={JOB}", f"--wait={TIMEOUT}")
-    assert [one.manifest.step for one in list_manifests(sandbox.directory / "saved", JOB)] == [8]
+    assert [one.step for one in saved_checkpoints(sandbox.directory / "saved", JOB)] == [8]
     wait_for_exit(node)
     assert SAVED in node.shown
 
 
 def test_break_saves_the_latest_snapshot(sandbox: Sandbox) -> None:
     job = run(sandbox, launcher(sandbox, 2), SCRIPT, "", BREAK="1", **WITH_TORCH)
-    [saved] = list_manifests(sandbox.directory / "saved", JOB)
-    assert saved.manifest.step == 8
+    [saved] = saved_checkpoints(sandbox.directory / "saved", JOB)
+    assert saved.step == 8
     assert "may be older than the final weights" in job.shown
     assert "latest checkpoint at step 8" in job.shown

@@ -11,10 +11,10 @@ import pytest
 import torch
 
 import reknit
+from harness.checkpoints import COMMIT_FILE, intact_step, saved_checkpoints
 from harness.events import job_events
+from harness.processes import AGENT_PROCESS
 from harness.sandbox import REKNIT, WITH_TORCH, Command, Sandbox, until_or_exit
-from reknit.checkpoint.chunks import verify
-from reknit.checkpoint.listing import list_manifests
 from support.faulty_file_system import FaultyFileSystem, mount_or_skip
 from support.launcher_comparison import start
 
@@ -45,19 +45,19 @@ def agent_of(node: Command) -> int:
     return next(
         child.pid
         for child in psutil.Process(node.pid).children()
-        if "reknit.worker.agent" in child.cmdline()
+        if AGENT_PROCESS in child.cmdline()
     )
 
 
 def saved_steps(storage: FaultyFileSystem) -> list[int]:
-    return [verify(one.path).step for one in reversed(list_manifests(storage.backing, JOB))]
+    return [intact_step(one) for one in reversed(saved_checkpoints(storage.backing, JOB))]
 
 
 def assert_result_is_saved(sandbox: Sandbox, storage: FaultyFileSystem, job: Command) -> None:
     """The reference is the file that the script has written with `torch.save`."""
     assert job.wait() == 0, job.shown
     assert saved_steps(storage)[-1] == 30, job.shown
-    saved = reknit.load(list_manifests(storage.backing, JOB)[0].path)["model"]
+    saved = reknit.load(saved_checkpoints(storage.backing, JOB)[0].path)["model"]
     torch.testing.assert_close(
         dict(saved), dict(torch.load(sandbox.directory / "own.pt")), rtol=0, atol=0
     )
@@ -80,7 +80,7 @@ def test_script_runs_to_its_end_during_an_outage(
     )
     job.until("rank 0 waits before step 6.")
     if fault == "commit":
-        storage.hang_at("manifest")
+        storage.hang_at(COMMIT_FILE)
     else:
         storage.fail()
     sandbox.open("go-6")
@@ -123,20 +123,6 @@ def test_job_fails_when_its_result_is_not_saved(
     storage.fill()
     assert job.wait() == 1, job.shown
     assert job.shown.count("the script has ended") == 1
-
-
-def test_trainer_saves_its_result_when_it_restarts_after_training(
-    sandbox: Sandbox, storage: FaultyFileSystem
-) -> None:
-    launcher = [*storage.wrap, *REKNIT, "run", f"--job={JOB}", f"--checkpoint-dir={storage.path}"]
-    job = start(sandbox, launcher, "state_storage_trainer", "", **WITH_TORCH)
-    job.until("training has started")
-    storage.fill()
-    sandbox.open("go")
-    job.until("waiting for the final checkpoint")
-    storage.heal()
-    assert job.wait() == 0, job.shown
-    assert saved_steps(storage) == [4]
 
 
 def test_node_joins_and_trains_during_an_outage(

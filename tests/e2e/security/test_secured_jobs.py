@@ -6,7 +6,6 @@ import os
 import re
 import shutil
 import signal
-import socket
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
@@ -16,14 +15,12 @@ import pytest
 from selenium.webdriver.common.by import By
 
 from harness.events import job_events
+from harness.processes import AGENT_PROCESS
 from harness.sandbox import WITH_TORCH, WITHOUT_TORCH, Command, Sandbox
+from harness.snapshots import refuses_request_without_tls
+from harness.state_directory import permission_violations
 from harness.step_log import StepLog
 from harness.waiting import TIMEOUT, until
-from reknit.network.links import peer_authentication
-from reknit.network.links.peer_authentication import Hello, Refused
-from reknit.security.key_file import key_path, read_key
-from reknit.worker.state.snapshots import transfer
-from support.keys import permission_violations
 from support.launcher_comparison import forking_torchrun
 from support.runs.step_notes import SCRIPT, assert_matches_baseline, wait_until_training_together
 from support.servers.browser import chromium
@@ -182,7 +179,6 @@ def assert_requires_tls(sandbox: Sandbox, agent: int) -> None:
     """Check that the agent rejects a snapshot request without TLS on every port, even with the
     job's secret.
     """
-    key = read_key(str(key_path(sandbox.home / "secure")))
     addresses = [
         one.laddr
         for one in psutil.Process(agent).net_connections("tcp")
@@ -194,10 +190,8 @@ def assert_requires_tls(sandbox: Sandbox, agent: int) -> None:
         address for address in addresses if f"{address.ip}:{address.port}" != joined["liveness"]
     ]
     assert addresses
-    hello = Hello("t", transfer.PURPOSE, 0, "b", 0, "a")
     for address in addresses:
-        with socket.create_connection(address, TIMEOUT) as plain, pytest.raises(Refused):
-            peer_authentication.initiate(plain, hello, key.for_job(key.secret, "t"))
+        assert refuses_request_without_tls(sandbox.home, "t", address, sender="b", receiver="a")
 
 
 @pytest.fixture(scope="module")
@@ -218,9 +212,7 @@ def state_job(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Sandbox]:
     try:
         sandbox.call("secure", "init")
         first = start("a")
-        (agent, *_) = until(
-            lambda: sandbox.pids("reknit.worker.agent"), "the first agent", TIMEOUT, 0.1
-        )
+        (agent, *_) = until(lambda: sandbox.pids(AGENT_PROCESS), "the first agent", TIMEOUT, 0.1)
         second = start("b")
         until(lambda: not pause.exists(), "step 13", TIMEOUT, 0.1)
         assert_requires_tls(sandbox, agent)

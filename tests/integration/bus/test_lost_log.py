@@ -12,12 +12,12 @@ from pathlib import Path
 import nats
 import pytest
 
+from harness.clusters import Cluster
 from harness.waiting import TIMEOUT
 from reknit._utils.errors import ControlPlaneUnreachable, LogReplaced, UsageError
 from reknit.bus.bus import Bus, Received
 from reknit.config.child_process_env import Endpoint
 from support.buses import Broker, joined, numbered, numbers, until
-from support.clusters import Cluster
 
 
 @pytest.mark.parametrize("has_backup", [False, True])

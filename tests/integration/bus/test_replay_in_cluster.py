@@ -9,11 +9,11 @@ from typing import Any
 import msgspec
 import pytest
 
+from harness.clusters import Cluster
 from harness.waiting import TIMEOUT
 from reknit.bus import jetstream, replay
 from reknit.bus.connection import Connection, RequestError
 from support.buses import joined, numbered
-from support.clusters import Cluster
 
 
 @pytest.mark.slow

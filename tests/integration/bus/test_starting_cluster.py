@@ -7,9 +7,9 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from harness.clusters import Cluster
 from reknit._utils.errors import ControlPlaneUnreachable
 from support.buses import joined
-from support.clusters import Cluster
 
 
 @pytest.mark.slow

@@ -11,9 +11,9 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from harness.clusters import Cluster
 from reknit.events import JobSubmitted, WorkerExited, WorldChanged
 from support.buses import joined, numbered, numbers, until
-from support.clusters import Cluster
 from support.membership.stand_ins import Agent
 from support.services.service_process import ServiceProcess, ready
 

@@ -12,7 +12,7 @@ from pathlib import Path
 import jinja2
 
 from harness.job import torchrun
-from harness.sandbox import WITH_TORCH, Command, Sandbox
+from harness.sandbox import SCRIPT_MODULES, Command, Sandbox, with_preloaded
 from support.gpu_jobs import GPU_VARIABLES
 from support.launcher_comparison import Outcome, forking_torchrun, run_in_sequence
 from support.saved_files import saved_files
@@ -34,7 +34,9 @@ def script_text(case: Case, *, with_state: bool) -> str:
 
     Without `State`, it neither imports reknit nor interrupts itself.
     """
-    return _TEMPLATE.render(vars(cases), case=case, with_state=with_state)
+    return _TEMPLATE.render(
+        vars(cases), case=case, with_state=with_state, script_modules=SCRIPT_MODULES
+    )
 
 
 def run_references(directory: Path, selected: Sequence[Case]) -> dict[str, Outcome]:
@@ -96,11 +98,11 @@ def _start(sandbox: Sandbox, case: Case, script: Path, **variables: str) -> Comm
         flags += ("--checkpoint-every-steps=4",)
     # Otherwise each rank of each attempt imports these large packages itself.
     imported = re.findall(r"^from (torch[\w.]+) import", script.read_text(), re.MULTILINE)
-    preload = ",".join([WITH_TORCH["REKNIT_PRELOAD_MODULES"], *imported])
     env = (
         sandbox.env
         | GPU_VARIABLES
-        | {"REKNIT_PRELOAD_MODULES": preload, "OMP_NUM_THREADS": "1"}
+        | with_preloaded(after=imported)
+        | {"OMP_NUM_THREADS": "1"}
         | variables
     )
     return sandbox.start("run", *flags, str(script), env=env)

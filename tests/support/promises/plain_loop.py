@@ -8,7 +8,7 @@ from __future__ import annotations
 import torch
 from torch.nn import functional
 
-from reknit.job.sampling.sample_order import IndexedSchedule, slot_seed
+from harness.sample_order import micro_batches_of
 from support.promises.workload import ENDLESS, MICRO_BATCH, SAMPLES, SEED, SLOTS, build, digest
 
 
@@ -17,7 +17,6 @@ class PlainLoop:
 
     def __init__(self) -> None:
         self._data, self._model, self._optimizer = build()
-        self._schedule = IndexedSchedule(SAMPLES, MICRO_BATCH, SLOTS, ENDLESS, SEED)
         self._digests: list[str] = []
 
     def digest_after(self, step: int) -> str:
@@ -34,9 +33,12 @@ class PlainLoop:
 
     def _train(self, step: int) -> None:
         self._optimizer.zero_grad()
-        for slot in range(SLOTS):
-            inputs, targets = self._data[self._schedule.slot_samples(step, slot).tolist()]
-            torch.default_generator.manual_seed(slot_seed(SEED, step, slot))
+        batches = micro_batches_of(
+            step, samples=SAMPLES, micro_batch=MICRO_BATCH, slots=SLOTS, epochs=ENDLESS, seed=SEED
+        )
+        for indices, seed in batches:
+            inputs, targets = self._data[indices]
+            torch.default_generator.manual_seed(seed)
             functional.mse_loss(self._model(inputs), targets).backward()
         for parameter in self._model.parameters():
             parameter.grad /= SLOTS

@@ -6,9 +6,9 @@ import os
 import signal
 from pathlib import Path
 
+from harness.checkpoints import readable_checkpoints
 from harness.sandbox import Command, Sandbox
 from harness.waiting import TIMEOUT, until
-from reknit.checkpoint.listing import list_manifests
 from support.faulty_file_system import FaultyFileSystem
 from support.ring_jobs import JOB
 
@@ -31,9 +31,7 @@ def start_on(sandbox: Sandbox, storage: FaultyFileSystem, *flags: str, **variabl
 
 
 def saved_step(directory: Path) -> int:
-    return max(
-        (item.manifest.step for item in list_manifests(directory, JOB) if item.manifest), default=0
-    )
+    return max((item.step for item in readable_checkpoints(directory, JOB)), default=0)
 
 
 def kill_workers(sandbox: Sandbox) -> None:

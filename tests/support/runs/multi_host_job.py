@@ -19,8 +19,8 @@ from harness.events import Event
 from harness.hosts import Host, Hosts, NoHosts
 from harness.job import CONTROL_PLANE, Job
 from harness.sandbox import Sandbox
+from harness.state_directory import endpoint_file
 from harness.step_log import Step, StepLog
-from reknit.security import authority
 from support.runs.step_notes import SCRIPT, assert_matches_baseline
 
 JOB = "t"
@@ -92,11 +92,12 @@ class MultiHostJob(Job):
     def start_control_plane(self) -> None:
         """Start the broker and the services. After a restart, the broker uses its previous port."""
         if os.environ.get("REKNIT_TEST_SECURED"):
-            authority.create(self.home(CONTROL_PLANE) / "secure")
+            init = self.start_command(CONTROL_PLANE, "secure", "init")
+            assert init.wait() == 0, init.shown
         self.up(address=self.host(CONTROL_PLANE).address)
 
     def start_node(self, node: str) -> None:
-        endpoint = self.home(CONTROL_PLANE) / "up" / "endpoint.json"
+        endpoint = endpoint_file(self.home(CONTROL_PLANE))
         flags = (
             f"--nnodes=1:{len(self.nodes)}",
             f"--nats={endpoint}",

@@ -6,11 +6,12 @@ import time
 from pathlib import Path
 
 import torch
+from rank_probes import limit_storage_outages
 
 import reknit
-from reknit.worker.state import schedule
 
-schedule.OUTAGE_TIMEOUT = float(os.environ.get("OUTAGE_TIMEOUT", schedule.OUTAGE_TIMEOUT))
+if "OUTAGE_TIMEOUT" in os.environ:
+    limit_storage_outages(float(os.environ["OUTAGE_TIMEOUT"]))
 
 
 def read_data() -> None:

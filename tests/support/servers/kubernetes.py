@@ -26,10 +26,10 @@ import httpx
 import pytest
 
 from harness import background
+from harness.clusters import free_ports
+from harness.control_plane import broker_executable
 from harness.sandbox import Sandbox
 from harness.waiting import until
-from reknit.deploy.embedded_broker import binary
-from support.clusters import free_ports
 
 SPACE = "/api/v1/namespaces/reknit"
 JOBS = "/apis/batch/v1/namespaces/reknit/jobs"
@@ -212,7 +212,7 @@ class Kubernetes:
                     env[entry["name"]] = (fields | {"status.podIP": address})[path]
                 case _:
                     env[entry["name"]] = substitute(entry["value"])
-        command = [*container.get("command", [str(binary())]), *container.get("args", [])]
+        command = [*container.get("command", [broker_executable()]), *container.get("args", [])]
         return self._spawn(f"pod-{name}", list(map(substitute, command)), env)
 
 

@@ -6,7 +6,6 @@ until the job is resized. With REFERENCE, reknit is not used.
 
 import contextlib
 import os
-import select
 import signal
 import types
 
@@ -17,7 +16,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader, DistributedSampler
 
 import reknit
-from reknit.worker.process.agent_channel import to_agent
+from rank_probes import wait_for_stop_request
 
 UPDATES = 10
 waits = set(os.environ.get("WAIT", "").split())
@@ -41,7 +40,7 @@ def stop_if_due(update):
     if str(update) in waits:
         waits.remove(str(update))
         print(f"waiting in update {update}.", flush=True)
-        select.select([to_agent()], [], [])
+        wait_for_stop_request()
     if dist.get_rank() == 0 and str(update) == os.environ.get("STOP"):
         del os.environ["STOP"]
         os.kill(os.getpid(), signal.SIGTERM)

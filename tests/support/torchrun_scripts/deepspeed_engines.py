@@ -13,7 +13,7 @@ from torch import nn
 from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
 from fault_injection import kill_once_at
 import reknit  # reknit
-from reknit.worker.state.adapters import _deepspeed_compat  # reknit
+from rank_probes import sees_pending_gradients  # reknit
 
 BF16 = {"bf16": {"enabled": True}}
 # The scale overflows at the start, and again whenever it has grown.
@@ -89,7 +89,7 @@ for epoch in epochs:
         for name, engine in engines.items():
             engine.backward(F.cross_entropy(engine(features.to(engine.device, engine.module[0].weight.dtype)).float(), labels.to(engine.device)))
             engine.step()
-            assert _deepspeed_compat.has_gradients(engine) == bool(engine.micro_steps % 2), name  # reknit
+            assert sees_pending_gradients(engine) == bool(engine.micro_steps % 2), name  # reknit
         kill_once_at(engine.micro_steps)
 
 (out / f"result-{dist.get_rank()}").write_text(json.dumps({name: summary(engine) for name, engine in engines.items()}))

@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 import torch
 import reknit.horovod as hvd
-from reknit._utils.errors import UsageError
+from reknit.errors import UsageError
 
 hvd.init()
 rank = hvd.rank()

@@ -3,7 +3,7 @@
 `CASE` selects the script. `KILL_AT` lists the points at which a rank is killed, each only once. At the point `STOP_AT`,
 the ranks wait for a planned stop.
 """
-import collections, importlib, json, os, random, select, signal
+import collections, importlib, json, os, random, signal
 from pathlib import Path
 import numpy as np
 import torch
@@ -13,7 +13,7 @@ from torch.optim import lr_scheduler
 from torch.utils.data import DataLoader, Dataset, IterableDataset, WeightedRandomSampler
 from torchmetrics import MeanAbsoluteError, MeanMetric, MeanSquaredError, MetricCollection
 import reknit.lightning  # reknit
-from reknit.worker.process import agent_channel  # reknit
+from rank_probes import wait_for_stop_request  # reknit
 
 CASE, RANK, RANKS = os.environ["CASE"], int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
 L = importlib.import_module("pytorch_lightning" if CASE == "manual" else "lightning.pytorch")
@@ -41,7 +41,7 @@ def reach(point, *, together=True):
         signal.pause()
     if point == os.environ.get("STOP_AT"):
         (OUT / f"waiting-{RANK}").touch()
-        select.select([agent_channel.to_agent()], [], [])  # reknit
+        wait_for_stop_request()  # reknit
 
 
 def interrupted_save(checkpoint, path, save=importlib.import_module("lightning.fabric.plugins.io.torch_io")._atomic_save):

@@ -15,7 +15,7 @@ from torch.distributed.tensor import DTensor, Replicate
 from torch.distributed.tensor.parallel import ColwiseParallel, parallelize_module
 
 import reknit
-from reknit.worker.state.tensors import blocks, dtensors
+from rank_probes import assert_shard_is_located_on
 
 
 def save_full_tensors(name):
@@ -40,8 +40,7 @@ if os.environ.get("MESHES"):
     fully_shard(model[2], mesh=init_device_mesh("cpu", (2, ranks // 2), mesh_dim_names=("replicate", "shard")))
 fully_shard(model)
 for parameter in model.parameters():
-    if (own := dtensors.own_block(parameter)).numel:
-        assert blocks.expected_holders(dtensors.shard_grid(parameter), parameter.shape, own) == [rank]
+    assert_shard_is_located_on(rank, parameter)
 optimizer = torch.optim.AdamW(model.parameters(), 0.1)
 is_first = True
 for step in reknit.State(model=model, optimizer=optimizer).loop(range(int(os.environ["STEPS"]))):

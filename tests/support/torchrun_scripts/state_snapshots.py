@@ -9,6 +9,7 @@ import torch.distributed as dist
 from torch import nn
 from torch.distributed.fsdp import fully_shard
 import reknit
+from rank_probes import finish_lazy_imports
 
 def bytes_read():
     return int(Path("/proc/self/io").read_text().split()[1])
@@ -26,7 +27,7 @@ else:
 optimizer = torch.optim.AdamW(model.parameters())
 torch.manual_seed(1 + rank)
 state = reknit.State(model=model, teacher=teacher, optimizer=optimizer, table=table, snapshot_every=4)
-import reknit.worker.state.loops.script_loop  # Imports must not count as reads of the state.
+finish_lazy_imports()  # Imports must not count as reads of the state.
 before = bytes_read()
 for step in state.loop(range(1, steps + 1)):
     if before is not None:

@@ -12,9 +12,10 @@ import torch.distributed as dist
 from torch import nn
 
 import reknit
-from reknit.worker.state import schedule
+from rank_probes import limit_storage_outages
 
-schedule.OUTAGE_TIMEOUT = float(os.environ.get("OUTAGE_TIMEOUT", schedule.OUTAGE_TIMEOUT))
+if "OUTAGE_TIMEOUT" in os.environ:
+    limit_storage_outages(float(os.environ["OUTAGE_TIMEOUT"]))
 dist.init_process_group("gloo")
 rank = dist.get_rank()
 Path(f"pid-{rank}").write_text(str(os.getpid()))

@@ -104,4 +104,4 @@ class ToolJob:
 def attached(ranks: int, *arguments: str) -> list[str]:
     """Return the command that runs a tool under reknit, in the tool's environment."""
     flags = ["--attach", "--job=tool", f"--snapshot-every={_SNAPSHOT_EVERY}"]
-    return ["python", "-m", "reknit.cli", "run", *flags, f"--nproc-per-node={ranks}", *arguments]
+    return ["python", "-m", "reknit", "run", *flags, f"--nproc-per-node={ranks}", *arguments]

@@ -4,15 +4,16 @@ checkpoint.
 
 from __future__ import annotations
 
-import json
 import signal
 
+from harness.checkpoints import (
+    Checkpoint,
+    hand_over_to_another_broker,
+    intact_step,
+    readable_checkpoints,
+)
 from harness.sandbox import Sandbox, kill_control_plane
 from harness.waiting import TIMEOUT
-from reknit.checkpoint.chunks import verify
-from reknit.checkpoint.listing import list_manifests
-from reknit.checkpoint.manifest import Manifest
-from reknit.job.run.terms import SUPERSEDED
 from support.runs.probes import TRAINING, poll, steps_done, wait_for_steps
 
 
@@ -23,8 +24,8 @@ def test_checkpoints_continue_through_broker_outages(sandbox: Sandbox) -> None:
     """
     root = sandbox.directory / "saved"
 
-    def saved() -> list[Manifest]:
-        return [item.manifest for item in list_manifests(root, "t") if item.manifest is not None]
+    def saved() -> list[Checkpoint]:
+        return readable_checkpoints(root, "t")
 
     sandbox.script("train.py", TRAINING)
     sandbox.call("up")
@@ -50,8 +51,8 @@ def test_checkpoints_continue_through_broker_outages(sandbox: Sandbox) -> None:
     assert second.wait(TIMEOUT) == 130, second.shown
     last, previous, *_ = saved()
     assert last.step >= steps, first.shown + second.shown
-    assert last.parent == previous.checkpoint
-    verify(root / "t" / last.directory)
+    assert last.parent == previous.id
+    assert intact_step(last) == last.step
 
 
 def test_workers_without_a_broker_stop_committing_when_another_broker_takes_over(
@@ -66,8 +67,8 @@ def test_workers_without_a_broker_stop_committing_when_another_broker_takes_over
     kill_control_plane(sandbox)
     run.until("written without the broker")
 
-    record = root / "t/run-records/00000001.json"
-    record.with_stem("00000002").write_text(
-        json.dumps(json.loads(record.read_text()) | {"event_log": "another", "term": 2})
+    hand_over_to_another_broker(root, "t")
+    run.until(
+        "the job continues with another broker or as a later run, "
+        "which has taken over its checkpoints"
     )
-    run.until(SUPERSEDED)

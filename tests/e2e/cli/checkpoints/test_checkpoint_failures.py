@@ -9,10 +9,10 @@ from pathlib import Path
 
 import pytest
 
+from harness.checkpoints import readable_checkpoints
 from harness.events import job_events
 from harness.sandbox import Command, Sandbox
 from harness.waiting import TIMEOUT
-from reknit.checkpoint.listing import list_manifests
 from support.runs.probes import (
     SLOW_TRAINING,
     committed_steps,
@@ -39,9 +39,7 @@ def run(module_sandbox: Sandbox) -> Command:
 
 
 def has_checkpoint(sandbox: Sandbox) -> bool:
-    return any(
-        item.manifest is not None for item in list_manifests(sandbox.directory / "mount/saved", "t")
-    )
+    return bool(readable_checkpoints(sandbox.directory / "mount/saved", "t"))
 
 
 def replace_with_file(directory: Path) -> None:

@@ -10,11 +10,10 @@ from collections.abc import Iterator
 
 import pytest
 
+from harness.checkpoints import Checkpoint, readable_checkpoints
 from harness.sandbox import Sandbox, kill_control_plane
+from harness.state_directory import endpoint_file, has_recorded_launcher, job_directory, secret_file
 from harness.waiting import TIMEOUT
-from reknit.checkpoint.listing import list_manifests
-from reknit.checkpoint.manifest import Manifest
-from reknit.checkpoint.object_store import storage_path
 from support.runs.probes import SLOW_TRAINING, TRAINING, events, poll, steps_done, wait_for_steps
 
 pytest.importorskip("moto", reason="the S3 server of these tests is not installed")
@@ -50,13 +49,9 @@ def server(sandbox: Sandbox, monkeypatch: pytest.MonkeyPatch) -> Iterator[Object
     fsspec.get_filesystem_class("s3").clear_instance_cache()
 
 
-def uploaded() -> list[Manifest]:
+def uploaded() -> list[Checkpoint]:
     """Return the checkpoints in the store, the latest first."""
-    return [
-        item.manifest
-        for item in list_manifests(storage_path(ADDRESS), "t")
-        if item.manifest is not None
-    ]
+    return readable_checkpoints(ADDRESS, "t")
 
 
 def test_run_is_rejected_when_the_store_denies_writes(
@@ -64,7 +59,7 @@ def test_run_is_rejected_when_the_store_denies_writes(
 ) -> None:
     server.refused = frozenset({"PUT"})
     assert ADDRESS in sandbox.call(*RUN, str(sandbox.script("train.py", TRAINING)), code=2).shown
-    assert not (sandbox.home / "jobs" / "t").exists()
+    assert not job_directory(sandbox.home, "t").exists()
 
 
 def test_new_machine_resumes_exactly_after_outages_of_broker_and_store(
@@ -89,7 +84,7 @@ def test_new_machine_resumes_exactly_after_outages_of_broker_and_store(
     second = sandbox.start(*RUN, "train.py", "50")
     wait_for_steps(second)
     assert [event["checkpoint"] for event in events(sandbox, "t", "checkpoint.restored")] == [
-        saved.checkpoint
+        saved.id
     ]
 
     # The launcher must not exit before the final checkpoint is uploaded.
@@ -114,13 +109,17 @@ def test_new_machine_resumes_exactly_after_outages_of_broker_and_store(
 def test_nodes_without_a_shared_disk_write_one_checkpoint(sandbox: Sandbox) -> None:
     """See https://github.com/intelligent-machine-learning/dlrover/issues/770."""
     sandbox.script("train.py", TWO_CHUNKS)
-    job = sandbox.home / "jobs" / "t"
     first = sandbox.start(*RUN, "--nnodes", "2", "--node", "a", "train.py", "1")
-    poll((job / "run.json").exists, "the first node to submit the job")
-    join = ("--nats", str(job / "endpoint.json"), "--secret-file", str(job / "secret"))
+    poll(lambda: has_recorded_launcher(sandbox.home, "t"), "the first node to submit the job")
+    join = (
+        "--nats",
+        str(endpoint_file(sandbox.home, "t")),
+        "--secret-file",
+        str(secret_file(sandbox.home, "t")),
+    )
     elsewhere = sandbox.env | {"REKNIT_HOME": f"{sandbox.home}-b"}
     second = sandbox.start(
         *RUN, "--nnodes", "2", "--node", "b", *join, "train.py", "1", env=elsewhere
     )
     assert (first.wait(TIMEOUT), second.wait(TIMEOUT)) == (0, 0), first.shown + second.shown
-    assert {chunk.worker for chunk in uploaded()[0].chunks} == {"a-0", "b-0"}
+    assert uploaded()[0].writers == {"a-0", "b-0"}

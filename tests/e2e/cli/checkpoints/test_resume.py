@@ -2,20 +2,14 @@
 
 from __future__ import annotations
 
-import json
 import re
-from typing import Any
 
-import msgspec
-import psutil
-
+from harness.checkpoints import Run, add_damaged_run, add_empty_checkpoint, latest_run
+from harness.control_plane import is_told_to_resume
 from harness.events import job_events
 from harness.processes import kill
 from harness.sandbox import WITHOUT_TORCH, Command, Sandbox
 from harness.waiting import TIMEOUT
-from reknit.checkpoint.listing import list_manifests
-from reknit.checkpoint.manifest import Manifest, StoredFile, write_manifest
-from reknit.config import child_process_env
 from support.runs.probes import (
     GATED,
     SLOW_TRAINING,
@@ -31,7 +25,7 @@ from support.runs.probes import (
 
 def start(sandbox: Sandbox, *arguments: str, home: str = "") -> Command:
     """Start a launcher without torch. A different ``home`` stands for a different machine."""
-    sandbox.script("plain.py", GATED)
+    sandbox.script("gated.py", GATED)
     env = sandbox.env | WITHOUT_TORCH | {"REKNIT_HOME": f"{sandbox.home}{home}"}
     return sandbox.start("run", "--checkpoint-dir", "saved", *arguments, env=env)
 
@@ -42,19 +36,11 @@ def rejected(sandbox: Sandbox, *arguments: str, home: str = "") -> str:
     return run.shown
 
 
-def record(sandbox: Sandbox) -> Any:
-    return json.loads(max((sandbox.directory / "saved/t/run-records").glob("*.json")).read_text())
+def record(sandbox: Sandbox) -> Run:
+    return latest_run(sandbox.directory / "saved", "t")
 
 
-def manifests(sandbox: Sandbox) -> list[Manifest]:
-    return [
-        item.manifest
-        for item in list_manifests(sandbox.directory / "saved", "t")
-        if item.manifest is not None
-    ]
-
-
-def interrupt(sandbox: Sandbox, *arguments: str, home: str = "", step: int = 0) -> Any:
+def interrupt(sandbox: Sandbox, *arguments: str, home: str = "", step: int = 0) -> Run:
     """Start a run, kill all of its processes, and return its record.
 
     With ``step``, give the run a checkpoint.
@@ -62,62 +48,53 @@ def interrupt(sandbox: Sandbox, *arguments: str, home: str = "", step: int = 0) 
     wait_for_scripts(start(sandbox, *arguments, home=home))
     sandbox.clean()
     if step:
-        run = record(sandbox)["run"]
-        index, chunk = StoredFile(-1, 0, "", "w"), StoredFile(0, 0, "", "w")
-        manifest = Manifest(
-            f"{run}-1", len(manifests(sandbox)) + 1, "t", run, step, index, (chunk,)
-        )
-        (directory := sandbox.directory / "saved/t" / manifest.directory).mkdir()
-        write_manifest(directory, manifest)
+        add_empty_checkpoint(sandbox.directory / "saved", "t", run=record(sandbox).id, step=step)
     return record(sandbox)
 
 
 def test_same_command_resumes_the_latest_run_of_any_machine(sandbox: Sandbox) -> None:
-    first = interrupt(sandbox, "--job", "t", "plain.py", "a", step=5)
+    first = interrupt(sandbox, "--job", "t", "gated.py", "a", step=5)
     for home in ("", "-b"):
-        assert "--resume latest" in rejected(sandbox, "--job", "t", "plain.py", "b", home=home)
-    second = interrupt(sandbox, "--job", "t", "plain.py", "a", home="-b", step=9)
-    assert second["resume_run"] == first["run"]
-    third = interrupt(sandbox, "--job", "t", "plain.py", "a")
-    assert (third["resume_run"], third["first_run"]) == (second["run"], first["run"])
+        assert "--resume latest" in rejected(sandbox, "--job", "t", "gated.py", "b", home=home)
+    second = interrupt(sandbox, "--job", "t", "gated.py", "a", home="-b", step=9)
+    assert second.resumed_from == first.id
+    third = interrupt(sandbox, "--job", "t", "gated.py", "a")
+    assert (third.resumed_from, third.first_run) == (second.id, first.id)
 
 
 def test_resume_flag_selects_the_run(sandbox: Sandbox) -> None:
-    assert "--resume" in rejected(sandbox, "--job", "t", "--resume", "latest", "plain.py")
-    long = interrupt(sandbox, "--job", "t", "plain.py", step=9)
+    assert "--resume" in rejected(sandbox, "--job", "t", "--resume", "latest", "gated.py")
+    long = interrupt(sandbox, "--job", "t", "gated.py", step=9)
     # Without --job, the same command does not resume.
-    short = interrupt(sandbox, "--rdzv-id", "t", "plain.py", step=5)
-    assert short["resume_run"] == ""
+    short = interrupt(sandbox, "--rdzv-id", "t", "gated.py", step=5)
+    assert short.resumed_from == ""
     assert (
-        interrupt(sandbox, "--job", "t", "--resume", long["run"], "plain.py", "b")["resume_run"]
-        == long["run"]
+        interrupt(sandbox, "--job", "t", "--resume", long.id, "gated.py", "b").resumed_from
+        == long.id
     )
 
 
 def test_joining_node_ignores_its_own_resume_flag(sandbox: Sandbox) -> None:
     """Otherwise its workers could restore a checkpoint of an earlier run."""
-    interrupt(sandbox, "--job", "t", "plain.py", step=5)
+    interrupt(sandbox, "--job", "t", "gated.py", step=5)
     for node, resume in (("a", "never"), ("b", "latest")):
         size = ("--nnodes", "1:2", "--last-call", "1")
         wait_for_scripts(
-            start(sandbox, "--job", "t", *size, "--node", node, "--resume", resume, "plain.py")
+            start(sandbox, "--job", "t", *size, "--node", node, "--resume", resume, "gated.py")
         )
-    assert record(sandbox)["resume_run"] == ""
+    assert record(sandbox).resumed_from == ""
     for joined in events(sandbox, "t", "node.joined")[-2:]:
-        variable = psutil.Process(joined["pid"]).environ()[child_process_env.AGENT]
-        agent = msgspec.json.decode(variable, type=child_process_env.AgentContext)
-        assert (agent.resume, agent.resume_run) == (False, "")
+        assert not is_told_to_resume(joined["pid"])
 
 
 def test_damaged_record_is_an_error_unless_resume_never_is_given(sandbox: Sandbox) -> None:
-    (sandbox.directory / "saved/t/run-records").mkdir(parents=True)
-    (sandbox.directory / "saved/t/run-records/00000001.json").write_text("{")
+    add_damaged_run(sandbox.directory / "saved", "t")
     sandbox.open("gate")
-    failed = start(sandbox, "--job", "t", "plain.py")
+    failed = start(sandbox, "--job", "t", "gated.py")
     assert failed.wait() != 0
     assert "--resume never" in failed.shown
-    assert start(sandbox, "--job", "t", "--resume", "never", "plain.py").wait() == 0
-    assert record(sandbox)["completed"]
+    assert start(sandbox, "--job", "t", "--resume", "never", "gated.py").wait() == 0
+    assert record(sandbox).completed
 
 
 def test_same_run_restarts_at_step_0_when_launcher_was_killed_without_a_checkpoint(

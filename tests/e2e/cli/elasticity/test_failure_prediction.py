@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from harness.sandbox import WITH_TORCH, Sandbox, until_or_exit
+from harness.sandbox import WITH_TORCH, Sandbox, until_or_exit, with_memory_limit
 from support.runs.local_job import LocalJob
 from support.runs.state_steps import assert_each_step_ran_once, long_state_script
 
 FLAGS = ("--nnodes=2", "--predict-failures=act")
-MEMORY_LIMIT = {"REKNIT_MEMORY_LIMIT": "900"}  # MiB
+MEMORY_LIMIT = with_memory_limit(900)
 
 
 def test_leaking_rank_is_restarted_without_repeating_a_step(sandbox: Sandbox) -> None:

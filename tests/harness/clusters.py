@@ -67,12 +67,15 @@ class Cluster:
                 self.kill(i)
 
     @property
+    def url(self) -> str:
+        return ",".join(f"nats://127.0.0.1:{port}" for port in self._client)
+
+    @property
     def endpoint(self) -> Endpoint:
-        url = ",".join(f"nats://127.0.0.1:{port}" for port in self._client)
         if self._secure:
-            return Endpoint(url=url, key=str(key_path(self._secure)))
+            return Endpoint(url=self.url, key=str(key_path(self._secure)))
         return Endpoint(
-            url=url,
+            url=self.url,
             user="reknit",
             password="p-one",
             system_user="system",

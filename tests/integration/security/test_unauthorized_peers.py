@@ -20,6 +20,7 @@ import httpx
 import pytest
 
 from harness.sandbox import Command, Sandbox
+from harness.state_directory import permission_violations
 from harness.step_log import StepLog
 from harness.waiting import TIMEOUT, until
 from reknit._utils.errors import ControlPlaneUnreachable, Unauthorized
@@ -33,8 +34,10 @@ from reknit.network.links.peer_authentication import Hello, Refused
 from reknit.security.dashboard_token import view_token
 from reknit.security.key_file import Key, read_key
 from support.buses import joined
-from support.keys import JOB, Keys, Tap, permission_violations
+from support.keys import JOB, Keys, Tap
 from support.runs.step_notes import SCRIPT, wait_until_training_together
+
+pytestmark = pytest.mark.slow
 
 DASHBOARD_PATHS = ("/runs", "/charts", "/change", "/metrics")
 

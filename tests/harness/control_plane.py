@@ -1,0 +1,112 @@
+"""Observes and disturbs brokers and agents in ways that no command offers."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+import msgspec
+import nats
+import psutil
+
+from harness.waiting import TIMEOUT
+from reknit.bus.bus import Bus, Received
+from reknit.bus.bus_thread import BusThread
+from reknit.config import child_process_env
+from reknit.config.home import Home
+from reknit.deploy.embedded_broker import Broker, binary
+from reknit.events import Alert, JobExpired
+from reknit.job.run import expiry
+from reknit.job.status.reducer import apply_event
+from reknit.job.status.status import Status, sort_by_severity
+from reknit.services.membership.job_expiry import expire_jobs
+
+
+def broker_executable() -> str:
+    return str(binary())
+
+
+@contextlib.contextmanager
+def external_broker(directory: Path) -> Iterator[str]:
+    """Yield the URL, with credentials, of a broker without services. Kill it on exit."""
+    broker = Broker(directory)
+    endpoint = broker.start()
+    try:
+        yield endpoint.url.replace("//", f"//{endpoint.user}:{endpoint.password}@")
+    finally:
+        broker.kill()
+
+
+async def flood_broker(home: Path, job: str, worker: str, count: int) -> None:
+    """Publish `count` invalid heartbeats of a worker, and as many invalid membership changes."""
+    endpoint = Home(home).job(job).endpoint()
+    client = await nats.connect(endpoint.url, user=endpoint.user, password=endpoint.password)
+    for index in range(count):
+        for subject in (f"reknit.{job}.heartbeat.{worker}", f"live.reknit.{job}.world.changed"):
+            await client.publish(subject, b"\xc1junk" * 20)
+        if index % 1000 == 0:
+            await client.flush(int(TIMEOUT))
+    await client.drain()
+
+
+async def expire_finished_jobs(home: Path) -> None:
+    """Delete events from the broker of `reknit up`, as if their retention period had passed."""
+    bus = await Bus.connect(Home(home).up.endpoint(), source="test", timeout=10.0)
+    try:
+        await expire_jobs(bus, time.time() + expiry.RETENTION_SECONDS)
+        remaining = await bus.backlog(areas=("job", "world"))
+        assert {type(received.event) for received in remaining} == {JobExpired}
+    finally:
+        await bus.close()
+
+
+def is_told_to_resume(agent: int) -> bool:
+    """Return whether the agent with this PID may restore a checkpoint of an earlier run."""
+    variable = psutil.Process(agent).environ()[child_process_env.AGENT]
+    context = msgspec.json.decode(variable, type=child_process_env.AgentContext)
+    return context.resume or context.resume_run != ""
+
+
+class LiveStatus:
+    """Follows a job's status without the delay of a `reknit status` command for each poll.
+
+    Attributes:
+        alerts: All `monitor.alert` events so far.
+    """
+
+    def __init__(self, home: Path, job: str) -> None:
+        self.job = job
+        self.alerts: list[Alert] = []
+        self._status = Status(job)
+        self._bus = BusThread(Home(home).job(job).endpoint(), "test")
+        self._bus.start()
+        self._bus.follow(self._receive, job=job)
+
+    def close(self) -> None:
+        self._bus.close(0.0)
+
+    def _receive(self, received: Received) -> None:
+        self._status = apply_event(
+            self._status, received.event, time.monotonic(), received.time, received.seq
+        )
+        if isinstance(received.event, Alert):
+            self.alerts.append(received.event)
+
+    def pids(self) -> dict[str, int]:
+        return {worker.worker: worker.pid for worker in self._status.members}
+
+    def active(self) -> set[str]:
+        """Return the names of the alerts that have not cleared."""
+        return {alert.alert for alert in sort_by_severity(self._status.alerts)}
+
+    def committed_steps(self) -> int:
+        return self._status.committed
+
+    def saved_step(self) -> int:
+        return self._status.saving.step or 0
+
+    def membership(self) -> object:
+        """Return an opaque object, which each membership change replaces."""
+        return self._status.world

@@ -1,0 +1,77 @@
+"""Lets a training script observe or influence reknit beyond the public API.
+
+A `Sandbox` puts this directory on the PYTHONPATH. Each function imports only what it needs, because
+some scripts run without torch.
+"""
+
+from __future__ import annotations
+
+import os
+import select
+from typing import Any
+
+
+def wait_for_stop_request() -> None:
+    """Block until the agent asks this rank to stop, and leave the request for reknit to read."""
+    from reknit.worker.process.agent_channel import to_agent
+
+    select.select([to_agent()], [], [])
+
+
+def limit_storage_outages(seconds: float) -> None:
+    """Set how long the final checkpoint waits for storage that fails."""
+    from reknit.worker.state import schedule
+
+    assert seconds < schedule.OUTAGE_TIMEOUT
+    schedule.OUTAGE_TIMEOUT = seconds
+
+
+def finish_lazy_imports() -> None:
+    """Import the modules that the first `State.loop` would import."""
+    import reknit.worker.state.loops.script_loop  # noqa: F401
+
+
+def last_logged_step(metric: str) -> int | None:
+    from reknit.worker.process.metrics import recorder
+
+    return recorder.latest()[metric].step
+
+
+def last_logged_value(metric: str) -> float:
+    from reknit.worker.process.metrics import recorder
+
+    return recorder.latest()[metric].value
+
+
+def require_world_size_to_divide(batch_size: int) -> None:
+    from reknit.events import UsableSizes
+    from reknit.worker.process import usable_sizes
+
+    sizes = UsableSizes.divisors_of(batch_size, f"the batch has {batch_size} samples")
+    usable_sizes.report("batch", sizes, world_size=int(os.environ["WORLD_SIZE"]))
+
+
+def report_inexact_resume(step: int) -> None:
+    from reknit.config.child_process_env import WORKER, WorkerContext, from_env
+    from reknit.events import ResumeChecked
+    from reknit.worker.process import agent_channel
+
+    run = from_env(WORKER, WorkerContext).run
+    event = ResumeChecked(run, 1, step, "differs", "the weights differ")
+    agent_channel.send(agent_channel.to_agent(), agent_channel.ResumeCompared(event))
+
+
+def sees_pending_gradients(engine: Any) -> bool:
+    """Return whether reknit finds gradients that a DeepSpeed engine has not applied yet."""
+    from reknit.worker.state.adapters import _deepspeed_compat
+
+    return _deepspeed_compat.has_gradients(engine)
+
+
+def assert_shard_is_located_on(rank: int, dtensor: Any) -> None:
+    """Check that a restore would look for the local shard, unless it is empty, on this rank."""
+    from reknit.worker.state.tensors import blocks, dtensors
+
+    own = dtensors.own_block(dtensor)
+    if own.numel:
+        assert blocks.expected_holders(dtensors.shard_grid(dtensor), dtensor.shape, own) == [rank]

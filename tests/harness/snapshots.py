@@ -1,0 +1,48 @@
+"""Attacks the snapshots that a running job keeps in memory."""
+
+from __future__ import annotations
+
+import os
+import socket
+from pathlib import Path
+
+from harness.waiting import TIMEOUT
+from reknit.network.links import peer_authentication
+from reknit.security.key_file import key_path, read_key
+from reknit.worker.state.snapshots import header, transfer
+from reknit.worker.state.snapshots.file import DATA_OFFSET
+
+
+def refuses_request_without_tls(
+    home: Path, job: str, address: tuple[str, int], *, sender: str, receiver: str
+) -> bool:
+    """Ask a node of a secured job for snapshots, with the job's secret but without TLS."""
+    key = read_key(str(key_path(home / "secure")))
+    hello = peer_authentication.Hello(job, transfer.PURPOSE, 0, sender, 0, receiver)
+    with socket.create_connection(address, TIMEOUT) as connection:
+        try:
+            peer_authentication.initiate(connection, hello, key.for_job(key.secret, job))
+        except peer_authentication.Refused:
+            return True
+    return False
+
+
+def damage_snapshots(pid: int, steps: set[int]) -> None:
+    """Flip a byte in those of a rank's own snapshot files that have the given steps."""
+    links = [
+        link
+        for link in Path(f"/proc/{pid}/fd").iterdir()
+        if "reknit-snapshot" in str(link.readlink())
+    ]
+    files = {link.stat().st_ino: link for link in links}
+    damaged = set()
+    for link in files.values():
+        with link.open("r+b") as file:
+            if (part := header.read(file.fileno())) is not None and part.step in steps:
+                os.pwrite(
+                    file.fileno(),
+                    bytes([os.pread(file.fileno(), 1, DATA_OFFSET + 1000)[0] ^ 1]),
+                    DATA_OFFSET + 1000,
+                )
+                damaged.add(part.step)
+    assert damaged == steps
