@@ -5,10 +5,8 @@ In the first two sections, four workers with one slot each and four servers run 
 enough that two cores are not the bottleneck. Workers cannot share memory across namespaces, so all
 gradients cross these links.
 
-allreduce   The ring, gloo, four servers, four servers with bf16, and a single server, which is
-            slower than the ring. The systems alternate, and each ratio is the median over the
-            rounds. The report also shows what `--reduction auto` chooses with four servers and with
-            one.
+allreduce   The ring, gloo, four servers, and four servers with bf16. The systems alternate, and
+            each ratio is the median over the rounds.
 training    Steps per second of a small transformer in real jobs, and with DDP over gloo. Each
             worker computes a single sequence per step, so the links dominate the step time. A job
             that computes more per step gains less. The ring and the servers run with and without
@@ -73,11 +71,11 @@ ALL_REDUCES = 2
 WARMUP_ATTEMPTS = 5
 MODEL = "language"
 TRAINING_FLAGS = {
-    "ring": ("--reduction", "ring"),
-    "ring_overlap": ("--reduction", "ring", "--overlap"),
-    "servers": ("--reduction", "servers"),
-    "servers_overlap": ("--reduction", "servers", "--overlap"),
-    "servers_bf16": ("--reduction", "servers", "--gradient-dtype", "bf16"),
+    "ring": (),
+    "ring_overlap": ("--overlap",),
+    "servers": (),
+    "servers_overlap": ("--overlap",),
+    "servers_bf16": ("--gradient-dtype", "bf16"),
 }
 RECOVERY_SIZE = 3
 """The number of workers and of servers in the recovery section."""
@@ -139,26 +137,16 @@ def expected_hash(floats: int, *, bf16: bool) -> str:
     return digest.hexdigest()
 
 
-def warm_up(group: Group, floats: int, servers: int) -> ReductionSelected:
-    """Run all-reduces until the peers have measured all servers, and return their choice."""
+def warm_up(group: Group, floats: int, servers: int) -> None:
+    """Run all-reduces until the peers use all servers."""
     for _ in range(WARMUP_ATTEMPTS):
         group.measure(floats, ALL_REDUCES)
         selected: ReductionSelected | None = group.reports()[0]["selected"]
-        if selected is not None and len(selected.bandwidth) == servers:
-            return selected
+        if selected is not None and len(selected.servers) == servers:
+            return
     raise ServersNotUsed(
         f"the peers did not agree on {servers} servers; their latest choice is {selected}"
     )
-
-
-def describe_choice(selected: ReductionSelected) -> dict[str, Any]:
-    """Return the workers' choice of servers for the report."""
-    return {
-        "chooses": "servers" if selected.shares else "ring",
-        "reason": selected.reason,
-        "shares": {name: round(share, 3) for name, share in selected.shares.items()},
-        "measured_mbit": {name: round(8e-6 * rate) for name, rate in selected.bandwidth.items()},
-    }
 
 
 def measure_allreduce(args: argparse.Namespace) -> dict[str, Any]:
@@ -185,17 +173,16 @@ def measure_allreduce(args: argparse.Namespace) -> dict[str, Any]:
                 system, WORKERS, directory / name, sandbox, stack, hosts=hosts, flags=flags
             )
 
-        used = {"ring": 0, "gloo": 0, "servers": SERVERS, "servers_bf16": SERVERS, "one_server": 1}
+        used = {"ring": 0, "gloo": 0, "servers": SERVERS, "servers_bf16": SERVERS}
         groups = {
             name: start(
                 name, *server_flags[:count], *(["--bf16"] if name == "servers_bf16" else [])
             )
             for name, count in used.items()
         }
-        choices = {}
         for name, group in groups.items():
             if used[name]:
-                choices[name] = describe_choice(warm_up(group, args.floats, used[name]))
+                warm_up(group, args.floats, used[name])
             else:
                 group.measure(args.floats, 1)
 
@@ -217,10 +204,6 @@ def measure_allreduce(args: argparse.Namespace) -> dict[str, Any]:
         for group in groups.values():
             group.end()
 
-        for name, count in (("auto_servers", SERVERS), ("auto_one_server", 1)):
-            group = start(name, *server_flags[:count], "--reduction=auto")
-            choices[name] = describe_choice(warm_up(group, args.floats, count))
-            group.end()
         failed_rounds = sum(report["failed_rounds"] for report in servers.reports())
     return {
         "floats": args.floats,
@@ -228,7 +211,6 @@ def measure_allreduce(args: argparse.Namespace) -> dict[str, Any]:
         "identical": identical,
         "chunks": chunks,
         "failed_rounds": failed_rounds,
-        "choices": choices,
     }
 
 
@@ -245,7 +227,6 @@ def summarize_times(ms: dict[str, list[float]]) -> dict[str, Any]:
         "ratio_vs_ring": speedup("servers", "ring"),
         "ratio_vs_gloo": speedup("servers", "gloo"),
         "ratio_bf16": speedup("servers_bf16", "servers"),
-        "ratio_one_server_vs_ring": speedup("one_server", "ring"),
         "ms": {name: round(statistics.median(times), 1) for name, times in ms.items()},
         "ms_by_round": {name: [round(one, 1) for one in times] for name, times in ms.items()},
     }
@@ -257,7 +238,7 @@ def summarize_times(ms: dict[str, list[float]]) -> dict[str, Any]:
 def _uses(log: Log, servers: Collection[str]) -> bool:
     """Return whether the workers' latest choice is exactly these servers."""
     choices = log.of(ReductionSelected)
-    return set(choices[-1].shares if choices else ()) == set(servers)
+    return set(choices[-1].servers if choices else ()) == set(servers)
 
 
 def train_reknit(system: str, args: argparse.Namespace) -> tuple[float, str]:
@@ -283,7 +264,7 @@ def train_reknit(system: str, args: argparse.Namespace) -> tuple[float, str]:
             flags=[*TRAINING_FLAGS[system]],
             hosts=network,
         )
-        server_count = SERVERS if "servers" in TRAINING_FLAGS[system] else 0
+        server_count = SERVERS if system.startswith("servers") else 0
         servers = {f"rs{number}": network.add() for number in range(server_count)}
         job.start()
         for name, host in servers.items():
@@ -428,7 +409,7 @@ def measure_recovery(args: argparse.Namespace) -> dict[str, Any]:
             [*workers.script_args, f"--slots={RECOVERY_SIZE}"],
             # Workers on one node would add their gradients before they upload them.
             nodes=RECOVERY_SIZE,
-            flags=["--reduction", "servers", "--max-restarts", "1000000"],
+            flags=["--max-restarts", "1000000"],
         )
         job.start()
         servers = {

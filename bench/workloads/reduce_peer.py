@@ -128,7 +128,6 @@ class RingPeer:
             node=f"n{args.rank}",
             secret="secret",  # noqa: S106 - The peers exchange only test data.
             host=args.host,
-            reduction=args.reduction,
             worker=f"w{args.rank}",
             incarnation=1,
         )
@@ -333,7 +332,6 @@ def main() -> None:
     parser.add_argument(
         "--server", action="append", default=[], help="address of a reduction server, in rank order"
     )
-    parser.add_argument("--reduction", choices=("auto", "servers"), default="servers")
     args = parser.parse_args()
     os.environ.setdefault("GLOO_SOCKET_IFNAME", "lo" if args.host == "127.0.0.1" else "eth0")
     with Client(f"{args.directory}/{args.system}{args.rank}") as control:

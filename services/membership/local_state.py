@@ -152,8 +152,7 @@ class LocalObservations:
         ready_since: Since when the job has had enough ready nodes or workers without running.
         missing_since: Since when the run has lacked nodes that it needs.
         world_at: Time of the run's latest membership change, if it has had one.
-        latencies: Latency in milliseconds from each node to other nodes, including a penalty for
-            low bandwidth.
+        latencies: Latency in milliseconds from each node to other nodes.
         requested_at: When each recent event was queued for publishing, by message ID. This prevents
             duplicate requests.
         clock_offset: The broker's clock minus the local monotonic clock, in seconds.

@@ -32,10 +32,6 @@ from .state_updates import put, restrict, with_liveness, without
 
 # A new member's first heartbeat may take a second or two.
 INITIAL_WINDOW = Window(0.0, expected=1.0)
-# Typical size of an all-reduce chunk, in bytes.
-CHUNK_BYTES = 512 << 10
-# Bytes per second. Above this rate, a short probe measures CPU load rather than bandwidth.
-SLOW_LINK_BANDWIDTH = 50e6
 
 
 def apply_heartbeats(
@@ -102,7 +98,7 @@ class _HeartbeatBatch:
     def add_node(self, heartbeat: NodeHeartbeat, now: float) -> None:
         node = heartbeat.node
         if heartbeat.rtt:
-            self._latencies[node] = _estimate_latencies(heartbeat)
+            self._latencies[node] = heartbeat.rtt
         if heartbeat.silent or heartbeat.isolated:
             self._reports[node] = ReachabilityReport(now, heartbeat.silent, heartbeat.isolated)
         else:
@@ -149,22 +145,6 @@ class _HeartbeatBatch:
         return frozen.replace(
             self._local, liveness=liveness, restart=restart, latencies=self._latencies
         )
-
-
-def _estimate_latencies(heartbeat: NodeHeartbeat) -> dict[str, float]:
-    """Estimate the latency in milliseconds from a heartbeat's sender to each other node.
-
-    The estimate is the round-trip time plus, on slow links, the time to transfer one all-reduce
-    chunk.
-    """
-    transfer_ms = {
-        node: 1e3 * CHUNK_BYTES / rate
-        for node, rate in heartbeat.bandwidth.items()
-        if 0 < rate < SLOW_LINK_BANDWIDTH
-    }
-    if not transfer_ms:
-        return heartbeat.rtt
-    return {node: ms + transfer_ms.get(node, 0.0) for node, ms in heartbeat.rtt.items()}
 
 
 def _update_computation(

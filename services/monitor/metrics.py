@@ -290,13 +290,6 @@ def _add_reduction_servers(metrics: MetricSet, job: str, summary: dict[str, Any]
         )
         help_text = "Fraction of the gradients that a reduction server adds."
         metrics.gauge("reduction_server_share", server["share"], help_text, **labels)
-        help_text = "Bandwidth of a reduction server, as measured by the workers."
-        metrics.gauge(
-            "reduction_server_bandwidth_bytes_per_second",
-            server["bandwidth"] or None,
-            help_text,
-            **labels,
-        )
         if not up:
             continue  # Only heartbeats report the totals.
         help_text = "Chunks that a reduction server has added since its process started."

@@ -212,7 +212,7 @@ class _RoundTracer:
     def _should_trace(self, report: RoundReport) -> bool:
         if report.error:
             return True
-        return not report.round.probe and time.monotonic() - self._traced_at >= _TRACE_INTERVAL
+        return time.monotonic() - self._traced_at >= _TRACE_INTERVAL
 
     def trace(self, report: RoundReport) -> None:
         if not self._should_trace(report):

@@ -46,8 +46,6 @@ _log = log.get("reduction")
 class Counters:
     """The totals of a server since it started.
 
-    Rounds that only measure its bandwidth are counted only if they fail.
-
     Attributes:
         rejected: The number of connections that were closed because of an invalid or stale frame.
     """
@@ -402,7 +400,7 @@ class ReductionServer:
         with self._counters_lock:
             if failed:
                 counters.failed_rounds += 1
-            elif not described.probe:
+            else:
                 counters.rounds += 1
                 counters.chunks += len(described.chunks)
                 counters.received_bytes += size * len(described.terms)

@@ -446,9 +446,7 @@ SAMPLES: tuple[events.Event | events.Heartbeat, ...] = (
     ),
     events.ReductionServerJoined(run="r1", server="n4-rs0", address="127.0.0.1:4713", pid=73),
     events.ReductionServerLeft(run="r1", server="n4-rs0", address="127.0.0.1:4713"),
-    events.ReductionSelected(
-        run="r1", shares={"n4-rs0": 1.0}, bandwidth={"n4-rs0": 1.25e9}, reason="it is faster"
-    ),
+    events.ReductionSelected(run="r1", servers=("n4-rs0",), reason="it is faster"),
     events.ServerHeartbeat(
         server="n4-rs0", address="127.0.0.1:4713", draining=True, workers=2, chunks=64
     ),

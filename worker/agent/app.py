@@ -148,7 +148,6 @@ class Agent:
         )
 
         sources = HeartbeatSources(
-            self._network.bandwidth,
             self._network.gossip,
             self._snapshots,
             self._ranks,
@@ -362,9 +361,7 @@ class Agent:
             self._report(message)
 
     async def _send_heartbeat(self, bus: Bus) -> None:
-        heartbeat = self._reporter.heartbeat()
-        self._network.bandwidth.measure(heartbeat.rtt)
-        await self._job.send_heartbeat(bus, heartbeat)
+        await self._job.send_heartbeat(bus, self._reporter.heartbeat())
 
     def _on_gossip(self, event: GossipEvent) -> None:
         if self._job.bus is None:

@@ -13,13 +13,12 @@ from reknit.network.gossip.config import TRAIN
 from reknit.network.gossip.dissemination import GossipEvent
 
 from . import endpoints
-from .bandwidth import Bandwidth
 from .gossip_transport import GossipTransport
 from .registration import NodeAddresses
 
 
 class NodeNetwork:
-    """Owns the node's ports for gossip, bandwidth probes and liveness probes.
+    """Owns the node's ports for gossip and liveness probes.
 
     Call `open` before the node registers, and `start_gossip` afterward.
     """
@@ -27,7 +26,6 @@ class NodeNetwork:
     def __init__(self, context: AgentContext, on_gossip: Callable[[GossipEvent], None]) -> None:
         self._context = context
         self._liveness_server: asyncio.Server | None = None
-        self.bandwidth = Bandwidth(context)
         preset = None if context.gossip == "off" else TRAIN
         self.gossip = GossipTransport(
             context.node, preset, secret=context.secret, changed=on_gossip
@@ -45,9 +43,7 @@ class NodeNetwork:
         liveness = ""
         if self._liveness_server is not None:
             liveness = join(*self._liveness_server.sockets[0].getsockname()[:2])
-        return NodeAddresses(
-            gossip=self.gossip.address, probe=self.bandwidth.open(), liveness=liveness
-        )
+        return NodeAddresses(gossip=self.gossip.address, liveness=liveness)
 
     def start_gossip(self, epoch: int) -> None:
         """Start to exchange gossip. See `GossipTransport.start` for `epoch`."""
@@ -58,16 +54,14 @@ class NodeNetwork:
         match event:
             case AgentJoined(run=self._context.run) if event.gossip_address:
                 self.gossip.meet([split(event.gossip_address)])
-        self.bandwidth.on_event(event)
 
     def reload_credentials(self) -> None:
         """Apply a key rotation, without waiting for the file system."""
         self.gossip.use_key(self._context.endpoint.key, self._context.job, wait=False)
 
     def close(self) -> None:
-        """Stop gossip and bandwidth probes.
+        """Stop gossip.
 
         The liveness port stays open, because a refused connection means that the agent has died.
         """
         self.gossip.close()
-        self.bandwidth.close()

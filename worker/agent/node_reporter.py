@@ -13,7 +13,6 @@ from reknit.events import (
     NodeHeartbeat,
 )
 
-from .bandwidth import Bandwidth
 from .gossip_transport import GossipTransport
 from .local_workers import LocalWorkers
 from .node_resources import measure_resources
@@ -26,7 +25,6 @@ from .standbys import Standbys
 class HeartbeatSources:
     """The parts of the agent that contribute fields to a heartbeat."""
 
-    bandwidth: Bandwidth
     gossip: GossipTransport
     snapshots: SnapshotStore
     ranks: Ranks
@@ -86,7 +84,6 @@ class NodeReporter:
             **self._resources,
             disk_free=self._workers.logs.free_bytes,
             state_directory_problem=self._state_directory_problem,
-            bandwidth=self._sources.bandwidth.measured,
             **self._sources.gossip.report(),
             **self._sources.snapshots.heartbeat_fields(),
             ranks=self._sources.ranks.heartbeats(),

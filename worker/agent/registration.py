@@ -34,7 +34,6 @@ class NodeAddresses:
     """The ports that the agent offers to other nodes, as `host:port`, or empty if not open."""
 
     gossip: str
-    probe: str
     liveness: str
 
 
@@ -145,7 +144,6 @@ class NodeRegistration:
             client_id=bus.client_id,
             labels=context.labels,
             gossip_address=addresses.gossip,
-            probe_address=addresses.probe,
             liveness_address=addresses.liveness,
             identity=context.identity,
             capacity=worker_capacity(self._threads_per_worker),

@@ -3,12 +3,12 @@
 A reduction server receives a part of every worker's gradients, and returns the sum. Each worker
 makes these calls for one all-reduce:
 
-    exchange.agree(slots, workload)                     # If any worker needs a new agreement.
-    transfer = exchange.start(chunks, blocks, result)   # If `exchange.shares` is not empty.
+    exchange.agree(slots)                               # If any worker needs a new agreement.
+    transfer = exchange.start(chunks, blocks, result)   # If `exchange.has_selected_servers`.
     transfer.upload(chunk, terms)                       # For each chunk, in order.
     transfer.wait(chunk)
-    if not exchange.confirm(transfer.failed, workload):
-        failed = exchange.agree(slots, workload, transfer.failed)
+    if not exchange.confirm(transfer.failed):
+        failed = exchange.agree(slots, transfer.failed)
 
 The caller then adds `transfer.chunks_of(failed)` again, through the remaining servers or without
 any.
@@ -16,120 +16,25 @@ any.
 A *slot* is the index of a micro-batch in a step, and a *chunk* is a byte range of the gradient
 buffer. A *block* is a group of consecutive slots that are added first. A *term* is the summed
 gradient of consecutive slots, which a worker uploads as one operand. A worker's *offer* lists its
-slots, its connections to servers and its bandwidth measurements.
-
-With `--reduction auto`, the workers use servers only if that is predicted to be faster. With
-`--reduction servers`, they use every working server.
+slots and its connections to servers.
 """
 
 from __future__ import annotations
 
-import functools
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-
-import numpy as np
+from collections.abc import Callable, Collection, Mapping, Sequence
 
 from reknit import telemetry
-from reknit._utils.large_buffers import Buffer, anonymous
+from reknit._utils.large_buffers import Buffer
 from reknit.config.child_process_env import WorkerContext
 from reknit.events import ReductionSelected
 from reknit.network.reduction.block_sum import Blocks
 
-from . import bandwidth_probe, plan
-from .flat_layout import BufferChunk, Section, Shape
+from . import plan
+from .flat_layout import BufferChunk, Shape
 from .link_monitor import LinkMonitor
-from .plan import (
-    ConnectionInfo,
-    ProbeResult,
-    ReductionWorkload,
-    ServerChoice,
-    WorkerOffer,
-)
+from .plan import ServerChoice, WorkerOffer
 from .pool import ServerConnection, ServerPool
 from .transfer import OfferAgreement, PeerCollectives, ServerTransfer, WorkerGroup
-
-
-class _Bandwidths:
-    """Measures the bandwidth of the workers' links and of each server, and caches the results.
-
-    A probe is collective. After `merge`, all workers have the same results, so they omit the same
-    probes.
-    """
-
-    def __init__(self) -> None:
-        self._results = plan.ProbeResults(links=None, servers={})
-
-    @property
-    def servers(self) -> Mapping[str, ProbeResult]:
-        """The result for each server that has been measured."""
-        return self._results.servers
-
-    def encode(self) -> dict[str, ProbeResult]:
-        """Return the results for `WorkerOffer.measured`."""
-        return self._results.encode()
-
-    def merge(self, offers: Sequence[WorkerOffer]) -> None:
-        """Adopt the results of all workers that are still valid."""
-        self._results = plan.ProbeResults.decode(plan.merge_measurements(offers))
-
-    def measure_links(self, peers: PeerCollectives, offers: Sequence[WorkerOffer]) -> float:
-        """Return the bytes per second of the slowest link between the workers."""
-
-        def probe(size: int) -> bool:
-            peers.rotate(size)
-            return True
-
-        if self._results.links is None:
-            rate = bandwidth_probe.measure(probe, peers.all_gather)
-            assert rate is not None  # A broken link raises an exception instead.
-            self._results.links = ProbeResult(rate, plan.count_nodes(offers), host="")
-        return self._results.links.rate
-
-    def measure_server(
-        self, name: str, peers: PeerCollectives, agreement: OfferAgreement
-    ) -> float | None:
-        """Return the bytes per second of a server, or None if its probe fails."""
-        servers = self._results.servers
-        if name in servers:
-            return servers[name].rate
-
-        # An anonymous mapping returns its memory to the OS, which a ring worker's heap does not.
-        # All probe sizes reuse it, so that fewer page faults distort the measurement.
-        zeros = np.frombuffer(anonymous(max(bandwidth_probe.PROBE_BYTES)), np.uint8)
-        probe = functools.partial(self._probe_server, agreement, name, zeros)
-        rate = bandwidth_probe.measure(probe, peers.all_gather)
-        if rate is None:
-            return None
-        # The server receives the data of all nodes.
-        offers = agreement.offers
-        nodes = plan.count_nodes(offers)
-        servers[name] = ProbeResult(nodes * rate, nodes, offers[0].servers[name].host)
-        return servers[name].rate
-
-    def _probe_server(
-        self, agreement: OfferAgreement, server: str, zeros: Buffer, size: int
-    ) -> bool:
-        """Add the first `size` bytes of `zeros` through a server.
-
-        The sums overwrite the uploaded buffer, which is safe because both contain only zeros.
-        """
-        shape = Shape((Section("f4", 0, size),))
-        chunks = shape.chunks(plan.chunk_size(size, [None]))
-        roles = plan.probe_roles(agreement.offers)
-        transfer = agreement.start_transfer(
-            chunks,
-            {server: 1.0},
-            roles,
-            block_size=1,
-            result=zeros,
-            measured=self.servers,
-            probe=True,
-        )
-        for chunk in chunks:
-            transfer.upload(chunk, [zeros[chunk.start : chunk.end] for _ in transfer.role.uploads])
-        if not transfer.role.downloads:
-            return True
-        return all(transfer.wait(chunk) for chunk in chunks)
 
 
 class ServerExchange:
@@ -137,8 +42,8 @@ class ServerExchange:
 
     :meth:`use` must be called first, and again for each new group of workers. The module's
     docstring shows the calls of one all-reduce. An *agreement* gathers the offers of all workers,
-    from which each of them computes the same ``shares``. It holds until a connection or the
-    workload changes.
+    from which each of them selects the same servers. It holds until a connection or the
+    assignment of slots changes.
 
     Args:
         context: The worker's configuration.
@@ -152,19 +57,16 @@ class ServerExchange:
         self._context = context
         self._pool = pool
         self._report = report
-        self._is_auto_mode = context.reduction == "auto"
         self._current_group: WorkerGroup | None = None  # Set by `use`.
         # Both are set by `agree`, and reset by `use`.
         self._current_agreement: OfferAgreement | None = None
-        self._shares: Mapping[str, float] = {}
-        # Whether an agreement is due regardless of the connections. If the user requires servers,
-        # the workers agree even without any connection, which reports why no server is used.
-        self._needs_agreement = not self._is_auto_mode
-        self._bandwidths = _Bandwidths()
+        self._selected: tuple[str, ...] = ()
+        # Whether an agreement is due regardless of the connections.
+        self._needs_agreement = False
         # The selected and the available servers in the latest report.
         self._reported_servers: tuple[frozenset[str], frozenset[str]] | None = None
         # Whether a server may still write to a result, so that `cancel` must disconnect. This holds
-        # during server probes, and from `start` until the next `agree`, `confirm` or `cancel`.
+        # from `start` until the next `agree`, `confirm` or `cancel`.
         self._in_flight = False
 
     def use(self, peers: PeerCollectives, monitor: LinkMonitor) -> None:
@@ -179,7 +81,7 @@ class ServerExchange:
         # The new group must agree again, unless there were no servers to agree on.
         if self.has_available_servers:
             self._needs_agreement = True
-        self._shares = {}
+        self._selected = ()
         self._current_agreement = None
 
     @property
@@ -197,14 +99,9 @@ class ServerExchange:
         return {} if self._current_agreement is None else self._current_agreement.connections
 
     @property
-    def shares(self) -> Mapping[str, float]:
-        """The fraction of the chunks that each selected server adds."""
-        return self._shares
-
-    @property
     def has_selected_servers(self) -> bool:
         """Whether servers add the chunks. Otherwise the workers add them."""
-        return bool(self._shares)
+        return bool(self._selected)
 
     @property
     def slots(self) -> range:
@@ -229,31 +126,22 @@ class ServerExchange:
         """
         return bool(self._agreed_connections)
 
-    def agree(
-        self, slots: range, workload: ReductionWorkload, failed: Collection[str] = ()
-    ) -> frozenset[str]:
-        """Update `shares` on all workers, and return the servers that failed for any of them.
+    def agree(self, slots: range, failed: Collection[str] = ()) -> frozenset[str]:
+        """Select the servers on all workers, and return the servers that failed for any of them.
 
         Args:
             slots: The slots that this worker owns.
-            workload: The all-reduce to plan for.
             failed: The servers that have failed for this worker. They are not used before the next
                 agreement.
         """
-        context = self._context
         draining = self._pool.draining()
         connections = self._pool.usable()
-        servers = {
-            name: ConnectionInfo(connection.id, connection.host)
-            for name, connection in connections.items()
-        }
+        servers = {name: connection.id for name, connection in connections.items()}
         offer = WorkerOffer(
-            node=context.node,
-            host=context.host,
+            node=self._context.node,
             first=slots.start,
             end=slots.stop,
             servers=servers,
-            measured=self._bandwidths.encode(),
             failed=frozenset(failed),
         )
         offers = self._group.peers.all_gather(offer, WorkerOffer)
@@ -267,17 +155,14 @@ class ServerExchange:
             connection.close()
 
         common = {name: connections[name] for name in plan.common_servers(offers)}
-        agreement = OfferAgreement(self._group, slots, workload, offers, common)
-        self._shares = {}  # No server remains selected if a probe raises an exception.
-        self._current_agreement = agreement
+        self._current_agreement = OfferAgreement(self._group, slots, offers, common)
         self._needs_agreement = False
-        self._bandwidths.merge(offers)
-        choice = self._probe_and_choose(agreement)
-        self._shares = choice.shares
+        choice = plan.choose(offers)
+        self._selected = choice.servers
         self._publish(choice, frozenset(common))
         return failed_anywhere
 
-    def confirm(self, failed: Collection[str], workload: ReductionWorkload) -> bool:
+    def confirm(self, failed: Collection[str]) -> bool:
         """Return whether no server has failed for any worker, and the agreement is still valid.
 
         All workers call this together. If it returns True, they can omit `agree`, whose messages
@@ -287,12 +172,11 @@ class ServerExchange:
         # Even after a failure, nothing is left to cancel: the caller has waited for each sum until
         # it arrived or its connection closed.
         self._in_flight = False
-        return is_unchanged and workload == self._agreement.workload
+        return is_unchanged
 
     def split(self, shape: Shape) -> list[BufferChunk]:
-        """Return the chunks of a buffer's gradient sections. `shares` must not be empty."""
-        rates = [self._bandwidths.servers[server].rate for server in self.shares]
-        size = plan.chunk_size(shape.gradient_bytes, rates)
+        """Return the chunks of a buffer's gradient sections. A server must be selected."""
+        size = plan.chunk_size(shape.gradient_bytes, len(self._selected))
         return [chunk for chunk in shape.chunks(size) if chunk.end <= shape.gradient_bytes]
 
     def start(
@@ -302,12 +186,8 @@ class ServerExchange:
 
         All workers must pass the same chunks.
         """
-        agreement = self._agreement
-        roles = plan.roles(agreement.offers, blocks, in_ring=agreement.workload.in_ring)
         self._in_flight = True
-        return agreement.start_transfer(
-            chunks, self._shares, roles, blocks.size, result, measured=self._bandwidths.servers
-        )
+        return self._agreement.start_transfer(chunks, self._selected, blocks, result)
 
     def cancel(self) -> None:
         """Abort all transfers. When this returns, none of them writes to its result any more."""
@@ -321,53 +201,15 @@ class ServerExchange:
         if self._current_group is not None:
             self._current_group.monitor.close()
 
-    # ----------------------------------------------------------------------------------- The choice
-
-    def _probe_and_choose(self, agreement: OfferAgreement) -> ServerChoice:
-        """Choose among the common servers. This is collective, because it may probe them."""
-        offers = agreement.offers
-        peers = self._group.peers
-        candidates = plan.candidates(
-            offers, list(agreement.connections), automatic=self._is_auto_mode
-        )
-        if candidates.obstacle is not None:
-            return ServerChoice({}, candidates.obstacle)
-
-        if not self._is_auto_mode:
-            return plan.choose_all(offers, self._measure_servers(candidates.servers, agreement))
-        link_rate = self._bandwidths.measure_links(peers, offers)
-        rates = self._measure_servers(candidates.servers, agreement)
-        return plan.choose(offers, agreement.workload, rates, link_rate=link_rate)
-
-    def _measure_servers(
-        self, names: Iterable[str], agreement: OfferAgreement
-    ) -> dict[str, float | None]:
-        """Return each server's bytes per second, or None if its probe fails. This is collective."""
-        peers = self._group.peers
-        self._in_flight = True  # After an exception, `cancel` must abort the probe.
-        rates = {name: self._bandwidths.measure_server(name, peers, agreement) for name in names}
-        self._in_flight = False
-        return rates
-
     def _publish(self, choice: ServerChoice, available: frozenset[str]) -> None:
         """Report the choice from rank 0, if the selected or available servers have changed."""
         previous = self._reported_servers
-        self._reported_servers = (frozenset(choice.shares), available)
+        self._reported_servers = (frozenset(choice.servers), available)
         if previous == self._reported_servers or self._group.peers.rank != 0:
             return
 
-        bandwidth = {
-            name: self._bandwidths.servers[name].rate
-            for name in sorted(available)
-            if name in self._bandwidths.servers
-        }
         self._report(
-            ReductionSelected(
-                run=self._context.run,
-                shares=dict(choice.shares),
-                bandwidth=bandwidth,
-                reason=choice.reason,
-            )
+            ReductionSelected(run=self._context.run, servers=choice.servers, reason=choice.reason)
         )
-        attributes = {"servers": ",".join(choice.shares), "reason": choice.reason}
+        attributes = {"servers": ",".join(choice.servers), "reason": choice.reason}
         telemetry.Root("reduction.selected", attributes=attributes).end()

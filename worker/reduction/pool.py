@@ -21,7 +21,6 @@ from typing import NamedTuple
 
 from reknit._utils import log, msgpack_codec
 from reknit._utils.errors import WireError
-from reknit.config.address import split
 from reknit.config.child_process_env import WorkerContext
 from reknit.events import Event, Member, ReductionServerJoined, ReductionServerLeft
 from reknit.network.links import peer_connection, tcp
@@ -75,16 +74,14 @@ class ServerConnection:
 
     Attributes:
         id: The ID that the server has assigned to the connection.
-        host: The server's address without its port.
         received: The number of sums that have been received.
         draining: Whether the server has asked its workers to disconnect.
         closed: Set when the connection has ended. After that, it writes to no buffer.
     """
 
-    def __init__(self, sock: socket.socket, host: str, wake: Callable[[], None]) -> None:
+    def __init__(self, sock: socket.socket, wake: Callable[[], None]) -> None:
         welcome = peer_connection.receive(sock, _MAX_WELCOME)
         self.id: int = msgpack_codec.typed(welcome.get("connection"), int)
-        self.host = host
         self.received = 0
         self._wake_at_sum_count = 0  # The value of `received` from which each sum calls `wake`.
         self.draining = False
@@ -127,14 +124,10 @@ class ServerConnection:
             after = 0
         self._outgoing.put(_Frame(Kind.REDUCE, round_number, chunk, term, after))
 
-    def wait_for_sums(self, count: int, monitor: LinkMonitor, timeout: float | None) -> bool:
-        """Wait until `count` sums have arrived in total, or return False if the connection ends.
-
-        A timeout closes the connection, so that a late sum cannot change the result.
-        """
+    def wait_for_sums(self, count: int, monitor: LinkMonitor) -> bool:
+        """Wait until `count` sums have arrived in total. Return False if the connection ends."""
         self._wake_at_sum_count = count
-        if not monitor.wait_until(lambda: self.received >= count or self.closed.is_set(), timeout):
-            self.close()
+        monitor.wait_until(lambda: self.received >= count or self.closed.is_set())
         return self.received >= count
 
     def close(self) -> None:
@@ -309,9 +302,8 @@ class ServerPool:
     ) -> bool:
         """Open a connection, serve it until it ends, and return whether it delivered any sum."""
         with _connect(self._context, offer, is_withdrawn) as sock:
-            host, _ = split(offer.address)
             # The lambda is needed because `wake` can be replaced while the connection is open.
-            connection = ServerConnection(sock, host, lambda: self._wake())  # noqa: PLW0108
+            connection = ServerConnection(sock, lambda: self._wake())  # noqa: PLW0108
             with self._changed:
                 if is_withdrawn():
                     return False

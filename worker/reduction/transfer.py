@@ -5,7 +5,7 @@ buffer. A *block* is a group of consecutive slots that are added first. A *term*
 gradient of consecutive slots, which a worker uploads as one operand.
 
 A *round* is one server's part of a transfer. For example, two workers own the slots 0-1 and 2-3,
-and two equally fast servers divide 64 chunks. With blocks of two slots, each round has 32 chunks,
+and two servers divide 64 chunks. With blocks of two slots, each round has 32 chunks,
 and adds two terms for each chunk.
 
 A worker's *offer* lists its slots and its connections to servers. Its *role* specifies the terms
@@ -15,22 +15,23 @@ that it uploads, and whether it downloads the sums or receives them from a worke
 from __future__ import annotations
 
 import dataclasses
+import itertools
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any, NamedTuple, Protocol
 
 from reknit._utils.large_buffers import Buffer
+from reknit.network.reduction.block_sum import Blocks
 from reknit.network.reduction.rounds import Round, Term
 
 from . import plan
 from .flat_layout import BufferChunk
 from .link_monitor import LinkMonitor
-from .plan import (
-    ProbeResult,
-    ReductionWorkload,
-    TransferRole,
-    WorkerOffer,
-)
+from .plan import TransferRole, WorkerOffer
 from .pool import ServerConnection
+
+# The number of chunks that a worker may upload ahead of the sums that a server has returned.
+# Without a limit, its connections fill the queues of the network and advance at different speeds.
+_WINDOW = 4
 
 
 class PeerCollectives(Protocol):
@@ -46,9 +47,6 @@ class PeerCollectives(Protocol):
     def is_true_on_all(self, condition: bool) -> bool:
         """Return whether a condition holds on all workers."""
 
-    def rotate(self, size: int) -> None:
-        """Send `size` bytes to the next worker while receiving as many from the previous one."""
-
 
 class _ChunkPosition(NamedTuple):
     """The position of a chunk on the connection to its server."""
@@ -56,12 +54,11 @@ class _ChunkPosition(NamedTuple):
     connection: ServerConnection
     piece: int  # The chunk's index in its round.
     preceding_sums: int  # The number of sums that the connection delivers before this chunk's.
-    window: int  # The number of chunks that may be uploaded while their sums are outstanding.
 
     @property
     def upload_after(self) -> int:
         """The number of sums that must arrive first: 6 for the tenth chunk and a window of 4."""
-        return self.preceding_sums + 1 - self.window
+        return self.preceding_sums + 1 - _WINDOW
 
 
 @dataclasses.dataclass(slots=True)
@@ -97,7 +94,7 @@ class ServerTransfer:
         self.chunks = chunks
         self.role = role
         self.failed: set[str] = set()
-        self._servers = dict(zip(chunks, servers, strict=True))
+        self._servers = dict(zip(chunks, itertools.cycle(servers)))
         self._round_number = round_number
         self._monitor = monitor
         self._positions: dict[BufferChunk, _ChunkPosition] = {}
@@ -112,9 +109,8 @@ class ServerTransfer:
         round_spec: Round,
         chunks: Sequence[BufferChunk],
         result: Buffer,
-        window: int,
     ) -> None:
-        """Start the round of one server. See `plan.window` for the last argument."""
+        """Start the round of one server."""
         if self.role.downloads:
             into = [result[chunk.start : chunk.end].data for chunk in chunks]
         else:  # The connection needs one view for each chunk, even if it receives no data.
@@ -122,9 +118,7 @@ class ServerTransfer:
 
         preceding_sums = connection.start(round_spec, into)
         for index, chunk in enumerate(chunks):
-            self._positions[chunk] = _ChunkPosition(
-                connection, index, preceding_sums + index, window
-            )
+            self._positions[chunk] = _ChunkPosition(connection, index, preceding_sums + index)
 
     def upload(self, chunk: BufferChunk, terms: Sequence[Buffer]) -> None:
         """Queue this worker's terms of a chunk, one for each of `role.uploads`.
@@ -137,16 +131,15 @@ class ServerTransfer:
                 self._round_number, position.piece, term.data, after=position.upload_after
             )
 
-    def wait(self, chunk: BufferChunk, timeout: float | None = None) -> bool:
+    def wait(self, chunk: BufferChunk) -> bool:
         """Wait until a chunk's sum is in the result. Only a worker that downloads can call this.
 
         Returns:
-            False if the chunk's server has failed, or has not sent the sum within `timeout`
-            seconds. A timeout closes the connection, so that a late sum cannot change the result.
+            False if the chunk's server has failed.
         """
         assert self.role.downloads
         position = self._positions[chunk]
-        if position.connection.wait_for_sums(position.preceding_sums + 1, self._monitor, timeout):
+        if position.connection.wait_for_sums(position.preceding_sums + 1, self._monitor):
             return True
         self.failed.add(self._servers[chunk])
         return False
@@ -158,33 +151,24 @@ class OfferAgreement:
 
     group: WorkerGroup
     slots: range  # This worker's slots.
-    workload: ReductionWorkload
     offers: Sequence[WorkerOffer]
     # This worker's connections to the servers that all workers can use.
     connections: Mapping[str, ServerConnection]
 
     def start_transfer(
-        self,
-        chunks: Sequence[BufferChunk],
-        shares: Mapping[str, float],
-        roles: Sequence[TransferRole],
-        block_size: int,
-        result: Buffer,
-        *,
-        measured: Mapping[str, ProbeResult],
-        probe: bool = False,
+        self, chunks: Sequence[BufferChunk], servers: Sequence[str], blocks: Blocks, result: Buffer
     ) -> ServerTransfer:
         """Assign the chunks to the servers, and start a round on each server that has any."""
         self.group.num_transfers += 1
+        roles = plan.roles(self.offers, blocks)
         role = roles[self.group.peers.rank]
-        servers = plan.assign(len(chunks), shares)
         transfer = ServerTransfer(
             chunks, servers, role, self.group.num_transfers, self.group.monitor
         )
         if not (role.uploads or role.downloads):
             return transfer
 
-        for server in shares:
+        for server in servers:
             server_chunks = transfer.chunks_of({server})
             if not server_chunks:
                 continue
@@ -192,14 +176,12 @@ class OfferAgreement:
             terms, receivers = self._participants(server, roles)
             round_spec = Round(
                 number=self.group.num_transfers,
-                block_size=block_size,
+                block_size=blocks.size,
                 terms=tuple(terms),
                 receivers=tuple(receivers),
                 chunks=tuple((chunk.dtype, chunk.nbytes) for chunk in server_chunks),
-                probe=probe,
             )
-            window = plan.window(max(chunk.nbytes for chunk in server_chunks), measured.get(server))
-            transfer.start(self.connections[server], round_spec, server_chunks, result, window)
+            transfer.start(self.connections[server], round_spec, server_chunks, result)
         return transfer
 
     def _participants(
@@ -209,7 +191,7 @@ class OfferAgreement:
         terms = []
         receivers = []
         for offer, role in zip(self.offers, roles, strict=True):
-            connection_id = offer.servers[server].id
+            connection_id = offer.servers[server]
             terms += [Term(connection_id, slots.start, slots.stop) for slots in role.uploads]
             if role.downloads:
                 receivers.append(connection_id)

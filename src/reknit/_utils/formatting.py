@@ -35,12 +35,6 @@ def format_bytes(count: int) -> str:
     return f"{count / 2**10:.1f} KiB"
 
 
-def format_bandwidth(bytes_per_second: float) -> str:
-    """Format a bandwidth in the units of network links, such as `2.5 Gbit/s` or `100 Mbit/s`."""
-    bits = 8 * bytes_per_second
-    return f"{bits / 1e9:.1f} Gbit/s" if bits >= 1e9 else f"{bits / 1e6:.0f} Mbit/s"
-
-
 def format_names(names: Sequence[str], most: int) -> str:
     """Join up to `most` names with commas and count the rest, as in `a, b and 3 more`."""
     text = ", ".join(names[:most])

@@ -9,7 +9,7 @@ from __future__ import annotations
 import datetime
 from typing import Any
 
-from reknit._utils.formatting import format_bandwidth, format_bytes, format_count, format_names
+from reknit._utils.formatting import format_bytes, format_count, format_names
 from reknit.job.leases import progress as leases
 from reknit.job.status.json_report import describe_nondeterminism, describe_reduction
 from reknit.job.status.progress import format_collective_rate, format_metric, format_step_time
@@ -18,7 +18,7 @@ from reknit.job.status.worker_counts import format_worker_counts
 
 _RING_COLUMNS = ("worker", "node", "pid", "state", "phase", "step", "slots", "memory", "note")
 _RESTART_COLUMNS = ("worker", "node", "rank", "pid", "state", "memory", "note")
-SERVER_COLUMNS = ("server", "address", "state", "share", "bandwidth", "chunks")
+SERVER_COLUMNS = ("server", "address", "state", "share", "chunks")
 ALERT_COLUMNS = ("severity", "alert", "about", "reason")
 
 
@@ -237,8 +237,7 @@ def _server_row(server: dict[str, Any]) -> tuple[object, ...]:
     if state == "silent":
         state = "not responding"
         chunks = ""
-    bandwidth = format_bandwidth(server["bandwidth"]) if server["bandwidth"] else ""
-    return server["server"], server["address"], state, f"{server['share']:.0%}", bandwidth, chunks
+    return server["server"], server["address"], state, f"{server['share']:.0%}", chunks
 
 
 def alerts(report: dict[str, Any]) -> list[tuple[object, ...]]:

@@ -17,7 +17,7 @@ import msgspec
 
 from reknit._utils.errors import UsageError
 from reknit._utils.non_utf8_text import from_json, to_json
-from reknit.events import GradientDtype, Mode, ReductionMethod
+from reknit.events import GradientDtype, Mode
 
 ENDPOINT = "REKNIT_ENDPOINT"
 AGENT = "REKNIT_AGENT"
@@ -122,7 +122,6 @@ class RunContext(msgspec.Struct, frozen=True, kw_only=True):
     overlap: bool = False
     # The all-reduce transport, such as `tcp` or `nccl`. Equal on all workers.
     transport: str = "tcp"
-    reduction: ReductionMethod = "auto"
     gradient_dtype: GradientDtype = "fp32"
 
     # --- Saving ---

@@ -283,14 +283,6 @@ class JobSettings:
         modes=RING,
         metavar="tcp|nccl",  # Tests use `gloo`, which runs the code of `nccl` on CPUs.
     )
-    reduction: Literal["auto", "ring", "servers"] = _setting(
-        "auto",
-        "Where gradients are added. `ring` uses only the "
-        "workers, `servers` uses the job's reduction servers while any are left, and `auto` uses "
-        "the servers if their measured bandwidth makes them faster.",
-        modes=RING,
-        metavar="auto|ring|servers",
-    )
     gradient_dtype: Literal["fp32", "bf16"] = _setting(
         "fp32",
         "Precision in which gradients are sent and added. `bf16` halves the traffic and changes "
@@ -415,7 +407,7 @@ class NodeSettings:
         0,
         "Number of reduction servers to start on this node, for example to try them out. Servers "
         "are faster than the ring only on separate machines, where `reknit service reduction` "
-        "starts them.",
+        "starts them. A job uses its servers while they number more than half of its nodes.",
         modes=RING,
     )
     overlap: bool = _setting(

@@ -40,7 +40,6 @@ from .common import (
     Range,
     RankError,
     Record,
-    ReductionMethod,
     RunConfiguration,
     Scores,
     SlotNotFinite,

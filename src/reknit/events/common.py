@@ -19,10 +19,6 @@ Mode: TypeAlias = Literal["restart", "ring"]
 """How a run recovers from failures: by restarting all ranks (`restart`), or by continuing with the
 remaining workers (`ring`).
 """
-ReductionMethod: TypeAlias = Literal["auto", "ring", "servers"]
-"""Who adds the gradients: the workers (`ring`), reduction servers (`servers`), or whichever is
-faster (`auto`).
-"""
 GradientDtype: TypeAlias = Literal["fp32", "bf16"]
 """The precision in which gradients of at most 32 bits are sent and added."""
 

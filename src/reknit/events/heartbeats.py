@@ -233,8 +233,6 @@ class NodeHeartbeat(Heartbeat, frozen=True, tag="node"):
     snapshot_parts: tuple[tuple[int, int], ...] = ()
     # Restart mode: where the agent serves those parts.
     snapshot_address: str | None = None
-    # Bytes per second from each other node, measured before training started.
-    bandwidth: dict[str, float] = {}
     # Restart mode: ranks have no broker connection, so the agent reports them.
     ranks: tuple[WorkerHeartbeat, ...] = ()
     standbys: StandbyStatus = "off"

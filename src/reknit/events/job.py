@@ -13,7 +13,7 @@ from typing import Literal
 from reknit._utils.formatting import format_node_counts
 
 from .checkpoint import CheckpointCommitted
-from .common import Event, GradientDtype, ListedHost, Mode, Record, ReductionMethod
+from .common import Event, GradientDtype, ListedHost, Mode, Record
 from .history import History, HistoryRequest
 from .numerics import NumericalFault
 from .world import WorldChanged
@@ -146,8 +146,6 @@ class JobSubmitted(Event, frozen=True, tag="job.submitted"):
     verify_weights: bool = False
     # The all-reduce transport, such as `tcp` or `nccl`.
     transport: str = "tcp"
-    # Whether reduction servers add the gradients.
-    reduction: ReductionMethod = "auto"
     # The precision in which gradients are sent and added.
     gradient_dtype: GradientDtype = "fp32"
     # How to treat a worker whose numerics differ from those of the other workers. `strict` rejects

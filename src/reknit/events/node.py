@@ -36,8 +36,6 @@ class AgentJoined(Event, frozen=True, tag="node.joined"):
     capacity: int = 0
     # Whether a running agent registers with a new event log, so that its workers still exist.
     is_reregistration: bool = field(default=False, name="again")
-    # `host:port` of the node's bandwidth probe, or empty if it has none.
-    probe_address: str = field(default="", name="probe")
     # Restart mode: `host:port` that accepts connections for as long as the agent's process exists.
     liveness_address: str = field(default="", name="liveness")
 

@@ -35,8 +35,6 @@ class ReductionSelected(Event, frozen=True, tag="reduction.selected"):
     """
 
     run: str
-    # Each server's fraction of the gradients. Empty if the workers add them themselves.
-    shares: dict[str, float]
-    # The measured bandwidth of each connected server, in bytes per second.
-    bandwidth: dict[str, float]
+    # They add equal shares of the gradients. Empty if the workers add the gradients themselves.
+    servers: tuple[str, ...]
     reason: str

@@ -325,7 +325,7 @@ def event_line(  # noqa: PLR0911 - one return per event type
         case CheckpointRestored():
             return _restored_line(event, committed)
         case ReductionSelected():
-            return describe_reduction(len(event.shares), event.reason), ""
+            return describe_reduction(len(event.servers), event.reason), ""
         case SizeLimited(reason=str(reason)):
             return reason, "yellow"
         case JobScaled():

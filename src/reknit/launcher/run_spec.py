@@ -308,14 +308,8 @@ def _check_rollback(settings: Settings, *, has_name: bool) -> None:
 
 def _check_reduction(settings: Settings) -> None:
     job = settings.job
-    local_servers = settings.node.reduction_servers
-    uses_servers = job.reduction == "servers" or local_servers > 0
-    if uses_servers and job.transport != "tcp":
+    if settings.node.reduction_servers and job.transport != "tcp":
         raise UsageError(
             f"reduction servers cannot be combined with --transport {job.transport}",
             hint="use --transport tcp",
-        )
-    if job.reduction == "ring" and local_servers:
-        raise UsageError(
-            "--reduction ring does not use --reduction-servers", hint="remove one of the two flags"
         )

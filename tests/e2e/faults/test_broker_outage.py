@@ -30,20 +30,8 @@ The outcome must not depend on it.
 def shared_job(tmp_path_factory: pytest.TempPathFactory) -> Iterator[MultiHostJob]:
     with multi_host_job(tmp_path_factory.mktemp("job"), "abcd", "--last-call=120") as job:
         job.pace = 0.2  # Each of the four workers has only two micro-batches per step.
-        # The path between a and b has little bandwidth until training starts. Only TCP is limited,
-        # so that the round trips of gossip do not reveal it.
-        for sender, receiver in ("ab", "ba"):
-            match = f"match ip dst {job.host(receiver).address} match ip protocol 6 0xff"
-            for arguments in (
-                "qdisc add dev eth0 root handle 1: htb",
-                "class add dev eth0 parent 1: classid 1:1 htb rate 4mbit",
-                f"filter add dev eth0 parent 1: u32 {match} flowid 1:1",
-            ):
-                job.hosts.at(job.host(sender), "tc", *arguments.split())
         job.start()
         job.wait_until_training()
-        for node in "ab":
-            job.hosts.fast(job.host(node))
         yield job
 
 
@@ -94,14 +82,6 @@ def control_plane_killed(job: MultiHostJob) -> Iterator[None]:
 
 def delete_event_log(job: MultiHostJob) -> None:
     delete_stored_events(job.home(CONTROL_PLANE))
-
-
-def test_first_ring_order_avoids_a_path_with_low_bandwidth(job: MultiHostJob) -> None:
-    ring = [
-        member["worker"]
-        for member in job.wait_for_event("world.changed", status="running")["members"]
-    ]
-    assert abs(ring.index("a-0") - ring.index("b-0")) == 2, ring
 
 
 def test_training_continues_without_evictions_when_the_control_plane_is_unreachable(

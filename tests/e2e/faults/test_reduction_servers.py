@@ -42,7 +42,6 @@ with reknit.join(reknit.State(model=module, optimizer=optimizer)) as ring:
     weights = b"".join(p.detach().numpy().tobytes() for p in module.parameters())
     print("RESULT", hashlib.sha256(weights).hexdigest())
 """
-FLAGS = ("--reduction=servers", "--reduction-servers=2")
 
 
 class FaultSequence:
@@ -79,7 +78,7 @@ class FaultSequence:
     def train_with(self, *servers: str) -> None:
         def are_selected() -> bool:
             selected = self.events.of("reduction.selected")
-            return bool(selected) and selected[-1]["shares"].keys() == set(servers)
+            return bool(selected) and set(selected[-1]["servers"]) == set(servers)
 
         self.train_until(are_selected)
 
@@ -130,7 +129,9 @@ def test_ring_mode_matches_a_run_without_servers_and_failures(sandbox: Sandbox) 
     script = sandbox.script("train.py", SCRIPT)
     sandbox.call("secure", "init")
     open_gate(sandbox, 0)
-    first = start_ring(sandbox, 2, "--nnodes=1:2", "--last-call=120", *FLAGS, script)
+    first = start_ring(
+        sandbox, 2, "--nnodes=1:2", "--last-call=120", "--reduction-servers=2", script
+    )
     first.until(f"job {JOB}", TIMEOUT)
     second = start_ring(sandbox, 2, "--nnodes=1:2", script, node="m")
     FaultSequence(sandbox, first).inject_faults()

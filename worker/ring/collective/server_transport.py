@@ -31,13 +31,12 @@ from reknit._utils import msgpack_codec
 from reknit._utils.errors import WireError
 from reknit._utils.large_buffers import Buffer
 from reknit.events import Range
-from reknit.network.links.frames import PIECE, Kind
+from reknit.network.links.frames import Kind
 from reknit.network.links.link import Link, LinkBroken
 from reknit.network.reduction.addition import add
 from reknit.worker.reduction.exchange import ServerExchange
 from reknit.worker.reduction.flat_layout import BufferChunk
 from reknit.worker.reduction.link_monitor import LinkMonitor
-from reknit.worker.reduction.plan import ReductionWorkload
 from reknit.worker.reduction.transfer import ServerTransfer
 
 from .all_reduce import Reduction
@@ -66,17 +65,6 @@ class _RingPeers:
 
     def is_true_on_all(self, condition: bool) -> bool:
         return all(self.all_gather(condition, bool))
-
-    def rotate(self, size: int) -> None:
-        """Pass `size` bytes, a multiple of `PIECE`, along each link to measure its bandwidth."""
-        assert self.previous is not None
-        assert self.following is not None
-        zeros = bytes(PIECE)
-        sink = np.empty(PIECE, np.uint8)
-        for number in range(size // PIECE):
-            self.following.send(Kind.REDUCE, 0, number, 0, zeros)
-        for number in range(size // PIECE):
-            _receive(self.previous, (Kind.REDUCE, 0, number), sink)
 
 
 class ServerTransport:
@@ -183,7 +171,7 @@ class ServerTransport:
 
     @np.errstate(invalid="ignore", over="ignore")  # Nonfinite values are reduced like others.
     def _reduce_gradients(self, work: Reduction) -> bool:
-        """Write the sum of the gradients to the result, or return False if no servers are left.
+        """Write the sum of the gradients to the result, or return False if too few servers remain.
 
         `agree` and `confirm` are collectives, so all workers take the same branches. For example,
         if server S fails only for worker A, `confirm` returns False on every worker. `agree` then
@@ -192,9 +180,8 @@ class ServerTransport:
         exchange = self._exchange
         work.assemble()
         slots = range(work.route.slots_before, work.route.slots_before + work.route.local_slots)
-        workload = ReductionWorkload(work.shape.gradient_bytes, work.blocks.size, in_ring=True)
         if self._must_agree:
-            exchange.agree(slots, workload)
+            exchange.agree(slots)
         if not exchange.has_selected_servers:
             return False
 
@@ -205,11 +192,11 @@ class ServerTransport:
             transfer = exchange.start(missing, work.blocks, work.result)
             _upload(work, transfer)
             _download(work, transfer)
-            if exchange.confirm(transfer.failed, workload):
+            if exchange.confirm(transfer.failed):
                 return True
             # `agree` excludes a server only once, so earlier failures must be passed again.
             known_failures = failed_for_any_worker | transfer.failed
-            failed_for_any_worker = exchange.agree(slots, workload, known_failures)
+            failed_for_any_worker = exchange.agree(slots, known_failures)
             missing = transfer.chunks_of(failed_for_any_worker)
         return not missing
 

@@ -273,7 +273,7 @@ class LoopBuilder:
     def _build_server_pool(self) -> ServerPool | None:
         """Return the pool of reduction servers, if this run may use them."""
         context = self._context
-        if self._bus is None or context.transport != "tcp" or context.reduction == "ring":
+        if self._bus is None or context.transport != "tcp":
             return None
         return ServerPool(context)
 

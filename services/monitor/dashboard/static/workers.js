@@ -74,7 +74,6 @@ function servers() {
     ["address", ([, s]) => s.address],
     ["state", ([, s]) => s.state === "silent" ? ["not responding", "lost"] : s.state],
     ["share", ([, s]) => `${number(100 * s.share)}%`, "number"],
-    ["bandwidth", ([, s]) => s.bandwidth ? `${short(8 * s.bandwidth / 1e9, 2)} Gbit/s` : "", "number"],
     ["chunks", ([, s]) => s.state === "silent" ? "" : number(s.chunks), "number"],
   ], rows, ([name]) => name);
   setText($("reduction"), job.reduction ? `Reason for these shares: ${job.reduction}` : "");

@@ -159,8 +159,6 @@ def _format_field(name: str, value: Any) -> str:
     if name == "evidence":
         evidence = "; ".join(f"{item['about']} {item['source']}" for item in value)
         return f"({evidence})"
-    if name in {"shares", "bandwidth"}:
-        value = ",".join(f"{server}:{number:.4g}" for server, number in value.items())
     return _format_value(value)
 
 

@@ -302,9 +302,8 @@ def _servers(status: Status, now: float | None) -> list[dict[str, Any]]:
         if state == "drained":
             continue
         section = ServerSection(server.server, server.address, server.pid, state)
-        if status.reduction is not None:
-            section.share = status.reduction.shares.get(name, 0.0)
-            section.bandwidth = status.reduction.bandwidth.get(name, 0.0)
+        if status.reduction is not None and name in status.reduction.servers:
+            section.share = 1 / len(status.reduction.servers)
         if server.heartbeat is not None:
             section.chunks = server.heartbeat.chunks
             section.received_bytes = server.heartbeat.received_bytes

@@ -94,7 +94,6 @@ class ServerSection(StatusSection):
     pid: int
     state: str
     share: float = 0.0  # The fraction of the chunks that this server adds.
-    bandwidth: float = 0.0  # Bytes per second.
     chunks: int = 0
     received_bytes: int = 0
     failed_rounds: int = 0

@@ -58,7 +58,6 @@ class Round(msgspec.Struct, frozen=True):
     terms: tuple[Term, ...]  # In slot order.
     receivers: tuple[int, ...]  # The connections that receive the sums.
     chunks: tuple[tuple[Dtype, int], ...]  # The dtype and the size in bytes of each chunk.
-    probe: bool = False  # The round only measures the server's bandwidth.
 
     @property
     def connections(self) -> frozenset[int]:

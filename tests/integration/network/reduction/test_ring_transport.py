@@ -19,12 +19,12 @@ import torch
 from harness.waiting import until
 from reknit._utils.large_buffers import Buffer
 from reknit.config.child_process_env import Endpoint, WorkerContext
-from reknit.events import Range, ReductionMethod, ReductionSelected, ReductionServerJoined
+from reknit.events import Range, ReductionSelected, ReductionServerJoined
 from reknit.network.links.link import Link, LinkBroken
 from reknit.network.reduction.addition import Dtype
 from reknit.network.reduction.block_sum import Blocks, SlotSum
 from reknit.services.reduction.server import ReductionServer
-from reknit.worker.reduction import bandwidth_probe, flat_layout, pool
+from reknit.worker.reduction import flat_layout, pool
 from reknit.worker.reduction.exchange import ServerExchange
 from reknit.worker.reduction.flat_layout import BufferChunk, Section, Shape
 from reknit.worker.reduction.pool import ServerPool
@@ -47,9 +47,7 @@ SLOTS, BLOCK_SIZE = 12, 4
 class Cluster:
     """Workers on the given nodes, and their servers."""
 
-    def __init__(
-        self, stack: contextlib.ExitStack, nodes: str, dtype: Dtype, method: ReductionMethod
-    ) -> None:
+    def __init__(self, stack: contextlib.ExitStack, nodes: str, dtype: Dtype) -> None:
         self._stack = stack
         sections = (
             Section(dtype, 0, 300_000, gradients=True),
@@ -64,9 +62,7 @@ class Cluster:
         self.pools, self.transports = [], []
         for name, node in zip(self.names, nodes, strict=True):
             identity = {"job": "j", "run": "r", "node": node, "worker": name, "secret": "secret"}
-            context = WorkerContext(
-                endpoint=Endpoint(url=""), incarnation=1, reduction=method, **identity
-            )
+            context = WorkerContext(endpoint=Endpoint(url=""), incarnation=1, **identity)
             self.pools.append(ServerPool(context))
             transport = ServerTransport(
                 ServerExchange(context, self.pools[-1], self.selected.append), lambda: False
@@ -109,7 +105,7 @@ class Cluster:
         self.reduce()  # Its control message tells all workers about the change.
         before = {name: self.servers[name].counters.chunks for name in names}
         self.reduce()
-        assert self.selected[-1].shares.keys() == set(names)
+        assert set(self.selected[-1].servers) == set(names)
         until(
             lambda: all(self.servers[name].counters.chunks > before[name] for name in names),
             "chunks on all servers",
@@ -192,13 +188,9 @@ MakeCluster = Callable[..., Cluster]
 
 @pytest.fixture
 def make_cluster(monkeypatch: pytest.MonkeyPatch) -> Iterator[MakeCluster]:
-    # With equal bandwidths every server gets chunks, however the threads are scheduled.
-    measure = bandwidth_probe.measure
-    monkeypatch.setattr(bandwidth_probe, "measure", lambda *args: 1e9 if measure(*args) else None)
-    monkeypatch.setattr(bandwidth_probe, "PROBE_BYTES", bandwidth_probe.PROBE_BYTES[:1])
     monkeypatch.setattr(pool, "SILENCE_TIMEOUT", 60.0)
     with contextlib.ExitStack() as stack:
-        yield lambda nodes, dtype="f4", method="servers": Cluster(stack, nodes, dtype, method)
+        yield lambda nodes, dtype="f4": Cluster(stack, nodes, dtype)
 
 
 @contextlib.contextmanager
@@ -224,8 +216,8 @@ def test_sum_is_canonical_for_any_owners(
     make_cluster: MakeCluster, nodes: str, dtype: Dtype
 ) -> None:
     cluster = make_cluster(nodes, dtype)
-    cluster.add("x", "y")
-    cluster.settle_on("x", "y")
+    cluster.add("x", "y", "z")
+    cluster.settle_on("x", "y", "z")
     for owned, used in (
         ([1, 6, 0, 5], 12),
         ([0, 5, 6, 1], 10),
@@ -251,7 +243,7 @@ def test_step_completes_when_servers_fail_during_the_transfer(
     cluster.settle_on("x", "y", "z")
     with in_mid_upload(cluster.servers["x"].close):
         cluster.reduce()
-    assert cluster.selected[-1].shares.keys() == {"y", "z"}
+    assert set(cluster.selected[-1].servers) == {"y", "z"}
 
     with in_mid_upload(lambda: [worker.disconnect({"y"}) for worker in cluster.pools[:1]]):
         cluster.reduce()
@@ -259,17 +251,17 @@ def test_step_completes_when_servers_fail_during_the_transfer(
 
     with in_mid_upload(lambda: [cluster.servers[name].close() for name in "yz"]):
         cluster.reduce()
-    assert not cluster.selected[-1].shares
-    cluster.add("x")
-    cluster.settle_on("x")
+    assert not cluster.selected[-1].servers
+    cluster.add("x", "y")
+    cluster.settle_on("x", "y")
 
 
 def test_draining_server_is_released_without_a_failed_round(make_cluster: MakeCluster) -> None:
     cluster = make_cluster("abc")
-    cluster.add("x", "y")
-    cluster.settle_on("x", "y")
+    cluster.add("x", "y", "z")
+    cluster.settle_on("x", "y", "z")
     cluster.servers["x"].draining = True
-    cluster.settle_on("y")
+    cluster.settle_on("y", "z")
     until(lambda: not cluster.servers["x"].workers, "the end of the connections")
     assert cluster.servers["x"].counters.failed_rounds == 0
 
@@ -278,12 +270,12 @@ def test_servers_are_used_again_after_the_ring_breaks_during_a_transfer(
     make_cluster: MakeCluster,
 ) -> None:
     cluster = make_cluster("abc")
-    cluster.add("x")
-    cluster.settle_on("x")
+    cluster.add("x", "y")
+    cluster.settle_on("x", "y")
     with in_mid_upload(cluster.following[0].abort), pytest.raises(LinkBroken):
         cluster.reduce()
     cluster.connect()
-    cluster.settle_on("x")
+    cluster.settle_on("x", "y")
 
 
 def test_idle_connections_keep_no_buffer_alive(
@@ -306,8 +298,8 @@ def test_idle_connections_keep_no_buffer_alive(
     until(lambda: all(term() is None for term in uploaded), "the release of all uploaded buffers")
 
 
-def test_auto_reports_why_it_does_not_use_servers(make_cluster: MakeCluster) -> None:
-    cluster = make_cluster("abc", method="auto")
+def test_workers_report_when_there_are_too_few_servers(make_cluster: MakeCluster) -> None:
+    cluster = make_cluster("abc")
     cluster.reduce()
     cluster.reduce()
     assert not cluster.selected
@@ -316,5 +308,5 @@ def test_auto_reports_why_it_does_not_use_servers(make_cluster: MakeCluster) -> 
     for _ in range(3):
         cluster.reduce()
     [selected] = cluster.selected
-    assert (selected.shares, cluster.servers["x"].counters.rounds) == ({}, 0)
-    assert "workers' machines" in selected.reason
+    assert (selected.servers, cluster.servers["x"].counters.rounds) == ((), 0)
+    assert "needs at least 2 servers" in selected.reason

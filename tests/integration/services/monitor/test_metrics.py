@@ -48,9 +48,7 @@ def job_with_all_metrics() -> MonitoredJob:
     job.publish(CheckpointCommitted(checkpoint="c", step=20, path="/c", bytes=1000, seconds=0.3))
     job.publish(CheckpointFailed(checkpoint="d", reason="disk full"))
     job.publish(ReductionServerJoined(run="r1", server="s", address="h:1"))
-    job.publish(
-        ReductionSelected(run="r1", shares={"s": 1.0}, bandwidth={"s": 1e9}, reason="it is faster")
-    )
+    job.publish(ReductionSelected(run="r1", servers=("s",), reason="it is faster"))
     job.heartbeat(ServerHeartbeat(server="s", address="h:1", chunks=7))
     job.advance(2)
     return job

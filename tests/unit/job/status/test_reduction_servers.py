@@ -31,9 +31,7 @@ from support.services.watched import MonitoredJob
 
 JOINED = ReductionServerJoined(run="r1", server="s", address="h:1", pid=7)
 LEFT = ReductionServerLeft(run="r1", server="s", address="h:1")
-SELECTED = ReductionSelected(
-    run="r1", shares={"s": 1.0}, bandwidth={"s": 1.25e9}, reason="it is faster"
-)
+SELECTED = ReductionSelected(run="r1", servers=("s",), reason="it is faster")
 HEARTBEAT = ServerHeartbeat(
     server="s", address="h:1", chunks=64, received_bytes=4096, failed_rounds=1, rejected=2
 )
@@ -68,11 +66,10 @@ def test_status_lists_servers_and_choice() -> None:
         "pid": 7,
         "state": "up",
         "share": 1.0,
-        "bandwidth": 1.25e9,
     }
     server |= {"chunks": 64, "received_bytes": 4096, "failed_rounds": 1, "rejected": 2}
     assert summary["reduction"] == {"reason": "it is faster", "servers": [server]}
-    assert status_lines.servers(summary) == [("s", "h:1", "up", "100%", "10.0 Gbit/s", 64)]
+    assert status_lines.servers(summary) == [("s", "h:1", "up", "100%", 64)]
     assert (
         "exchange",
         "gradients are added on 1 reduction server: it is faster",
@@ -116,7 +113,7 @@ def test_server_is_unaffected_by_the_process_that_it_replaced() -> None:
 
 
 def test_launcher_prints_choice() -> None:
-    without = ReductionSelected(run="r1", shares={}, bandwidth={}, reason="no server is left")
+    without = ReductionSelected(run="r1", servers=(), reason="no server is left")
     assert event_line(without) == ("gradients are added by the workers: no server is left", "")
 
 

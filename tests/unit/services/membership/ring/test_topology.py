@@ -7,10 +7,6 @@ from __future__ import annotations
 import itertools
 
 from reknit.events import AgentJoined, NodeHeartbeat
-from reknit.services.membership.local_state import LocalObservations
-from reknit.services.membership.observation_updates import apply_heartbeats
-from reknit.services.membership.state import LogState
-from reknit.services.membership.topology import Topology
 from support.membership.fake_cluster import FakeCluster
 
 
@@ -73,18 +69,3 @@ def test_new_latency_measurements_do_not_change_paused_membership() -> None:
         cluster.run(2.0)
     assert len(cluster.worlds) == 1
     assert cluster.members == ["a-0", "b-0", "c-0"]
-
-
-def test_low_bandwidth_path_is_treated_as_high_latency() -> None:
-    def order(rate: float) -> str:
-        local = LocalObservations()
-        for node, other in ("ab", "ba", "cd", "dc"):
-            heartbeat = NodeHeartbeat(
-                node=node,
-                rtt=dict.fromkeys("abcd", 0.2),
-                bandwidth={other: rate if node < "c" else 1e9},
-            )
-            local = apply_heartbeats(LogState(), local, [(heartbeat, 1.0)])
-        return "".join(Topology({}, local.latencies).order("abcd"))
-
-    assert (order(1e6), order(1e8)) == ("acbd", "abcd")
