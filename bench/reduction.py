@@ -9,9 +9,8 @@ allreduce   The ring, gloo, four servers, and four servers with bf16. The system
             each ratio is the median over the rounds.
 training    Steps per second of a small transformer in real jobs, and with DDP over gloo. Each
             worker computes a single sequence per step, so the links dominate the step time. A job
-            that computes more per step gains less. The ring and the servers run with and without
-            `--overlap`. Each round runs DDP and all `--jobs`, and `ratios_vs_ddp` has each job's
-            median ratio to the DDP of the same round.
+            that computes more per step gains less. Each round runs DDP and all `--jobs`, and
+            `ratios_vs_ddp` has each job's median ratio to the DDP of the same round.
 recovery    The delay of the next step after a server or a worker is killed, alternately in one job
             over loopback.
 
@@ -72,9 +71,7 @@ WARMUP_ATTEMPTS = 5
 MODEL = "language"
 TRAINING_FLAGS = {
     "ring": (),
-    "ring_overlap": ("--overlap",),
     "servers": (),
-    "servers_overlap": ("--overlap",),
     "servers_bf16": ("--gradient-dtype", "bf16"),
 }
 RECOVERY_SIZE = 3
@@ -247,7 +244,7 @@ def train_reknit(system: str, args: argparse.Namespace) -> tuple[float, str]:
     Only the last third of the steps is measured, because each node imports torch once more after
     the first step.
     """
-    with _limited_network(args.mbit) as (sandbox, directory, network):
+    with _limited_network(args.mbit) as (sandbox, _, network):
         workers = WorkerProcesses(sandbox)
         options = [
             f"--model={MODEL}",
@@ -275,10 +272,6 @@ def train_reknit(system: str, args: argparse.Namespace) -> tuple[float, str]:
         if finished.outcome != "completed":
             raise RuntimeError(
                 f"the job {system} did not complete: {finished.reason}\n{job.describe()}"
-            )
-        if "--overlap is disabled" in (directory / "printed.log").read_text(errors="replace"):
-            raise RuntimeError(
-                f"a worker of the job {system} disabled --overlap:\n{job.describe()}"
             )
         done = [record for record in workers.reader.read() if record.step >= 2 * args.steps // 3]
         since = min(record.time for record in done)

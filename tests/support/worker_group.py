@@ -107,7 +107,6 @@ class WorkerGroup:
         self.transport = "tcp"
         self.shared_memory = True
         self.gradient_dtype: Literal["fp32", "bf16"] = "fp32"
-        self.overlap = False
         self.verifies = False
         self.numerics: Literal["strict", "relaxed"] = "strict"
         self._incarnations: dict[str, int] = {}
@@ -187,7 +186,6 @@ class WorkerGroup:
                 transport=self.transport,
                 shared_memory=self.shared_memory,
                 gradient_dtype=self.gradient_dtype,
-                overlap=self.overlap,
                 verify_weights=self.verifies,
                 numerics=self.numerics,
             )

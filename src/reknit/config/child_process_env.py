@@ -118,8 +118,6 @@ class RunContext(msgspec.Struct, frozen=True, kw_only=True):
     shared_memory: bool = True
     # Whether connections between workers use TLS in a secured cluster.
     encrypt_links: bool = True
-    # Whether the reduction starts during the backward pass.
-    overlap: bool = False
     # The all-reduce transport, such as `tcp` or `nccl`. Equal on all workers.
     transport: str = "tcp"
     gradient_dtype: GradientDtype = "fp32"

@@ -410,12 +410,6 @@ class NodeSettings:
         "starts them. A job uses its servers while they number more than half of its nodes.",
         modes=RING,
     )
-    overlap: bool = _setting(
-        False,
-        "Start reducing gradients during the backward pass. Helps on slow networks. With a "
-        "model on a GPU, it needs --transport nccl.",
-        modes=RING,
-    )
     data_dir: str = _setting(
         "",
         "Local directory in which `reknit.open` caches files. Default: a subdirectory of the "

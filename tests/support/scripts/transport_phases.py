@@ -10,7 +10,6 @@ from typing import Any
 from reknit.network.links.frames import PIECE
 from reknit.worker.ring.collective import group_transport, ordered_reduce
 from reknit.worker.ring.collective.all_reduce import Reduction, RingRoute, _ControlExchange
-from reknit.worker.ring.runtime.partial_slot import PartialSlot
 from support.scripts import on_device
 from support.worker_group import Gate
 
@@ -45,8 +44,6 @@ def train(ring: Any, gate: Gate, *, hold_step: int, **options: Any) -> dict[str,
 
     The points are:
 
-    * ``backward``: with overlap, the backward pass has released the first two buckets, but not the
-      third.
     * ``assemble``: the worker has its gradients, but has not notified the other workers.
     * ``rendezvous``: the worker is creating the process group, but has not shared its address.
     * ``connect``: the workers have shared their addresses, but this worker has not connected.
@@ -66,7 +63,7 @@ def train(ring: Any, gate: Gate, *, hold_step: int, **options: Any) -> dict[str,
     def before_assemble(work: Reduction) -> None:
         nonlocal reducing
         reducing = work.step
-        work.gradients.wait_for_first_chunk()
+        work.gradients.complete_sums()
         reach("assemble", reducing)
 
     def before_transfers(tick: int, _place: int, route: RingRoute, buckets: int) -> None:
@@ -76,7 +73,6 @@ def train(ring: Any, gate: Gate, *, hold_step: int, **options: Any) -> dict[str,
             reach("reduced_buckets", reducing)
 
     ordered_reduce.BUCKET_BYTES = PIECE
-    _wrap(PartialSlot, "advance", after=lambda slot, _end: reach("backward", slot._open.step))
     _wrap(Reduction, "assemble", before=before_assemble)
     _wrap(
         group_transport,

@@ -26,10 +26,10 @@ def test_training_jobs_are_compared_with_ddp_of_same_round() -> None:
     assert reduction.misses({"training": section})
 
 
-@pytest.mark.parametrize(("job", "is_miss"), [("ring_overlap", True), ("servers_bf16", False)])
+@pytest.mark.parametrize(("job", "is_miss"), [("servers", True), ("servers_bf16", False)])
 def test_only_bf16_may_change_final_hash(job: str, is_miss: bool) -> None:
     section = reduction.summarize_training(
-        {"ddp": [1.0], "ring": [1.0], job: [1.0]}, {"ring": ["a"], job: ["b"]}
+        {"ddp": [2.0], "ring": [1.0], job: [1.0]}, {"ring": ["a"], job: ["b"]}
     )
     assert bool(reduction.misses({"training": section})) == is_miss
 

@@ -83,11 +83,6 @@ def test_checkpoint_dir_accepts_path_or_url(tmp_path: Path, text: str, value: st
     assert resolve({"checkpoint_dir": text}, {}, tmp_path).checkpoint.checkpoint_dir == value
 
 
-def test_overlap_is_off_unless_enabled(tmp_path: Path) -> None:
-    assert resolve({}, {"REKNIT_OVERLAP": "1"}, tmp_path).node.overlap is True
-    assert resolve({}, {}, tmp_path).node.overlap is False
-
-
 def test_reknit_variable_overrides_torchrun_variable(tmp_path: Path) -> None:
     found = resolve({}, {"PET_NNODES": "1:4", "REKNIT_NNODES": "2"}, tmp_path)
     assert found.job.nnodes == NodeSpan(2, 2)

@@ -23,10 +23,6 @@ workers' digests and requests, such as to leave (`StepRequests`). Position L rep
 `StepDecision`, without which no worker commits the step. If L is 0, the single owner depends on no
 other worker and could get several steps ahead. It therefore waits until its decision has passed
 around the ring, which confirms that every worker has the result.
-
-A worker can reduce the first chunks of its last micro-batch while the backward pass is still
-running (see `GradientChunkSource`). While waiting for its next local chunk, the worker continues to
-receive reduced chunks and partial sums.
 """
 
 from __future__ import annotations
@@ -51,7 +47,7 @@ from reknit.network.reduction.block_sum import Blocks, SlotSum, Target
 from reknit.worker.reduction.flat_layout import BufferChunk, SchemaMismatch, Shape
 
 from . import step_agreement
-from .local_gradients import ALL_BYTES, GradientChunkSource, LocalGradients
+from .local_gradients import LocalGradients
 from .recovery_collectives import all_gather
 from .step_agreement import StepDecision, StepRequests
 
@@ -221,7 +217,7 @@ class Reduction:
     def run(self) -> tuple[StepDecision, int]:
         """Run the all-reduce, and return the step's decision and the new rolling hash."""
         if self.route.is_first:
-            self.gradients.wait_for_first_chunk()
+            self.gradients.complete_sums()
             announcement = self._adopt_local_shape()
             if announcement:
                 self.send(Kind.SHAPE, 0, 0, announcement)
@@ -258,7 +254,7 @@ class Reduction:
         self._has_checked_shape = True
 
     def assemble(self) -> None:
-        """Wait until all workers have their first chunk, and agree on the buffer shape.
+        """Wait until all workers have their gradients, and agree on the buffer shape.
 
         Transports other than TCP call this before they reduce the gradients.
 
@@ -266,7 +262,7 @@ class Reduction:
             SchemaMismatch: If this worker's buffers contain different tensors than those of the
                 first worker.
         """
-        sums = self.gradients.wait_for_first_chunk()
+        sums = self.gradients.complete_sums()
         announced = self._adopt_local_shape() if self.route.is_first else b""
         announced, *_ = all_gather(
             self.route.position, self.route.size, self.previous, self.following, announced
@@ -458,14 +454,6 @@ class _IncomingFrames:
         return header.length == size
 
 
-class _Action(enum.Enum):
-    """What a `_ChunkExchange` does next."""
-
-    RECEIVE_FRAME = enum.auto()
-    ADD_CHUNK = enum.auto()
-    EXCHANGE_CONTROL_MESSAGE = enum.auto()
-
-
 class _Placement(enum.Enum):
     """Where the sum of a chunk must be stored when it is sent."""
 
@@ -500,11 +488,10 @@ class _ChunkExchange:
     def run(self) -> tuple[StepDecision, int]:
         """Return the step's decision and the new rolling hash."""
         while self._control.decision is None:
-            action, sums = self._wait_for_action()
-            if action is _Action.RECEIVE_FRAME:
+            if not self._can_contribute() or self._is_congested():
                 self._receive_frame()
-            elif action is _Action.ADD_CHUNK:
-                self._add_and_send(sums)
+            elif self._chunks_reduced < self._control_index:
+                self._add_and_send()
             else:
                 self._exchange_control_message()
         return self._control.decision, self._digest.intdigest()
@@ -514,71 +501,26 @@ class _ChunkExchange:
         """The chunk index in the header of the control message."""
         return len(self._work.buffers.chunks)
 
-    @property
-    def _has_chunks_to_add(self) -> bool:
-        return self._chunks_reduced < len(self._work.buffers.chunks)
-
     def _can_contribute(self) -> bool:
         """Return whether the next chunk or the control message lacks only this worker's part."""
         if self._has_sent_control_message:
             return False
         return self._route.is_first or self._chunks_reduced < self._frames.next_chunk(Kind.REDUCE)
 
-    def _wait_for_action(self) -> tuple[_Action, Sequence[SlotSum]]:
-        """Return the next action, with this worker's sums if it is `ADD_CHUNK`.
-
-        The worker blocks on its backward pass only if no frame can arrive. Otherwise it waits for
-        both, so that it does not stall its neighbors.
-        """
-        if not self._can_contribute():
-            return _Action.RECEIVE_FRAME, ()
-
-        route = self._route
-        next_chunk = self._frames.next_chunk
-        # `REDUCE` frames keep arriving up to and including the control message, whereas a `FINAL`
-        # frame can arrive only for a chunk that this worker has already sent.
-        expects_sums = not route.is_first and next_chunk(Kind.REDUCE) <= self._control_index
-        expects_results = not route.is_last and next_chunk(Kind.FINAL) < self._chunks_reduced
-        expects_frames = expects_sums or expects_results
-        while True:
-            if expects_results and route.is_first and self._is_congested():
-                return _Action.RECEIVE_FRAME, ()
-            sums = self._work.gradients.ready_sums(
-                self._next_end, wait_for_chunk=not expects_frames
-            )
-            if sums is not None:
-                break
-            has_frame = self._wait_for_frame_or_chunk()
-            if has_frame:
-                return _Action.RECEIVE_FRAME, ()
-
-        if self._has_chunks_to_add:
-            return _Action.ADD_CHUNK, sums
-        return _Action.EXCHANGE_CONTROL_MESSAGE, ()
-
-    @property
-    def _next_end(self) -> int:
-        """The end of the next chunk to reduce. The control message needs the complete gradients."""
-        if self._has_chunks_to_add:
-            return self._work.buffers.chunks[self._chunks_reduced].end
-        return ALL_BYTES
-
     def _is_congested(self) -> bool:
-        """Return whether the send queue is full while an incoming frame is waiting."""
+        """Return whether the first worker's send queue is full while a result is waiting."""
+        if not self._route.is_first or self._route.is_last:
+            return False
+        if self._frames.next_chunk(Kind.FINAL) >= self._chunks_reduced:
+            return False
         assert self._previous is not None
         assert self._following is not None
         queued = self._following.issued - self._following.done
         if queued < _MAX_QUEUED_CHUNKS:
             return False
-        return bool(_readable(0, self._previous))
-
-    def _wait_for_frame_or_chunk(self) -> bool:
-        """Wait for a frame or a local gradient chunk, and return whether a frame has arrived."""
-        assert self._previous is not None
-        assert self._work.gradients.chunk_source is not None
-        return self._previous.fileno() in _readable(
-            None, self._previous, self._work.gradients.chunk_source
-        )
+        poll = select.poll()
+        poll.register(self._previous.fileno(), select.POLLIN)
+        return self._previous.has_buffered_input or bool(poll.poll(0))
 
     def _receive_frame(self) -> None:
         """Receive and process the next all-reduce frame from the previous worker in the ring."""
@@ -603,7 +545,7 @@ class _ChunkExchange:
         elif is_control:
             self._control.receive_requests(self._previous.receive_payload(header))
         else:
-            self._receive_partial_sum(header.piece)
+            self._add_and_send(incoming_link=self._previous)
 
     def _receive_shape(self, header: Header) -> None:
         """Adopt and forward the first worker's shape, which must precede all chunks."""
@@ -618,27 +560,18 @@ class _ChunkExchange:
             self._work.send(Kind.SHAPE, 0, 0, payload)
         self._work.adopt_announced_shape(payload)
 
-    def _receive_partial_sum(self, number: int) -> None:
-        """Add this worker's gradients to an incoming chunk, or store it until they are ready."""
-        sums = None
-        if number == self._chunks_reduced:
-            sums = self._work.gradients.ready_sums(self._next_end, wait_for_chunk=False)
-        if sums is None:
-            self._receive(self._work.buffers.chunks[number])
-        else:
-            self._add_and_send(sums, incoming_link=self._previous)
-
-    def _add_and_send(self, sums: Sequence[SlotSum], *, incoming_link: Link | None = None) -> None:
+    def _add_and_send(self, *, incoming_link: Link | None = None) -> None:
         """Add this worker's gradients to the next chunk's partial sum, and send it.
 
-        The partial sum is read from `incoming_link` if that is given, and otherwise from the result
-        buffer. The buffers of `sums` are never written. To avoid copies, these views can alias::
+        The partial sum is read from `incoming_link`, which is None on the first worker. This
+        worker's own sums are never written. To avoid copies, these views can alias::
 
             stored      the chunk's part of the result buffer
             incoming    `stored`, or memory of the incoming link that is valid until `release()`
             out         `stored`, or memory of the outgoing link (see `_destination`)
             total       `out`, or the only operand if there was nothing to add
         """
+        sums = self._work.gradients.complete_sums()
         # A worker whose slots are all empty has nothing to compare.
         if sums:
             self._work.check_shape()
@@ -647,9 +580,7 @@ class _ChunkExchange:
         stored = self._work.result[chunk.start : chunk.end]
         out, placement = self._destination(stored, sums)
 
-        incoming = None
-        if not self._route.is_first:
-            incoming = stored if incoming_link is None else incoming_link.borrow_payload(stored)
+        incoming = None if incoming_link is None else incoming_link.borrow_payload(stored)
         open_block = self._work.open_block_memory(chunk) if self._work.receives_open_block else None
         _hash_transfers(self._control.received_digest, self._previous, open_block, incoming)
 
@@ -704,6 +635,7 @@ class _ChunkExchange:
         self._chunks_reduced += 1
 
     def _exchange_control_message(self) -> None:
+        self._work.gradients.complete_sums()  # The requests include the notes of the slots.
         self._control.contribute(self._digest.intdigest())
         # The single owner waits for the message to return.
         if self._route.has_single_owner and self._previous is not None:
@@ -763,21 +695,6 @@ def _hash_transfers(
     for values in partial_sums:
         if values is not None and not link.uses_shared_memory(values.nbytes):
             digest.update(values.data)
-
-
-def _readable(milliseconds: int | None, *sources: Link | GradientChunkSource) -> list[int]:
-    """Wait up to `milliseconds` for input, and return the descriptors that have some."""
-    poll = select.poll()
-    for source in sources:
-        poll.register(source.fileno(), select.POLLIN)
-    buffered = [
-        source.fileno()
-        for source in sources
-        if isinstance(source, Link) and source.has_buffered_input
-    ]
-    if buffered:
-        milliseconds = 0
-    return buffered + [descriptor for descriptor, _ in poll.poll(milliseconds)]
 
 
 def decode_control(payload: bytes, kind: type[C]) -> C:

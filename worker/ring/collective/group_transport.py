@@ -1,9 +1,8 @@
 """A transport that reduces the gradients on their device, over a process group such as NCCL.
 
 In each step, the workers first confirm over their ring connections that they have gradients.
-`OrderedReduce` then reduces them over the process group, bucket by bucket. With ``--overlap``, it
-starts while the backward pass is running. Finally, the trailer and the control message are sent
-over the ring connections, as in the TCP transport.
+`OrderedReduce` then reduces them over the process group, bucket by bucket. Finally, the trailer and
+the control message are sent over the ring connections, as in the TCP transport.
 
 Blocking process group calls run on a helper thread, so that the ring thread can monitor the
 connections. If a connection fails, the process group and the helper thread are abandoned, and new
@@ -94,7 +93,7 @@ class GroupTransport:
         interrupted: Returns whether the membership has changed.
     """
 
-    needs_complete_slots = False  # The all-reduce can start during the last backward pass.
+    needs_complete_slots = False
 
     def __init__(
         self, device: torch.device, group_factory: GroupFactory, interrupted: Callable[[], bool]
@@ -158,18 +157,16 @@ class GroupTransport:
             return checksum
 
         with reduction.protecting_buffers(self._stream), _current_stream(self._stream):
-            self._await_training_stream()
-            reduction.run(exchange, self._await_training_stream)
+            if self._training_stream is not None:
+                # The kernels that compute the gradients may still be running.
+                self._stream.wait_stream(self._training_stream)
+            reduction.run(exchange)
             sent = _download_checksums(downloads, reduction.sent_checksums)
             received = _download_checksums(downloads, reduction.received_checksums)
             result_checksum = self._wait_for(download)
         if group is not None:
             group.check()
         return result_checksum, sent.numpy().tobytes(), received.numpy().tobytes()
-
-    def _await_training_stream(self) -> None:
-        if self._training_stream is not None:
-            self._stream.wait_stream(self._training_stream)
 
     def _wait_for(self, call: Callable[[], T]) -> T:
         """Run a blocking call on the transport's stream, and abandon it if the ring breaks."""

@@ -77,15 +77,11 @@ class OrderedReduce:
         self.sent_checksums: list[torch.Tensor] = []
         self.received_checksums: list[torch.Tensor] = []
 
-    def run(self, exchange: Exchange, await_backward: Callable[[], None]) -> None:
+    def run(self, exchange: Exchange) -> None:
         """Enqueue the all-reduce on the current stream.
-
-        For each bucket, this blocks until the training thread has provided its local sums.
 
         Args:
             exchange: See `NeighborGroup.exchange`. It is not called if this is the only worker.
-            await_backward: Makes the current stream wait for the kernels that the training thread
-                has launched.
         """
         work = self._work
         route = self._work.route
@@ -94,9 +90,7 @@ class OrderedReduce:
         for tick in range(ticks):
             number = tick - route.position
             if route.position <= route.last_position and 0 <= number < count:
-                own = work.gradients.local_sums(self._buckets[number].end)
-                await_backward()  # The kernels that compute `own` may still be running.
-                self._add(self._buckets[number], own)
+                self._add(self._buckets[number], work.gradients.complete_sums())
             if route.size == 1:
                 continue
 

@@ -211,7 +211,7 @@ def _upload(work: Reduction, transfer: ServerTransfer) -> None:
             _receive(work.previous, (Kind.REDUCE, work.step, number), values)
         terms += [
             (item.slots, item.buffer[chunk.start : chunk.end])
-            for item in work.gradients.local_sums(chunk.end)
+            for item in work.gradients.complete_sums()
         ]
         transfer.upload(chunk, [_sum(work, chunk, terms, slots) for slots in role.uploads])
         for slots in role.outgoing:

@@ -124,8 +124,6 @@ class TransportChoice:
 
     Attributes:
         on_device, rolling_hash: See `TransportSpec`.
-        supports_overlap: Whether the transport can read gradients where the backward pass produces
-            them.
     """
 
     def __init__(self, name: str, parameters: Iterable[torch.Tensor]) -> None:
@@ -135,7 +133,6 @@ class TransportChoice:
         self._device = common_device(tensors)
         self.on_device = self._spec.on_device
         self.rolling_hash = self._spec.rolling_hash
-        self.supports_overlap = self.on_device or all(tensor.device == HOST for tensor in tensors)
 
     def buffer_shape(self, shape: Shape) -> Shape:
         """Return the layout to allocate gradient buffers with.

@@ -104,8 +104,7 @@ class FlatPacker:
         self._selection.set_layout(kept)
         self._buffers_version_in_layout = self.buffers.version
         self.parameters_in_model_order = [parameter for _, parameter in trained]
-        # Backward reaches the last layers first, so in this order the first chunks are complete
-        # early.
+        # The rolling hash in checkpoints depends on this order.
         in_buffer_order = trained[::-1]
         layout = GradientLayout([p for _, p in in_buffer_order], self._gradient_dtype)
         self.gradient_layout = layout
@@ -141,11 +140,6 @@ class FlatPacker:
         before = self.shape
         self._build_layout(trained)
         return not self.shape.matches(before)
-
-    @property
-    def is_current(self) -> bool:
-        """Whether the layout contains exactly the parameters that currently require a gradient."""
-        return self._selection.is_layout_current
 
     def adopt_layout(self, shape: Shape) -> bool:
         """Switch to the layout of an all-reduce result, and return whether the layout changed.
@@ -211,11 +205,6 @@ class FlatPacker:
     def restore_buffers(self) -> None:
         """Reset the module buffers to their values at the start of the step."""
         self.buffers.restore()
-
-    def name_of(self, position: int) -> str:
-        """Return the name of the parameter at the given position in the flat buffer layout."""
-        name, _ = self._trained[::-1][position]
-        return name
 
     def has_gradients(self) -> list[bool]:
         """Return whether each parameter has a gradient, in the order of the layout."""

@@ -121,20 +121,6 @@ class GradientLayout:
                 views.append(torch.empty(shape, device=self.device))
         return views
 
-    def offsets(self) -> list[int]:
-        """Return, for n = 0, 1, ..., how many bytes of the main section the first n gradients fill.
-
-        An fp64 gradient adds none. For fp32, fp64 and fp32 parameters with 10 elements each, the
-        result is [0, 40, 40, 80].
-        """
-        filled = 0
-        offsets = [filled]
-        for dtype, shape in zip(self._dtypes, self._real_shapes, strict=True):
-            if dtype == self.main_dtype:
-                filled += dtype.itemsize * math.prod(shape)
-            offsets.append(filled)
-        return offsets
-
 
 def needs_fp64(parameter: torch.Tensor) -> bool:
     """Return whether a parameter's gradient belongs in the fp64 section."""

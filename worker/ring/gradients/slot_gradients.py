@@ -72,20 +72,11 @@ def check_finite(
     return lambda: finite and math.isfinite(largest)
 
 
-def copy_gradients(
-    layout: GradientLayout, views: Sequence[torch.Tensor], scale: float, copied: Sequence[bool] = ()
-) -> None:
-    """Write the gradients, multiplied by ``scale``, to the views of a flat buffer.
-
-    ``copied`` marks the gradients that are already in their views, without the factor.
-    """
-    if not copied:
-        copied = [False] * len(views)
+def copy_gradients(layout: GradientLayout, views: Sequence[torch.Tensor], scale: float) -> None:
+    """Write the gradients, multiplied by ``scale``, to the views of a flat buffer."""
     targets = []
     sources = []
-    for view, grad, is_copied in zip(views, _current_gradients(layout), copied, strict=True):
-        if is_copied:
-            continue
+    for view, grad in zip(views, _current_gradients(layout), strict=True):
         if grad is None:
             view.zero_()
         else:

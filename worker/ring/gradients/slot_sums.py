@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import bisect
 import dataclasses
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 
 import torch
 
@@ -95,21 +95,12 @@ class SlotSums:
         sections = layout.section_views(gradients)
         return GradientBuffer(host, gradients, layout.parameter_views(sections))
 
-    def release(self, buffer: GradientBuffer) -> None:
+    def _release(self, buffer: GradientBuffer) -> None:
         """Return a buffer that was not passed to the all-reduce."""
         if buffer.host is not None:
             self._pool.give(buffer.host)
 
-    def add(
-        self,
-        slot: int,
-        blocks: Blocks,
-        shape: Shape,
-        scale: float,
-        *,
-        into: GradientBuffer | None = None,
-        copied: Sequence[bool] = (),
-    ) -> Callable[[], bool]:
+    def add(self, slot: int, blocks: Blocks, shape: Shape, scale: float) -> Callable[[], bool]:
         """Move the gradients, multiplied by ``scale``, into the sums, and clear ``.grad``.
 
         Args:
@@ -117,8 +108,6 @@ class SlotSums:
                 for it too.
             blocks: The division of the step's slots into blocks.
             shape: See :meth:`allocate`.
-            into: The buffer into which some gradients were copied during the backward pass, if any.
-            copied: For each parameter, whether its gradient is in that buffer.
 
         Returns:
             A function that returns, after the downloads, whether the sum that received the
@@ -129,20 +118,19 @@ class SlotSums:
         slots = range(slot, slot + 1)
         # The slot is usually the last one, but a recovery can add earlier slots.
         insertion = bisect.bisect(sums, slot, key=lambda item: item.slots.start)
-        may_merge = into is None  # Otherwise the all-reduce may already be reading the buffer.
-        if may_merge and self._continues_previous(insertion, slots, blocks):
+        if self._continues_previous(insertion, slots, blocks):
             index = insertion - 1
             self._extend_sum(sums[index], slots, scale)
         else:
             index = insertion
-            sums.insert(index, self._start_sum(slots, blocks, shape, into))
-            copy_gradients(layout, sums[index].buffer.views, scale, copied)
+            sums.insert(index, self._start_sum(slots, blocks, shape))
+            copy_gradients(layout, sums[index].buffer.views, scale)
         target = sums[index]
 
         is_finite = check_finite(layout, target.buffer.gradients, self._downloads)
         self._flat.drop_gradients()
         # The slot may have completed a block, which can now join the sum before it.
-        if may_merge and self._continues_previous(index, target.slots, blocks):
+        if self._continues_previous(index, target.slots, blocks):
             self._merge_into_previous(index)
         return is_finite
 
@@ -151,15 +139,13 @@ class SlotSums:
         add_gradients(self._flat.gradient_layout, target.buffer.views, scale)
         target.slots = range(target.slots.start, slots.stop)
 
-    def _start_sum(
-        self, slots: range, blocks: Blocks, shape: Shape, into: GradientBuffer | None
-    ) -> _Sum:
+    def _start_sum(self, slots: range, blocks: Blocks, shape: Shape) -> _Sum:
         # Download the sums that cannot grow, so that their device memory can be freed.
         # `Blocks.can_merge` never adds to such a sum, so neither merge in `add` writes to it.
         for item in self._sums:
             if not blocks.can_grow(item.slots):
                 self._move_to_host(item, shape)
-        return _Sum(slots, self.allocate(shape) if into is None else into)
+        return _Sum(slots, self.allocate(shape))
 
     def _continues_previous(self, index: int, slots: range, blocks: Blocks) -> bool:
         """Return whether ``slots`` may be added to the sum before position ``index``."""
@@ -173,7 +159,7 @@ class SlotSums:
         for target, source in zip(targets, sources, strict=True):
             target.add_(source)
         total.slots = range(total.slots.start, block.slots.stop)
-        self.release(block.buffer)
+        self._release(block.buffer)
 
     def _move_to_host(self, item: _Sum, shape: Shape) -> None:
         """Start to download a complete sum, unless the all-reduce can read it in place."""
@@ -195,7 +181,7 @@ class SlotSums:
             self._move_to_host(item, shape)
         self._downloads.wait()
 
-        finished = [self.as_slot_sum(item.slots, item.buffer) for item in sums]
+        finished = [self._as_slot_sum(item.slots, item.buffer) for item in sums]
         for slot_sum in finished:
             trailer = self._sum_of_trailers(slot_sum.slots, blocks, shape)
             slot_sum.buffer[shape.gradient_bytes :] = trailer
@@ -208,7 +194,7 @@ class SlotSums:
         trailers = [(range(slot, slot + 1), self._trailers.pop(slot)) for slot in slots]
         return blocks.sum(trailers, add)
 
-    def as_slot_sum(self, slots: range, buffer: GradientBuffer) -> SlotSum:
+    def _as_slot_sum(self, slots: range, buffer: GradientBuffer) -> SlotSum:
         """Return the form of a buffer that the all-reduce reads.
 
         Its gradients must not need a download.
@@ -232,5 +218,5 @@ class SlotSums:
         """Forget all sums."""
         self._downloads.wait()
         while self._sums:
-            self.release(self._sums.pop().buffer)
+            self._release(self._sums.pop().buffer)
         self._trailers.clear()

@@ -42,11 +42,6 @@ class TrainedParameters:
         """Record the parameters that a new layout contains."""
         self._in_layout = [id(parameter) in parameter_ids for _, parameter in self.trainable]
 
-    @property
-    def is_layout_current(self) -> bool:
-        """Whether the layout contains exactly the parameters that currently require a gradient."""
-        return [p.requires_grad for _, p in self.trainable] == self._in_layout
-
     def observe_slot(self) -> list[tuple[str, torch.nn.Parameter]] | None:
         """Return the trained parameters after a backward pass, or None if they are unchanged."""
         version = self._tracked.rescan_modules()

@@ -375,14 +375,13 @@ class LinkFailed(ProtocolEvent, frozen=True):
     """A network operation failed because a connection to a ring neighbor broke.
 
     The protocol reports the first cause that exists: a digest mismatch that it has found itself,
-    `invalidated`, `send_error`, or `reason`.
+    `send_error` or `reason`.
 
     Attributes:
         side: The neighbor whose connection broke: "previous" or "next".
         orderly: The neighbor closed the connection because the run is complete.
         unmade: The connection was never established.
         diverged: The workers' digests differ.
-        invalidated: The reason if this worker broke the link to retract chunks of a partial slot.
         send_error: The error of the outgoing link, which also interrupts the incoming link.
     """
 
@@ -391,10 +390,9 @@ class LinkFailed(ProtocolEvent, frozen=True):
     orderly: bool = False
     unmade: bool = False
     diverged: bool = False
-    invalidated: str | None = None
     send_error: str | None = None
 
     @classmethod
     def aborted_locally(cls, reason: str) -> LinkFailed:
         """Return the event for links that this worker has aborted. Its `side` is arbitrary."""
-        return cls("next", "", invalidated=reason)
+        return cls("next", reason)

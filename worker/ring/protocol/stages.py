@@ -105,12 +105,10 @@ class Stages:
         membership = self._membership
         mismatch = self._weights.mismatch_reason
         # Aborting a link causes a generic connection error, which hides the real cause. This worker
-        # aborts its own links after a mismatch, and to retract gradients (`invalidated`). A failed
-        # send also interrupts the incoming link, although the previous worker is not at fault.
+        # aborts its own links after a mismatch. A failed send also interrupts the incoming link,
+        # although the previous worker is not at fault.
         if mismatch:
             failure = ev.LinkFailed(failure.side, mismatch, diverged=True)
-        elif failure.invalidated:
-            failure = ev.LinkFailed(failure.side, failure.invalidated)
         elif failure.send_error:
             failure = ev.LinkFailed("next", failure.send_error)
 

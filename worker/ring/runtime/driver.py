@@ -54,7 +54,6 @@ from .buffer_pool import BufferPool
 from .event_sink import EventSink
 from .handoff import OperationHandoff
 from .ledger_queue import LedgerQueue, QueuedCommit
-from .partial_slot import PartialSlot
 
 _T = TypeVar("_T")
 
@@ -105,7 +104,6 @@ class RingDriver:
             several reads or calls atomic.
         pool: The gradient buffers, which the protocol's effects recycle. It is thread-safe.
         ledger: The records of the committed steps. It is thread-safe.
-        partial_slot: Passes gradients to the all-reduce during the backward pass.
     """
 
     def __init__(
@@ -134,7 +132,7 @@ class RingDriver:
         self.sink = sink
 
         mutex = threading.RLock()
-        # Guards the protocol, the buffer pool and the partial slot.
+        # Guards the protocol and the buffer pool.
         self.lock = threading.Condition(mutex)
         # A separate condition lets the ring thread sleep through notifications during a loan.
         self._handoff = OperationHandoff(threading.Condition(mutex))
@@ -152,7 +150,6 @@ class RingDriver:
 
         self.pool = BufferPool(shape, self.lock, shared)
         self.ledger = LedgerQueue(context.run, schedule.slots, sink, on_stored=self.notify)
-        self.partial_slot = PartialSlot(self._protocol, self.lock, self._abort_links)
         self._loss_of = evaluate_loss
 
     def attach_network(self, network: Network) -> None:

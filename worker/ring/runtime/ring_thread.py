@@ -155,7 +155,6 @@ class RingThread(Network):
         self._state_fetcher.stop()
         self._transport.close()
         self._close_links()
-        self._driver.partial_slot.close()
         self._servers.close()
 
     def abort_links(self, before: int | None) -> None:
@@ -304,7 +303,6 @@ class RingThread(Network):
         driver = self._driver
         following = self.links.following
         self._confirmed_owners = None
-        driver.partial_slot.start_all_reduce(operation.generation)
         work = self._build_reduction(operation, following)
         try:
             decision, chain = self._transport.reduce(work)
@@ -344,7 +342,6 @@ class RingThread(Network):
             announce_shape=operation.announce_shape,
             gradients=LocalGradients(
                 wait_for_sums=driver.wait_for_sums,
-                chunk_source=driver.partial_slot,
                 own_shape=lambda: state.slot_shape,
             ),
             control=all_reduce.ControlCallbacks(
@@ -415,7 +412,6 @@ class RingThread(Network):
             orderly=error.orderly,
             unmade=error.unmade,
             diverged=error.diverged,
-            invalidated=self._driver.partial_slot.invalidated,
             send_error=send_error,
         )
 

@@ -11,7 +11,6 @@ from reknit._utils.errors import UnsupportedInRingMode
 from reknit.worker.reduction import flat_layout
 from reknit.worker.ring.collective.transport import TransportChoice
 from reknit.worker.ring.gradients.flat_buffer import FlatPacker
-from reknit.worker.ring.gradients.overlap import BackwardOverlap
 from reknit.worker.ring.protocol import events as ev
 from reknit.worker.ring.runtime.driver import RingDriver
 
@@ -25,7 +24,6 @@ class LayoutFollower:
         driver: Holds the layout that the ring expects, as `state.slot_shape`.
         flat: Provides the model's current layout.
         transport: Decides whether the ring's buffers use pinned memory.
-        overlap: Sends gradients during the backward pass, and must restart after a change.
         sums: The gradients that were computed, but not yet submitted to the ring.
     """
 
@@ -35,13 +33,11 @@ class LayoutFollower:
         driver: RingDriver,
         flat: FlatPacker,
         transport: TransportChoice,
-        overlap: BackwardOverlap,
         sums: PendingSums,
     ) -> None:
         self._driver = driver
         self._flat = flat
         self._transport = transport
-        self._overlap = overlap
         self._sums = sums
         self._model_shape = flat.shape
 
@@ -58,7 +54,6 @@ class LayoutFollower:
         if self._flat.shape is self._model_shape:
             return
         self._model_shape = self._flat.shape
-        self._overlap.layout_changed()
 
         driver = self._driver
         old_ring_shape = driver.state.slot_shape

@@ -23,7 +23,6 @@ from reknit.bus.bus_thread import BusThread
 from reknit.config.child_process_env import WorkerContext
 from reknit.worker.process import sigterm
 from reknit.worker.process.accelerator import Downloads
-from reknit.worker.process.script_misuse import print_notice
 from reknit.worker.reduction.exchange import ServerExchange
 from reknit.worker.reduction.pool import ServerPool
 from reknit.worker.ring.collective.server_transport import ServerTransport
@@ -34,7 +33,6 @@ from reknit.worker.ring.data import random_generators
 from reknit.worker.ring.data.batches import Batches
 from reknit.worker.ring.gradients.accumulation import Accumulation
 from reknit.worker.ring.gradients.flat_buffer import FlatPacker, read_summary
-from reknit.worker.ring.gradients.overlap import BackwardOverlap
 from reknit.worker.ring.gradients.slot_sums import SlotSums
 from reknit.worker.ring.protocol import events as ev
 from reknit.worker.ring.protocol.audit_selection import DataQueries
@@ -194,11 +192,11 @@ class LoopBuilder:
     def _build_shared_buffers(self) -> SharedBuffers | None:
         """Return gradient buffers that this node's workers share, if they can be used.
 
-        Peers read these buffers in place, which requires complete gradients in host memory.
+        Peers read these buffers in place, which requires gradients in host memory.
         """
         if self._bus is None or not self._context.shared_memory:
             return None
-        if self._context.overlap or not self._transport_choice.reduces_in_place:
+        if not self._transport_choice.reduces_in_place:
             return None
         try:
             return SharedBuffers()
@@ -314,11 +312,9 @@ class LoopBuilder:
         driver = self._driver
         transport = self._transport_choice
         is_standalone = self._bus is None
-        overlaps = self._context.overlap and transport.supports_overlap and not is_standalone
 
         downloads = Downloads()
         slot_sums = SlotSums(self._flat, driver.pool, downloads, keep_on_device=transport.on_device)
-        overlap = BackwardOverlap(self._flat, slot_sums, driver, print_notice, enabled=overlaps)
         pending_sums = PendingSums(
             driver=driver,
             batches=self._batches,
@@ -331,7 +327,7 @@ class LoopBuilder:
             driver=driver, batches=self._batches, flat=self._flat, is_standalone=is_standalone
         )
         layout = LayoutFollower(
-            driver=driver, flat=self._flat, transport=transport, overlap=overlap, sums=pending_sums
+            driver=driver, flat=self._flat, transport=transport, sums=pending_sums
         )
         lifecycle = SlotLifecycle(
             driver=driver,
@@ -352,7 +348,6 @@ class LoopBuilder:
             notes=notes,
             audit=audit,
             layout=layout,
-            overlap=overlap,
             timeline=StepTimeline(self._sink.step, list(self._tracked.optimizers().values())),
             hooks=self._build_hooks(),
         )

@@ -8,14 +8,13 @@ from __future__ import annotations
 import dataclasses
 import math
 import time
-from collections.abc import Sequence
 
 from reknit.network.reduction.block_sum import Blocks, SlotSum
 from reknit.worker.process.accelerator import Downloads
 from reknit.worker.ring.collective.step_agreement import SlotNote
 from reknit.worker.ring.data.batches import Batches
 from reknit.worker.ring.gradients.flat_buffer import FlatPacker, StepSummary
-from reknit.worker.ring.gradients.slot_sums import GradientBuffer, SlotSums
+from reknit.worker.ring.gradients.slot_sums import SlotSums
 from reknit.worker.ring.protocol import events as ev
 from reknit.worker.ring.runtime.driver import RingDriver
 from reknit.worker.ring.runtime.heartbeat import HeartbeatMeter
@@ -83,8 +82,6 @@ class PendingSums:
         note: SlotNote,
         *,
         samples: tuple[int, ...],
-        buffer: GradientBuffer | None = None,
-        copied: Sequence[bool] = (),
     ) -> None:
         """Move a micro-batch's gradients into the sums.
 
@@ -96,8 +93,6 @@ class PendingSums:
             recorder: The slot's losses and metrics.
             note: The slot's note, to which the metrics are added.
             samples: The IDs of the slot's samples.
-            buffer: The buffer into which gradients were copied during the backward pass, if any.
-            copied: For each parameter, whether ``buffer`` already contains its gradient.
         """
         flat = self._flat
         slot = note.slot
@@ -108,9 +103,7 @@ class PendingSums:
         shape = self._driver.state.slot_shape
         self._sums_step = step
         # `read_is_finite` may be called only after the downloads have finished.
-        read_is_finite = self._sums.add(
-            slot, self._blocks(step), shape, scale, into=buffer, copied=copied
-        )
+        read_is_finite = self._sums.add(slot, self._blocks(step), shape, scale)
         values = flat.buffers.download(self.downloads)
 
         def complete() -> None:

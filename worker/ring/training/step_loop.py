@@ -330,9 +330,6 @@ class StepLoop:
         if leave_reason is not None:
             self.job.request_leave(leave_reason)
         if self._lifecycle.tracker.current is not None:
-            self.driver.partial_slot.invalidate(
-                "the script has left the loop in the middle of a micro-batch"
-            )
             self._flat.restore_buffers()
             self._lifecycle.tracker.leave_slot()
 
@@ -380,7 +377,6 @@ class StepLoop:
             hook.close()
         self._accumulation.lr_scaler.close()
         self.timeline.close()
-        self.slots.close()
         self.replica.close()
 
     # Work between micro-batch loops: clipping and evaluation.

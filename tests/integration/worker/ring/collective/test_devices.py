@@ -62,7 +62,7 @@ def test_weights_match_plain_loop(group: WorkerGroup, workers: int, block_size: 
 
 @pytest.mark.slow
 def test_weights_match_plain_loop_with_bf16_gradients(group: WorkerGroup) -> None:
-    group.gradient_dtype, group.overlap = "bf16", True
+    group.gradient_dtype = "bf16"
     group.start("w0", "w1", block_size=3)
     group.world("w0", "w1")
     expected = plain_loop(group.options["device"], 3, torch.bfloat16)

@@ -22,7 +22,7 @@ WORKERS = ("w0", "w1", "w2")
 BLOCK_SIZE = 4
 """The workers own 3, 3 and 2 slots, so both blocks are divided between two workers."""
 STEP = 9
-"""A step with eight full micro-batches, after the warm-up of overlap."""
+"""A step with eight full micro-batches."""
 EACH_FAULT = pytest.mark.parametrize("fault", ["dies", "hangs"])
 
 
@@ -99,35 +99,3 @@ def test_result_is_resent_when_a_peer_fails_before_forwarding_the_control_messag
     assert_matches_plain_loop(group, others("w0"))
     resent = f"w2 resends the result of step {STEP} to w1"
     group.until(lambda: any(resent in event.decision for event in group.of(RingLinked)))
-
-
-def transfer_bucket_during_backward(group: WorkerGroup) -> None:
-    """Start training with overlap, and wait until a bucket was transferred while all backward
-    passes are blocked.
-    """
-    group.overlap = True
-    group.want(*WORKERS, point="backward")
-    group.want(*WORKERS, point="partial_sums")
-    group.go(*WORKERS, point="partial_sums")
-    group.start(*WORKERS)
-    group.world(*WORKERS)
-    group.held(*WORKERS, point="backward")
-    group.held(*WORKERS, point="partial_sums")
-
-
-@pytest.mark.parametrize("device", ["cpu", "fake"])
-def test_overlapped_buckets_match_plain_loop(group: WorkerGroup, device: str) -> None:
-    group.options["device"] = device
-    transfer_bucket_during_backward(group)
-    group.go(*WORKERS, point="backward")
-    assert_matches_plain_loop(group, WORKERS)
-
-
-@EACH_FAULT
-def test_survivors_match_plain_loop_when_a_peer_fails_during_overlap(
-    group: WorkerGroup, fault: str
-) -> None:
-    transfer_bucket_during_backward(group)
-    fail_and_evict(group, "w1", fault)
-    group.go(*others("w1"), point="backward")
-    assert_matches_plain_loop(group, others("w1"))

@@ -95,7 +95,7 @@ def reduce_in_ring(owned: Sequence[int], size: int, block_size: int) -> list[Ord
                     target.copy_(tensor)
 
         reduction = OrderedReduce(work, torch.device("cpu"))
-        reduction.run(exchange, lambda: None)
+        reduction.run(exchange)
         return reduction
 
     with ThreadPoolExecutor(size) as threads:

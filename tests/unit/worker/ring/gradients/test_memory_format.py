@@ -4,14 +4,33 @@ optimizers require.
 
 from __future__ import annotations
 
+import threading
+
 import torch
 
+from reknit.network.reduction.block_sum import Blocks, SlotSum
+from reknit.worker.process.accelerator import Downloads
 from reknit.worker.ring.gradients.flat_buffer import FlatPacker
 from reknit.worker.ring.gradients.gradient_layout import GradientLayout
 from reknit.worker.ring.gradients.slot_gradients import gradient_digest
+from reknit.worker.ring.gradients.slot_sums import SlotSums
 from reknit.worker.ring.replica.tracked import Tracked
-from support.worker.hooked_model import collect
+from reknit.worker.ring.runtime.buffer_pool import BufferPool
 from support.worker.sent_state import send
+
+
+def collect(flat: FlatPacker) -> SlotSum:
+    """Move the gradients of one micro-batch with 4 samples into a flat buffer."""
+    pool = BufferPool(flat.shape, threading.Condition())
+    sums = SlotSums(flat, pool, Downloads(), keep_on_device=False)
+    values, has_gradients = flat.buffers.download(Downloads()), flat.has_gradients()
+    sums.add(0, Blocks(), flat.shape, 1.0)
+    trailer = flat.make_trailer(
+        values, has_gradients, slot=0, buffer_scale=1.0, loss=1.5, slot_weight=4
+    )
+    sums.set_trailer(0, trailer)
+    (total,) = sums.finish(Blocks(), flat.shape)
+    return total
 
 
 def built() -> tuple[torch.nn.Module, torch.optim.Optimizer]:
