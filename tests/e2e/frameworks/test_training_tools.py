@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from harness.sandbox import Sandbox
-from support.framework_jobs import require
+from support.framework_jobs import preloading, require
 from support.training_tools.inputs import STEPS, llamafactory_settings, trl_settings, write_inputs
 from support.training_tools.tool_job import CONFIG, ToolJob, attached
 
@@ -15,6 +15,8 @@ pytestmark = pytest.mark.slow
 
 LLAMAFACTORY = Path(__file__).parents[3] / "build" / "llamafactory"
 TRL_SFT = ("-m", "trl.scripts.sft", "--config", CONFIG)
+# This saves time. The test of LLaMA-Factory leaves all imports to the ranks and their standbys.
+WITH_TRL = preloading("trl.trainer.sft_trainer")
 
 
 @pytest.fixture(scope="module")
@@ -45,7 +47,7 @@ def llamafactory_reference(tmp_path_factory: pytest.TempPathFactory, inputs: Pat
 def test_trl_has_the_same_weights_after_two_kills_and_a_stop(
     sandbox: Sandbox, inputs: Path, trl_reference: ToolJob
 ) -> None:
-    job = ToolJob(sandbox, trl_settings(inputs))
+    job = ToolJob(sandbox, trl_settings(inputs), **WITH_TRL)
     job.run_with_faults(attached(2, *TRL_SFT))
     assert job.weights() == trl_reference.weights()
 
@@ -53,7 +55,7 @@ def test_trl_has_the_same_weights_after_two_kills_and_a_stop(
 def test_trl_has_the_same_samples_in_each_step_after_a_resize(
     sandbox: Sandbox, inputs: Path, trl_reference: ToolJob
 ) -> None:
-    job = ToolJob(sandbox, trl_settings(inputs))
+    job = ToolJob(sandbox, trl_settings(inputs), **WITH_TRL)
     job.run_until(5, attached(2, *TRL_SFT))
     assert len(job.samples()) < STEPS
     job.run(attached(1, *TRL_SFT))
