@@ -53,7 +53,6 @@ class Counters:
     rounds: int = 0
     chunks: int = 0
     received_bytes: int = 0
-    sent_bytes: int = 0
     failed_rounds: int = 0
     rejected: int = 0
 
@@ -404,7 +403,6 @@ class ReductionServer:
                 counters.rounds += 1
                 counters.chunks += len(described.chunks)
                 counters.received_bytes += size * len(described.terms)
-                counters.sent_bytes += size * len(described.receivers)
 
 
 def _add_in_place(dtype: Dtype) -> Callable[[Buffer, Buffer, object], Buffer]:

@@ -245,7 +245,7 @@ SAMPLES: tuple[events.Event | events.Heartbeat, ...] = (
         want=16,
         left=True,
     ),
-    events.ShardsRequeued(lease="embed", shards=(5, 6), reason="the files are there now"),
+    events.ShardsRequeued(lease="embed", shards=(5, 6)),
     events.ResultsPublished(
         run="r1",
         lease="embed",
@@ -422,8 +422,6 @@ SAMPLES: tuple[events.Event | events.Heartbeat, ...] = (
         slots=5,
         loss=0.1,
         loss_finite=False,
-        epoch=1,
-        steps_in_all=588,
         rss=2**31,
         current=True,
     ),

@@ -148,12 +148,10 @@ def oom_kills() -> OomKills:
         number, _, rest = line.partition(":")
         controllers, _, path = rest.partition(":")
         if number == "0" and not controllers:
-            count += _counter(_CGROUP / path.lstrip("/") / "memory.events", "oom_kill")
+            count += _oom_kill_count(_CGROUP / path.lstrip("/") / "memory.events")
         elif "memory" in controllers.split(","):  # cgroup v1
-            count += _counter(
-                _CGROUP / "memory" / path.lstrip("/") / "memory.oom_control", "oom_kill"
-            )
-    return OomKills(cgroup=count, machine=_counter(_PROC / "vmstat", "oom_kill"))
+            count += _oom_kill_count(_CGROUP / "memory" / path.lstrip("/") / "memory.oom_control")
+    return OomKills(cgroup=count, machine=_oom_kill_count(_PROC / "vmstat"))
 
 
 def _stat_fields(pid: int) -> list[str] | None:
@@ -180,10 +178,10 @@ def _is_in_signal_mask(pid: int, number: int, masks: tuple[str, ...]) -> bool:
     return any(int(mask, 16) & bit for mask in _status(pid, *masks).values())
 
 
-def _counter(file: Path, key: str) -> int:
+def _oom_kill_count(file: Path) -> int:
     for line in _read(file).splitlines():
         name, _, value = line.partition(" ")
-        if name == key and value.strip().isdecimal():
+        if name == "oom_kill" and value.strip().isdecimal():
             return int(value)
     return 0
 

@@ -263,8 +263,6 @@ class LeaseSession:
     ``reknit.join()`` replaces it.
     """
 
-    has_ring = False
-
     def __init__(self, context: WorkerContext) -> None:
         self.context = context
         self.leave_reason: str | None = None

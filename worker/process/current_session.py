@@ -33,8 +33,6 @@ Running workers continue to train meanwhile.
 class ActiveSession(Protocol):
     """The interface that ``Session`` and ``LeaseSession`` share."""
 
-    # Whether the script has called `reknit.join()`.
-    has_ring: bool
     # Why this worker was asked to leave, or None if it was not.
     leave_reason: str | None
     # The script's loops over leases.

@@ -34,7 +34,7 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from reknit._utils.formatting import format_names
 from reknit.events import Evidence, Member, WorkerHeartbeat
-from reknit.network.gossip.config import TRAIN, Preset
+from reknit.network.gossip.config import TRAIN
 from reknit.network.gossip.observers import Reachability, aggregate_reports, observers
 from reknit.services.membership.evidence import is_conclusive, make_evidence
 from reknit.services.membership.local_state import LocalObservations, node_key
@@ -366,12 +366,12 @@ def compute_reachability(log_state: LogState, local: LocalObservations, now: flo
 
     names = sorted(name for name, node in log_state.present_nodes.items() if node.gossip_address)
     # `TRAIN` is the default gossip preset, which determines the observers of each node.
-    watched = _cached_observers(tuple(names), TRAIN)
+    watched = _cached_observers(tuple(names))
     isolated = frozenset(node for node, report in recent.items() if report.is_isolated)
     relevant = {node: peers for node, peers in reports.items() if node in watched}
     return aggregate_reports(relevant, watched, TRAIN, isolated)
 
 
 @functools.lru_cache(maxsize=16)
-def _cached_observers(names: tuple[str, ...], preset: Preset) -> dict[str, tuple[str, ...]]:
-    return observers(names, preset)
+def _cached_observers(names: tuple[str, ...]) -> dict[str, tuple[str, ...]]:
+    return observers(names, TRAIN)

@@ -79,6 +79,8 @@ _SELECTORS = {*AREAS, *map(kind_of, Event.__subclasses__())} - {"heartbeat"}
 # After a reconnect: the seconds for one attempt to verify the streams, and between two attempts.
 _STREAM_CHECK_TIMEOUT = 30.0
 _STREAM_CHECK_PAUSE = 1.0
+_CLOCK_OFFSET_TIMEOUT = 5.0
+_DELETE_TIMEOUT = 60.0
 
 _log = log.get("bus")
 
@@ -208,9 +210,9 @@ class Bus:
         """
         return self._event_log.name
 
-    async def measure_clock_offset(self, timeout: float = 5.0) -> None:
+    async def measure_clock_offset(self) -> None:
         """Measure the offset between the broker's clock and the local clock, which can drift."""
-        await self._event_log.ensure(time.monotonic() + timeout)
+        await self._event_log.ensure(time.monotonic() + _CLOCK_OFFSET_TIMEOUT)
 
     @property
     def unsent(self) -> int:
@@ -373,17 +375,17 @@ class Bus:
 
     # Deleting events
 
-    async def delete_events(
-        self, job: str, through: int, event_log: str, timeout: float = 60.0
-    ) -> None:
+    async def delete_events(self, job: str, through: int, event_log: str) -> None:
         """Delete a job's events up to a sequence number in a given incarnation of the event log."""
         subject = f"{ROOT}.{valid_name(job, 'job')}.>"
-        await self._event_log.purge(subject, through, event_log, time.monotonic() + timeout)
+        await self._event_log.purge(subject, through, event_log, time.monotonic() + _DELETE_TIMEOUT)
 
-    async def delete_records(self, job: str, through: int, timeout: float = 60.0) -> None:
+    async def delete_records(self, job: str, through: int) -> None:
         """Delete a job's records up to a sequence number in the sample ledger."""
         subject = f"{ROOT}.{valid_name(job, 'job')}.{LEDGER_KIND}"
-        await self._ledger.purge(subject, through, self._ledger.name, time.monotonic() + timeout)
+        await self._ledger.purge(
+            subject, through, self._ledger.name, time.monotonic() + _DELETE_TIMEOUT
+        )
 
     # Receiving events
 

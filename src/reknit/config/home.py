@@ -88,7 +88,6 @@ class NodeRun(msgspec.Struct, frozen=True, kw_only=True):
     launcher: ProcessId
     children: tuple[ProcessId, ...] = ()
     script: str = ""
-    since: float = 0.0  # Start time as Unix time. For display only.
 
 
 class RunFile(msgspec.Struct, frozen=True, kw_only=True):

@@ -62,8 +62,6 @@ class InvalidSettingError(UsageError):
 
     def __init__(self, setting: str, source: str, problem: str) -> None:
         super().__init__(f"{setting} {problem} (from {source})", hint=get_help_text(setting))
-        self.setting = setting
-        self.source = source
 
 
 def resolve(flags: Mapping[str, Any], env: Mapping[str, str], directory: Path) -> Settings:

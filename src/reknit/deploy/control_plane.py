@@ -159,11 +159,11 @@ class ControlPlane:
         self.directory.save_endpoint(self.endpoint)
         return True
 
-    async def start_or_join(self, holder: str, *, host: str = "", port: int = 0) -> None:
+    async def start_or_join(self, *, host: str, port: int) -> None:
         """Start the local broker, or use it if another process on this machine runs it."""
         assert self.directory is not None
         deadline = time.monotonic() + _JOIN_TIMEOUT
-        while not self.try_start_broker(holder, BrokerAddress(host, port)):
+        while not self.try_start_broker("run", BrokerAddress(host, port)):
             endpoint = self.directory.endpoint()
             if endpoint is not None:
                 with contextlib.suppress(ControlPlaneUnreachable):

@@ -123,7 +123,6 @@ class Notice:
             `given up` is a failure that is not.
         pid: The process that has started or exited.
         code: The exit code, or the negated signal number.
-        pause: Seconds until the restart of a program that has `died`.
         tail: The last line that a failed program wrote to its log file, or why its restart failed.
     """
 
@@ -131,7 +130,6 @@ class Notice:
     kind: Literal["started", "ended", "died", "given up"]
     pid: int = 0
     code: int = 0
-    pause: float = 0.0
     tail: str = ""
 
     def __str__(self) -> str:
@@ -328,11 +326,6 @@ class ProcessSupervisor:
         child = self._children.get(name)
         return child.pid if child else None
 
-    def is_supervised(self, name: str) -> bool:
-        """Return True if the program is running or waiting to be restarted."""
-        task = self._tasks.get(name)
-        return task is not None and not task.done()
-
     def was_started(self, name: str) -> bool:
         """Return True if this supervisor has ever started the program."""
         return name in self._tasks
@@ -406,7 +399,7 @@ class ProcessSupervisor:
                     self._on_change(Notice(name, "given up", child.pid, code, tail=tail))
                     return code
 
-                self._on_change(Notice(name, "died", child.pid, code, pause, tail))
+                self._on_change(Notice(name, "died", child.pid, code, tail=tail))
                 await asyncio.sleep(pause)
                 if self.stopping():
                     return code

@@ -136,9 +136,6 @@ class WorkerHeartbeat(Heartbeat, frozen=True, tag="worker"):
     loss: float | None = None
     # False if that loss was NaN or infinite.
     loss_finite: bool = True
-    epoch: int = 0
-    # The number of steps after which the run ends.
-    steps_in_all: int = 0
     # Resident memory of the process, in bytes.
     rss: int = 0
     # Whether the worker's state is up to date. False while it is syncing.
@@ -252,7 +249,6 @@ class ServerHeartbeat(Heartbeat, frozen=True, tag="server"):
     rounds: int = 0
     chunks: int = 0
     received_bytes: int = 0
-    sent_bytes: int = 0
     failed_rounds: int = 0
     # The number of connections that were closed because of an invalid or stale frame.
     rejected: int = 0

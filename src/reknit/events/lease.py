@@ -76,7 +76,6 @@ class ShardsRequeued(Event, frozen=True, tag="work.requeued"):
 
     lease: str
     shards: tuple[int, ...] = ()  # The shards to retry. Empty means all failed shards.
-    reason: str = ""
 
 
 class ShardResult(Record, frozen=True):

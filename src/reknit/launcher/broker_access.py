@@ -28,7 +28,7 @@ class BrokerAccess:
         if location.endpoint is not None:
             self._plane.use_external_broker(location.endpoint)
         else:
-            await self._plane.start_or_join("run", host=location.host, port=location.port)
+            await self._plane.start_or_join(host=location.host, port=location.port)
         endpoint = self._plane.endpoint.acting_as(ROLE_OF_KEY, job)
         return await Bus.connect(endpoint, source=source, timeout=5.0)
 

@@ -121,7 +121,6 @@ class Launcher:
         self._directory = directory
         self._screen = screen
         self._started_at = time.monotonic()
-        self._started_unix_time = time.time()
 
         self._supervisor = process_supervisor.ProcessSupervisor(
             self._on_process_change, self._on_agent_output
@@ -601,6 +600,5 @@ class Launcher:
             launcher=ProcessId.of(os.getpid(), LAUNCHER),
             children=(*self._plane.process_ids, *self._supervisor.process_ids),
             script=self._launch.spec.script,
-            since=self._started_unix_time,
         )
         self._run_file.record(run, self._joined_spec.checkpoint_dir)

@@ -18,6 +18,7 @@ from reknit.bus.service_runner.service import Decision, HistoryHooks, ReducerInp
 from reknit.job.run import expiry, lifecycle
 from reknit.services.membership.job_expiry import expire_jobs
 from support.buses import Broker, joined, numbered, until
+from support.run_state import run_state_of
 
 
 @pytest.fixture
@@ -191,7 +192,7 @@ async def test_interrupted_expiry_is_completed_and_spares_a_new_request(broker: 
     later = [ev.JobExpired("r"), ev.RunRequested(spec=SUBMITTED, after=0)]
     async with joined(broker.endpoint) as bus:
         await publish(bus, "j", SUBMITTED, FINISHED, *later)
-        assert lifecycle.run_state_of(await bus.backlog()) == lifecycle.RunState()
+        assert run_state_of(await bus.backlog()) == lifecycle.RunState()
         await expire_jobs(bus, time.time())
         assert events_of(await bus.backlog()) == later
         await bus.publish("j", SUBMITTED, expect_last=0)

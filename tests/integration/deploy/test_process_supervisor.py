@@ -57,7 +57,6 @@ async def test_crash_loop_is_abandoned_and_reports_last_output(tmp_path: Path) -
     assert [n.kind for n in notices].count("died") == 2
     assert notices[-1].kind == "given up"
     assert "no such thing" in str(notices[-1])
-    assert not supervisor.is_supervised("p")
     await supervisor.stop(1.0)
 
 
@@ -202,7 +201,7 @@ async def test_exit_is_noticed_when_grandchild_holds_the_pipes(
     supervisor = ProcessSupervisor(notices.append, backoff=Backoff(max_failures=1))
     await supervisor.start(Program("p", ("/bin/sh", "-c", "sleep 1000 & exit 3")))
     try:
-        await wait_until(lambda: not supervisor.is_supervised("p"), "the exit to be noticed")
+        await wait_until(lambda: notices[-1].kind == "given up", "the exit to be noticed")
     finally:
         os.killpg(notices[0].pid, signal.SIGKILL)
     assert await supervisor.wait("p") == 3

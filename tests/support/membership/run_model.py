@@ -22,12 +22,13 @@ from reknit.events import (
     JobStopRequested,
     JobSubmitted,
 )
-from reknit.job.run import join_policy, lifecycle, resume
+from reknit.job.run import join_policy, resume
 from reknit.job.run.join_policy import ExitDecision, JoinDecision, JoiningNode, StartDecision
 from support.membership.fake_cluster import JOB
 from support.membership.fake_processes import TERMS
 from support.membership.process_model import GRACE, Process
 from support.membership.ring_model import Workers
+from support.run_state import run_state_of
 
 
 @dataclasses.dataclass
@@ -141,7 +142,7 @@ class Job(Workers):
         launcher = self.launchers.get(node)
         if launcher is None or launcher.process is not None:
             return
-        state = lifecycle.run_state_of(self._lifecycle_events)
+        state = run_state_of(self._lifecycle_events)
         alive = {
             other.name
             for other in self.launchers.values()
@@ -286,7 +287,7 @@ class Job(Workers):
         """Return the step of the latest checkpoint that this run can resume from, or -1 if there is
         none.
         """
-        spec = lifecycle.run_state_of(self._lifecycle_events).spec
+        spec = run_state_of(self._lifecycle_events).spec
         assert spec is not None
         mine = [step for run, _, step in self.disk if run == spec.run]
         earlier = [step for run, _, step in self.disk if run == spec.resume_run]

@@ -113,7 +113,6 @@ class MonitoredJob(ReducerHarness[View]):
             "loss": 0.5,
             "rate": 100.0,
             "step_seconds": 0.1,
-            "steps_in_all": 1000,
             "current": True,
         }
         return WorkerHeartbeat(**(defaults | overrides))

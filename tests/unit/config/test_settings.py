@@ -173,7 +173,8 @@ def test_invalid_value_names_the_setting_and_its_source(
     variable = f"REKNIT_{name.upper()}"
     with pytest.raises(InvalidSettingError) as raised:
         resolve({}, {variable: value}, tmp_path)
-    assert (raised.value.setting, raised.value.source) == (name, f"environment {variable}")
+    assert str(raised.value).startswith(f"{name} ")
+    assert f"(from environment {variable})" in str(raised.value)
 
 
 def test_secrets_appear_in_neither_errors_nor_repr(tmp_path: Path) -> None:

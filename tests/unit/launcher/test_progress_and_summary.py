@@ -287,7 +287,7 @@ def test_live_line_shows_job_state() -> None:
     assert (
         live_line(apply_event(running, registered("w3"), 1.0)) == "step 0/20  2 workers, 1 syncing"
     )
-    early = WorkerHeartbeat(worker="w1", incarnation=1, generation=3, step=0, committed=0, epoch=0)
+    early = WorkerHeartbeat(worker="w1", incarnation=1, generation=3, step=0, committed=0)
     ten = apply_event(apply_heartbeat(running, early, 1.0), steps(14), 1.0)
     assert live_line(ten) == "step 15/20  epoch 2/2  2 workers", (
         "the heartbeat of a worker that has not restored yet must be ignored"
@@ -301,7 +301,6 @@ def test_live_line_shows_job_state() -> None:
         generation=3,
         step=12,
         committed=12,
-        epoch=1,
         loss=0.25,
         rate=1234.5,
         current=True,

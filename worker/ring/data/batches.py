@@ -145,10 +145,6 @@ class Seeder:
         """Set the RNGs of the ``State``. See `random_generators.find_declared`."""
         self._declared = generators
 
-    def generators(self) -> list[Any]:
-        """Return the RNGs that `seed_data_and_state` seeds in addition to the global ones."""
-        return self._reachable.generators + [generator for _, generator in self._declared]
-
     def seed_data(self, seed: int) -> None:
         """Seed the global RNGs and those of the dataset and the collate function."""
         seed_all(seed)

@@ -281,7 +281,7 @@ def _find_diverged(
     if all(report.finished for report in reports):
         # After the last step, a tie between optimizer states cannot be repaired, but the weights
         # are still valid.
-        wrong_states = verification.find_minority("state", where, ballots)
+        wrong_states = verification.find_minority(where, ballots)
     else:
         wrong_states = verification.majority_vote("state", where, ballots).wrong
     return results.wrong + weights.wrong + wrong_states, ()
@@ -303,7 +303,7 @@ def final_states_agree(digests: Sequence[tuple[int, int]]) -> bool:
     if len({weights for weights, _ in digests}) > 1:
         return False
     states = [Ballot(str(rank), state) for rank, (_, state) in enumerate(digests) if state]
-    return not verification.find_minority("state", "", states)
+    return not verification.find_minority("", states)
 
 
 def _cold_start(reports: Sequence[HandshakeReport]) -> ColdStart:

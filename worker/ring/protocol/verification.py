@@ -157,10 +157,10 @@ def majority_vote(subject: Subject, where: str, ballots: Sequence[Ballot]) -> Vo
     return VoteResult(correct_digest, mismatches)
 
 
-def find_minority(subject: Subject, where: str, ballots: Sequence[Ballot]) -> tuple[Mismatch, ...]:
-    """Return the mismatches with the majority, or an empty tuple if there is no majority."""
+def find_minority(where: str, ballots: Sequence[Ballot]) -> tuple[Mismatch, ...]:
+    """Return the states that differ from the majority, or nothing if there is no majority."""
     try:
-        return majority_vote(subject, where, ballots).wrong
+        return majority_vote("state", where, ballots).wrong
     except Diverged:
         return ()
 

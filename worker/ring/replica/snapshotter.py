@@ -23,7 +23,6 @@ import time
 import weakref
 from collections.abc import Callable
 from concurrent.futures import Future
-from pathlib import Path
 
 import torch
 
@@ -48,8 +47,7 @@ def _whole_state(size: int) -> range:
 class _SnapshotPool:
     """Allocates and recycles the memory of snapshots. `Snapshotter` describes the arguments."""
 
-    def __init__(self, spill: Path | None, max_cached_bytes: int) -> None:
-        self._spill = spill
+    def __init__(self, max_cached_bytes: int) -> None:
         self._max_cached_bytes = max_cached_bytes
         # At most one buffer, which is kept for the next checkpoint.
         self._idle_buffers: list[SnapshotMemory] = []
@@ -80,7 +78,7 @@ class _SnapshotPool:
 
     def reserve_for_joining_worker(self) -> SnapshotMemory | None:
         """Allocate a buffer for the whole state, which `acquire` can use while it is referenced."""
-        memory = SnapshotMemory(self._spill)
+        memory = SnapshotMemory()
         try:
             memory.reserve(self._state_size)
         except StateError as error:
@@ -122,14 +120,14 @@ class _SnapshotPool:
 
     def _take(self) -> SnapshotMemory:
         with self._lock:
-            return self._idle_buffers.pop() if self._idle_buffers else SnapshotMemory(self._spill)
+            return self._idle_buffers.pop() if self._idle_buffers else SnapshotMemory()
 
     def _take_reserved(self, size: int) -> SnapshotMemory:
         """Take the smallest reserved buffer that is large enough, or else create a new one."""
         with self._lock:
             fitting = [memory for memory in self._reserved_buffers if memory.size >= size]
             if not fitting:
-                return SnapshotMemory(self._spill)
+                return SnapshotMemory()
             smallest = min(fitting, key=lambda memory: memory.size)
             self._reserved_buffers.discard(smallest)
             return smallest
@@ -149,21 +147,13 @@ class Snapshotter:
     Call `prepare`, `start` and `wait` from the training thread.
 
     Args:
-        spill: The directory to use if memory is short. Defaults to the system's temporary
-            directory.
         max_cached_bytes: The size in bytes of the largest state for which a buffer is kept between
             snapshots.
     """
 
-    def __init__(
-        self,
-        tracked: Tracked,
-        *,
-        spill: Path | None = None,
-        max_cached_bytes: int = 0,
-    ) -> None:
+    def __init__(self, tracked: Tracked, *, max_cached_bytes: int = 0) -> None:
         self._tracked = tracked
-        self._pool = _SnapshotPool(spill, max_cached_bytes)
+        self._pool = _SnapshotPool(max_cached_bytes)
         self._copy_threads: list[threading.Thread] = []
 
     def measure(self) -> int:

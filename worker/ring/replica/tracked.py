@@ -85,8 +85,6 @@ class Tracked:
         self.non_modules: dict[str, Stateful] = {}
         # The random generators in the `State`, which are reseeded for each slot instead of saved.
         self.generators: dict[str, object] = {}
-        # All reseeded generators: `generators`, and those of the modules and the dataset.
-        self.reseeded: list[object] = []
         # Names of buffers that are caches, and are not compared between workers.
         self.caches: set[str] = set()
         # Why a run could not resume from this state even though it is serializable.
@@ -137,10 +135,6 @@ class Tracked:
     def restore_caches(self, names: Iterable[str]) -> None:
         """Replace the names of the caches with those of a loaded state."""
         self.caches = set(names)
-
-    def set_reseeded(self, generators: list[object]) -> None:
-        """Record all random generators that are reseeded for each micro-batch."""
-        self.reseeded = generators
 
     def mark_unresumable(self, reason: str) -> None:
         """Make each later attempt to save this state fail with ``reason``."""

@@ -11,7 +11,6 @@ from collections.abc import Callable
 import psutil
 
 from reknit.events import WorkerHeartbeat
-from reknit.job.sampling.sample_order import SampleSchedule
 from reknit.worker.process.metrics import recorder
 
 from .driver import RingDriver
@@ -28,11 +27,8 @@ class HeartbeatMeter:
         store_error: Returns the error that delays the restore of a checkpoint, or None.
     """
 
-    def __init__(
-        self, driver: RingDriver, schedule: SampleSchedule, store_error: Callable[[], str | None]
-    ) -> None:
+    def __init__(self, driver: RingDriver, store_error: Callable[[], str | None]) -> None:
         self._driver = driver
-        self._schedule = schedule
         self._store_error = store_error
         # The time of each recent step, and the total number of samples after it.
         self._steps: collections.deque[tuple[float, int]] = collections.deque(maxlen=_MAX_STEPS)
@@ -65,7 +61,6 @@ class HeartbeatMeter:
     def heartbeat(self) -> WorkerHeartbeat:
         """Return a heartbeat with this worker's current progress, throughput and resource usage."""
         driver = self._driver
-        schedule = self._schedule
         now = time.monotonic()
         rate, step_seconds = self._throughput(now)
         step = driver.state.training_step
@@ -89,8 +84,6 @@ class HeartbeatMeter:
             slots=sum(owned.end - owned.first for owned in own_ranges),
             loss=loss,
             loss_finite=self._finite,
-            epoch=schedule.epoch_of(min(step, schedule.steps - 1)),
-            steps_in_all=driver.state.total,
             rss=self._process.memory_info().rss,
             current=driver.state.up_to_date,
             cpu_seconds=time.process_time(),

@@ -140,7 +140,7 @@ class LoopBuilder:
         restorer = self._build_restorer(checkpointer, preloaded_steps)
         self._initialize_driver(restorer, preloaded_steps)
 
-        meter = HeartbeatMeter(self._driver, self._batches.schedule, lambda: restorer.store_error)
+        meter = HeartbeatMeter(self._driver, lambda: restorer.store_error)
         self._registration.record_code_and_data()  # The job client registers with the result.
         servers = self._build_server_pool()
         ring_thread = self._build_ring_thread(checkpointer, restorer, servers)
@@ -180,7 +180,6 @@ class LoopBuilder:
                 tracked.generators, tracked.submodules(), tracked.non_modules
             )
         )
-        tracked.set_reseeded(self._batches.seeder.generators())
 
     def _initialize_driver(self, restorer: ReplicaRestorer, preloaded_steps: int) -> None:
         """Report to the protocol which state this worker has, and which it could restore."""

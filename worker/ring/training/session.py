@@ -59,9 +59,6 @@ class Session:
         loop, evaluator: These exist once the script has called ``Ring.steps``.
     """
 
-    # Distinguishes this `ActiveSession` from that of a script that only leases shards.
-    has_ring = True
-
     def __init__(self, context: WorkerContext | None, state: State | None = None) -> None:
         self.context = context or _standalone_context()
         if state is not None and self.context.checkpoint_fault:

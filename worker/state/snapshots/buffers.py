@@ -7,8 +7,6 @@ import math
 import mmap
 import os
 import tempfile
-from collections.abc import Callable
-from pathlib import Path
 
 import numpy as np
 import numpy.typing as npt
@@ -30,23 +28,16 @@ class SnapshotMemory:
 
     It does not use /dev/shm, because exceeding that file system's limit (64 MB in many containers)
     kills the process without a message. If too little memory is free, it logs a warning and uses an
-    unlinked file in the directory ``spill``.
+    unlinked file in the temporary directory.
 
     A fork never duplicates the pages: a child gets zeros in place of anonymous memory, and shares
     the pages of a file.
 
     This class is not thread-safe, and does not track the arrays that it has returned.
-
-    Args:
-        spill: The directory for that file. It defaults to the temporary directory.
-        free: Returns the free memory in bytes.
     """
 
-    def __init__(self, spill: Path | None = None, *, free: Callable[[], int] | None = None) -> None:
+    def __init__(self) -> None:
         self.size = 0  # Number of bytes that are currently mapped.
-        self.spilled = False  # Whether the latest allocation fell back to a file.
-        self._spill = spill or Path(tempfile.gettempdir())
-        self._free = free or free_memory
         self._map: mmap.mmap | None = None
 
     def reserve(self, size: int) -> npt.NDArray[np.uint8]:
@@ -56,7 +47,7 @@ class SnapshotMemory:
         those. If the buffer has to grow, the array is instead a new one that is filled with zeros.
 
         Raises:
-            StateError: If neither the memory nor the spill directory has enough free space.
+            StateError: If neither the memory nor the temporary directory has enough free space.
         """
         if self._map is None or self.size < size:
             self._map = None  # Free the old mapping before allocating the larger one.
@@ -76,9 +67,8 @@ class SnapshotMemory:
         self.size = 0
 
     def _allocate(self, size: int) -> mmap.mmap:
-        """Map anonymous memory if enough is free, or else a file in the spill directory."""
-        free = self._free()
-        self.spilled = False
+        """Map anonymous memory if enough is free, or else a file in the temporary directory."""
+        free = free_memory()
         if size + _RESERVE <= free:
             try:
                 return anonymous(size)
@@ -89,21 +79,20 @@ class SnapshotMemory:
         except OSError as error:
             raise StateError(
                 f"a snapshot needs {_mb(size)} MB, but only {_mb(free)} MB of memory are free, "
-                f"and {self._spill} has no space either ({error.strerror})",
+                f"and {tempfile.gettempdir()} has no space either ({error.strerror})",
                 hint="give the process more memory, or set TMPDIR to a directory on a larger disk",
             ) from error
 
     def _allocate_file(self, size: int, free: int) -> mmap.mmap:
-        with tempfile.TemporaryFile(dir=self._spill, prefix="reknit-snapshot-") as file:
+        with tempfile.TemporaryFile(prefix="reknit-snapshot-") as file:
             # Writing to a sparse file on a full disk would raise SIGBUS.
             os.posix_fallocate(file.fileno(), 0, size)
             mapped = mmap.mmap(file.fileno(), size)
-        self.spilled = True
         _log.warning(
             "too little free memory; the snapshot is stored in a file",
             needed_mb=_mb(size),
             free_mb=_mb(free),
-            directory=str(self._spill),
+            directory=tempfile.gettempdir(),
         )
         return mapped
 

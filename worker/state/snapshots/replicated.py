@@ -60,7 +60,6 @@ class ReplicatedSnapshots:
     ) -> None:
         self._group = group
         self._agent = agent
-        self._context = context
         self._generation = attached.generation
         self._has_spares = bool(attached.snapshot_spares)
 

@@ -10,7 +10,7 @@ that msgpack supports natively are left unchanged:
 Types must match exactly (`type(x) is int`), because a subclass would be restored as its base class.
 The exceptions are tensors, NumPy scalars, enum members and paths.
 
-The caller stores the data of the tensors, and can use `check_tensor` and `size_of` for that.
+The caller stores the data of the tensors, and can use `check_tensor` for that.
 """
 
 from __future__ import annotations
@@ -483,8 +483,3 @@ def _type_name(value: object) -> str:
     if kind.__module__ == "builtins":
         return kind.__qualname__
     return f"{kind.__module__}.{kind.__qualname__}"
-
-
-def size_of(shape: tuple[int, ...], dtype: str) -> int:
-    """Return the size in bytes of a tensor with the given shape and dtype."""
-    return math.prod(shape) * ITEM_BYTES[dtype]

@@ -131,13 +131,13 @@ def _show_incident(incident: dict[str, Any], bound: str) -> None:
         if value >= _MIN_PHASE_SECONDS
     ]
     if shown:
-        output.data(_wrap_list(shown, "  "))
+        output.data(_wrap_list(shown))
 
 
-def _wrap_list(items: list[str], prefix: str) -> str:
+def _wrap_list(items: list[str]) -> str:
     """Join items with commas, and break lines only between items."""
     text = ", ".join(item.replace(" ", _NO_BREAK_SPACE) for item in items)
-    return _wrap(text, prefix).replace(_NO_BREAK_SPACE, " ")
+    return _wrap(text, "  ").replace(_NO_BREAK_SPACE, " ")
 
 
 def _wrap(text: str, prefix: str) -> str:

@@ -334,12 +334,9 @@ def requeue_failed(lease: LeaseState, numbers: tuple[int, ...] | None = None) ->
     return _return_shards(lease, requeued)
 
 
-def list_failed_shards(lease: LeaseState, limit: int | None = None) -> tuple[FailedShard, ...]:
-    """Return the shards that failed too often to be retried, each with its last error."""
-    if limit is None:
-        listed = lease.failed_shards
-    else:
-        listed = ranges.take_lowest(lease.failed_shards, limit)
+def list_failed_shards(lease: LeaseState, limit: int) -> tuple[FailedShard, ...]:
+    """Return up to `limit` shards that failed too often, each with its last error."""
+    listed = ranges.take_lowest(lease.failed_shards, limit)
     return tuple(
         FailedShard(number=number, reason=lease.failures[number][-1])
         for number in ranges.numbers(listed)

@@ -12,7 +12,7 @@ the run has ended. See docs/design/runs.md.
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Literal
 
 from reknit.events import (
@@ -23,7 +23,6 @@ from reknit.events import (
     JobFinished,
     JobScaled,
     JobSubmitted,
-    Logged,
     Mode,
 )
 
@@ -225,14 +224,6 @@ def _with_departed_node(run_state: RunState, event: AgentLeft) -> RunState:
     return dataclasses.replace(
         run_state, participants={**run_state.participants, event.node: participant}
     )
-
-
-def run_state_of(log: Iterable[Logged]) -> RunState:
-    """Return the state of a job's latest run from its `job` and `node` events, in log order."""
-    run_state = RunState()
-    for stored in log:
-        run_state = apply_event(run_state, stored.event, stored.seq)
-    return run_state
 
 
 def scheduler_run_id(given: str, env: Mapping[str, str], *, at_terminal: bool) -> str:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 Batch = list[Any]
@@ -89,14 +89,11 @@ def interleave(per_rank: Sequence[Sequence[Batch]]) -> list[Batch]:
     return interleaved
 
 
-def rebatch(
-    batches: Sequence[Batch], count: int, weight: Callable[[Batch], int] = len
-) -> list[Batch]:
+def rebatch(batches: Sequence[Batch], count: int) -> list[Batch]:
     """Return `count` batches, by merging the smallest neighbors or splitting the largest batch.
 
     A sampler that batches by length yields a different number of batches in each epoch, but the
-    number of steps is fixed before training, and no sample may be dropped. `weight` measures the
-    size of a batch when choosing the neighbors to merge.
+    number of steps is fixed before training, and no sample may be dropped.
 
     Raises:
         ValueError: If there are fewer than `count` samples.
@@ -106,7 +103,7 @@ def rebatch(
         raise ValueError(f"cannot split {sum(map(len, resized))} samples into {count} batches")
     while len(resized) > count:
         index = min(
-            range(len(resized) - 1), key=lambda i: (weight(resized[i]) + weight(resized[i + 1]), i)
+            range(len(resized) - 1), key=lambda i: (len(resized[i]) + len(resized[i + 1]), i)
         )
         resized[index : index + 2] = [resized[index] + resized[index + 1]]
     while len(resized) < count:

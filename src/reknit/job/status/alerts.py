@@ -580,7 +580,6 @@ class AlertGroup:
     alert: str
     state: Literal["raised", "cleared"]
     severity: Severity
-    subjects: tuple[str, ...]
     reason: str  # The reason of the first alert, followed by the number of further subjects.
     suggestion: str
 
@@ -599,4 +598,4 @@ def _group(alerts: list[Alert]) -> AlertGroup:
     reason = first.reason
     if len(subjects) > 1:
         reason += f" (and {len(subjects) - 1} more: {format_names(subjects[1:], 4)})"
-    return AlertGroup(first.alert, first.state, first.severity, subjects, reason, first.suggestion)
+    return AlertGroup(first.alert, first.state, first.severity, reason, first.suggestion)

@@ -95,11 +95,7 @@ def test_server_adds_in_slot_order_when_the_terms_arrive_in_reverse(
 ) -> None:
     assert_adds(server)
     until(lambda: server.counters.rounds, "the end of the round")
-    assert (server.counters.chunks, server.counters.received_bytes, server.counters.sent_bytes) == (
-        1,
-        48,
-        48,
-    )
+    assert (server.counters.chunks, server.counters.received_bytes) == (1, 48)
 
 
 def test_server_stops_reading_from_a_worker_that_is_ahead(server: ReductionServer) -> None:

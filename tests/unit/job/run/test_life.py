@@ -19,7 +19,8 @@ from reknit.job.run.join_policy import (
     decide_join,
     first_difference,
 )
-from reknit.job.run.lifecycle import run_state_of, scheduler_run_id
+from reknit.job.run.lifecycle import scheduler_run_id
+from support.run_state import run_state_of
 
 
 @dataclasses.dataclass(frozen=True)

@@ -55,9 +55,8 @@ def test_report_includes_alert_start() -> None:
 def test_alerts_of_same_type_are_grouped() -> None:
     lost = [raised("worker-lost", f"n-{i}") for i in range(7)]
     one, other = group_alerts([lost[0], raised("straggler", "a"), *lost[1:]])
-    assert (one.alert, len(one.subjects), one.reason) == (
+    assert (one.alert, one.reason) == (
         "worker-lost",
-        7,
         "n-0! (and 6 more: n-1, n-2, n-3, n-4 and 2 more)",
     )
     assert (other.alert, other.reason) == ("straggler", "a!")

@@ -64,7 +64,6 @@ def test_slot_data_does_not_depend_on_earlier_fetches(kind: str) -> None:
     assert not torch.equal(one.fetch(0, 1) - one.fetch(0, 0), torch.zeros(4, 1)), (
         "different slots must get different data"
     )
-    assert one.seeder.generators() == [one.dataset.inner.own]
 
 
 def test_lazily_created_generator_is_seeded() -> None:

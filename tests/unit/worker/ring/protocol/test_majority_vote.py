@@ -59,7 +59,7 @@ def test_majority_vote_identifies_diverged_workers(votes, right, wrong):
     if wrong is None:
         with pytest.raises(Diverged, match="no majority"):
             majority_vote("weights", "in step 7", ballots(votes))
-        assert find_minority("weights", "in step 7", ballots(votes)) == ()
+        assert find_minority("in step 7", ballots(votes)) == ()
         return
     verdict = majority_vote("weights", "in step 7", ballots(votes))
     assert (

@@ -5,6 +5,7 @@ copy.
 from __future__ import annotations
 
 import gc
+import tempfile
 import threading
 import weakref
 from pathlib import Path
@@ -208,10 +209,14 @@ def test_begin_raises_for_unserializable_state() -> None:
 # Low memory
 
 
-def test_snapshot_spills_to_file_when_memory_is_low(tmp_path: Path) -> None:
-    memory = SnapshotMemory(tmp_path, free=lambda: 0)
+def test_snapshot_spills_to_file_when_memory_is_low(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    monkeypatch.setattr(buffers, "free_memory", lambda: 0)
+    memory = SnapshotMemory()
     array = memory.reserve(100_000)
-    assert memory.spilled
+    assert str(tmp_path) in Path("/proc/self/maps").read_text()
     assert array.shape == (100_000,)
     array[:] = 7
     assert memory.reserve(1000)[999] == 7
@@ -221,7 +226,8 @@ def test_snapshot_spills_to_file_when_memory_is_low(tmp_path: Path) -> None:
 def test_future_fails_without_memory_or_disk_and_next_snapshot_works(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    snapshotter = Snapshotter(Tracked(model=Model(1)), spill=tmp_path / "missing")
+    snapshotter = Snapshotter(Tracked(model=Model(1)))
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path / "missing"))
     monkeypatch.setattr(buffers, "free_memory", lambda: 0)
     future = snapshotter.start(1, chain=0, generation=0)
     snapshotter.wait()

@@ -6,16 +6,13 @@ from types import SimpleNamespace
 
 import pytest
 
-from reknit.events import RunConfiguration
-from reknit.job.sampling.sample_order import schedule_of
 from reknit.worker.ring.runtime import heartbeat
 from reknit.worker.ring.runtime.heartbeat import HeartbeatMeter
 from support.ring.exchange import exchange
 
 
 def test_first_slot_is_excluded_from_compute_time() -> None:
-    schedule = schedule_of(RunConfiguration(slots=4, micro_batch=2, samples=100, epochs=1, seed=0))
-    meter = HeartbeatMeter(exchange("w", slots=4), schedule, lambda: None)
+    meter = HeartbeatMeter(exchange("w", slots=4), lambda: None)
 
     def after(*slots: float) -> float:
         for seconds in slots:
@@ -28,8 +25,7 @@ def test_first_slot_is_excluded_from_compute_time() -> None:
 
 
 def test_heartbeat_reports_the_store_error() -> None:
-    schedule = schedule_of(RunConfiguration(slots=4, micro_batch=2, samples=100, epochs=1, seed=0))
-    meter = HeartbeatMeter(exchange("w", slots=4), schedule, lambda: "no reply")
+    meter = HeartbeatMeter(exchange("w", slots=4), lambda: "no reply")
     assert meter.heartbeat().store_error == "no reply"
 
 
@@ -43,8 +39,7 @@ def test_heartbeat_reports_the_store_error() -> None:
     ],
 )
 def test_throughput(monkeypatch, step_ends, now, rate, step_seconds) -> None:
-    schedule = schedule_of(RunConfiguration(slots=4, micro_batch=2, samples=100, epochs=1, seed=0))
-    meter = HeartbeatMeter(exchange("w", slots=4), schedule, lambda: None)
+    meter = HeartbeatMeter(exchange("w", slots=4), lambda: None)
     times = iter([*step_ends, now])
     clock = SimpleNamespace(monotonic=lambda: next(times), process_time=lambda: 0.0)
     monkeypatch.setattr(heartbeat, "time", clock)
