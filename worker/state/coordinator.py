@@ -96,6 +96,7 @@ class Coordinator:
         self.step_boundaries = StepBoundaries(components)
         self.epoch_boundaries = EpochBoundaries(components)
         self.group = components.core.group
+        self.context = components.core.context
         self.optimizer_steps = components.core.optimizer_steps
         self.bucket_orders = components.bucket_orders
         self.batch_planner = components.storage.batch_planner
@@ -212,6 +213,10 @@ class Coordinator:
         self.batch_planner.prepare(number, has_saved_state=has_saved_state)
         return has_saved_state
 
+    def mark_trainer_save(self) -> None:
+        """Make a snapshot due at the next coordination point."""
+        self._components.storage.snapshotter.trainer_saved = True
+
     def restored(self) -> None:
         """Record that the loops have returned to their saved position.
 
@@ -264,6 +269,13 @@ class Coordinator:
     def skipped_steps(self) -> StepRanges:
         """The steps that ``state.loop()`` skips. They are equal on all ranks."""
         return self._attached.history.skipped_steps
+
+    @property
+    def follows_rollback(self) -> bool:
+        """Whether this attempt has started with a requested or an automatic rollback."""
+        rollback = self._attached.history.rollback
+        is_requested = rollback is not None and rollback.generation == self._attached.generation
+        return is_requested or self.guard.replay is not None
 
     @property
     def allows_dataset_change(self) -> bool:

@@ -42,6 +42,7 @@ class SaveReader:
         is_elastic = self.has_node_range or declared_batch() is not None
         return dataclasses.replace(
             measured,
+            trainer_saved=self.snapshotter.trainer_saved,
             writing=self.checkpoints.is_writing(),
             snapshot_seconds=self.snapshotter.expected_seconds + self.memory.replication_seconds,
             since_snapshot=now - self.snapshotter.last_snapshot.time,

@@ -56,6 +56,7 @@ class Measurements:
     saver_succeeded: bool = False  # The agents have written that snapshot.
 
     # Checkpoints.
+    trainer_saved: bool = False  # A Trainer has saved its own checkpoint since the latest snapshot.
     writing: bool = False  # A checkpoint is being written or committed.
     requested_step: int = 0  # A user has requested a checkpoint of at least this step.
 

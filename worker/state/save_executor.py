@@ -49,7 +49,8 @@ class SaveExecutor:
             self.resume_checks.conclude_before_stop()
             self.stop.prepare(plan, measured)
         if takes_snapshot:
-            kind = SnapshotKind.PLANNED if plan.stop or starts_test else SnapshotKind.PERIODIC
+            is_planned = plan.stop or starts_test or measured.trainer_saved
+            kind = SnapshotKind.PLANNED if is_planned else SnapshotKind.PERIODIC
             with self.steps.counter.saving():
                 self.snapshot_procedure.take_snapshot(
                     lambda: self.live_state.capture_and_validate(locate),

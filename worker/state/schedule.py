@@ -224,6 +224,8 @@ def _is_checkpoint_due(intervals: Intervals, measured: Measurements, previous_st
 def _is_snapshot_due(intervals: Intervals, measured: Measurements, previous_step: int) -> bool:
     if not intervals.in_memory:
         return False
+    if measured.trainer_saved:
+        return True
     if not intervals.snapshot_steps:
         return measured.since_snapshot >= snapshot_interval(measured.snapshot_seconds)
     if not measured.has_snapshot:

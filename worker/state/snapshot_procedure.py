@@ -29,7 +29,7 @@ class SnapshotKind(enum.Enum):
     """Why a snapshot is taken, which determines whether a restart continues from it."""
 
     PERIODIC = enum.auto()
-    # For a stop or a resume test. A restart must prefer it to the previous snapshot.
+    # For a stop, a resume test or a Trainer's save. A restart must prefer it to the previous one.
     PLANNED = enum.auto()
     # The final state of a training, which a restart must also prefer.
     RESULT = enum.auto()

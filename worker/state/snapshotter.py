@@ -46,6 +46,7 @@ class RankSnapshotter:
 
     Attributes:
         intervals: How often the ranks save.
+        trainer_saved: Whether a Trainer has saved its own checkpoint since the latest snapshot.
         last_snapshot: The latest snapshot, or else the point at which training has started.
         last_checkpoint: The latest checkpoint, or else the point at which training has started.
     """
@@ -76,6 +77,7 @@ class RankSnapshotter:
         start = SavePoint(step=0, time=time.monotonic())
         self.last_snapshot = start
         self.last_checkpoint = start
+        self.trainer_saved = False
 
     @property
     def has_attempted_snapshot(self) -> bool:
@@ -208,6 +210,7 @@ class RankSnapshotter:
     def _record_snapshot(self, part: Part, start_time: float) -> None:
         now = time.monotonic()
         self.last_snapshot = SavePoint(part.step, now)
+        self.trainer_saved = False
         # Later snapshots reuse the memory, so its allocation does not predict their cost.
         self._durations.append(now - start_time - self._memory.allocation_seconds)
         _log.debug("snapshot taken", step=part.step, rank=part.rank, seconds=self.expected_seconds)

@@ -2,7 +2,7 @@
 call under torchrun.
 
 `starts` lists the epoch and the batch at which each attempt starts. After a kill, a job repeats one
-completed step, so that it can compare that step with the original.
+completed step, so that it can compare that step with the original, unless the Trainer has saved it.
 """
 
 from __future__ import annotations
@@ -93,16 +93,16 @@ def test_ddp_resumes_exactly_after_kills_and_a_planned_stop(
     complete(sandbox, "ddp", KILL_AT="validation-13,save-15,end")
 
     out = sandbox.directory / "out"
-    assert records(out, "starts") == ["0:0", "0:8", "0:8", "0:12", "1:10", "1:10", "1:12"]
+    assert records(out, "starts") == ["0:0", "0:10", "0:10", "0:12", "1:10", "1:10", "1:12"]
     [result] = records(references / "ddp", "result")
     assert result["step"] < 9 * 7, "the reference must stop early"
     assert_same_results(sandbox, references / "ddp")
-    # The third attempt resumes at batch 8 and ends the epoch. It may load one earlier batch for
+    # The third attempt resumes at batch 10 and ends the epoch. It may load one earlier batch for
     # each worker.
     loaded = records(out, "loaded")
     attempt = [index for index, entry in enumerate(loaded) if entry == "attempt"][2]
     count = loaded.index("epoch end", attempt) - attempt - 1
-    assert (BATCHES - 8) * BATCH_SIZE <= count <= (BATCHES - 8 + WORKERS) * BATCH_SIZE
+    assert (BATCHES - 10) * BATCH_SIZE <= count <= (BATCHES - 10 + WORKERS) * BATCH_SIZE
 
 
 def test_fsdp2_resumes_exactly_from_a_stream_without_a_length(
@@ -110,7 +110,7 @@ def test_fsdp2_resumes_exactly_from_a_stream_without_a_length(
 ) -> None:
     """The resumes are in mid-epoch, at the last batch of an epoch, and at its first batch."""
     complete(sandbox, "fsdp", KILL_AT="0:5,0:end,1:1,2:3")
-    assert records(sandbox.directory / "out", "starts") == ["0:0", "0:2", "0:10", "0:12", "2:0"]
+    assert records(sandbox.directory / "out", "starts") == ["0:0", "0:2", "0:10", "1:0", "2:0"]
     assert_same_results(sandbox, references / "fsdp")
 
 

@@ -31,8 +31,8 @@ KILLED = [
     # The kills hit a save, the step after an epoch, and the time after an early stop has loaded the
     # best model.
     ("eval mlm grouped", "save:6 step:7 end:15", [3, 6, 12]),
-    # The Trainer's latest checkpoint is incomplete, and then newer than the snapshot.
-    ("save latest held mlm workers persistent unseedable", "save:8 step:11", [6, 9]),
+    # The Trainer's latest checkpoint is incomplete, and then the reason for a snapshot.
+    ("save latest held mlm workers persistent unseedable", "save:8 step:11", [6, 10]),
     ("fsdp lora", "step:4 epoch:12 end:18", [3, 9, 18]),
     ("stream mlm", "step:10 step:13", [9, 12]),
     ("stream mlm stateful", "step:10 step:13", [9, 12]),

@@ -68,6 +68,8 @@ _CHECKPOINT_ATTRIBUTES = (
     "_last_global_step_saved",
     "_last_checkpoint_saved",
 )
+# The method of `ModelCheckpoint` that implements `save_last="link"`.
+LINK_METHOD = "_link_checkpoint"
 # Lightning 2.5.0 lacks these attributes.
 _NEWER_CHECKPOINT_ATTRIBUTES = ("_defer_save_until_validation",)
 _RESULT_ATTRIBUTES = ("has_reset", "_forward_cache", "_computed", "_update_count")
@@ -119,7 +121,9 @@ def probe(trainer: Any) -> None:
         operator.attrgetter(*METHODS.values(), *_ATTRIBUTES, *_OTHER_NAMES)(trainer)
         for loop in _LOOPS:
             operator.attrgetter(f"{loop}.on_iteration_done")(trainer)
-        operator.attrgetter(*_CHECKPOINT_ATTRIBUTES)(package.callbacks.ModelCheckpoint())
+        operator.attrgetter(*_CHECKPOINT_ATTRIBUTES, LINK_METHOD)(
+            package.callbacks.ModelCheckpoint()
+        )
         spawns_processes(trainer)
         scale_batches(before_epoch(read_counters(trainer)), numerator=1, denominator=1)
         _probe_mesh(package)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import posixpath
 from collections.abc import Callable, Iterable, Mapping
@@ -12,8 +13,11 @@ from typing import Any
 from fsspec.core import url_to_fs
 from fsspec.implementations.local import LocalFileSystem
 
+from reknit.worker.integrations.wrapping import wrapped
+from reknit.worker.state.loops.trainer_loops import TrainerLoops
+
 from . import _compat
-from .wrapping import wrapped
+from .later_checkpoints import LaterCheckpoints
 
 _REQUEUE_PREFIX = "hpc_ckpt_"
 """Under Slurm, Lightning writes such a file before a requeue, and selects it even if the script
@@ -44,6 +48,7 @@ class CheckpointFiles:
             callback.state_key for callback in self._callbacks() if callback.dirpath is not None
         }
         self._paths: set[str] = set()
+        self._later: LaterCheckpoints | None = None
 
     def install(self, stack: ExitStack, *, resumes: bool) -> None:
         """Start to track the files until ``stack`` is closed. This is collective."""
@@ -65,6 +70,31 @@ class CheckpointFiles:
                 for callback in self._callbacks():
                     paths.update(_existing_checkpoints(callback))
             self._paths = strategy.broadcast(paths)
+
+    def protect_later(self, stack: ExitStack, loops: TrainerLoops, *, resumes: bool) -> None:
+        """Protect the files after the step at which training starts. This is collective."""
+        callbacks = self._callbacks()
+        if not callbacks or loops.is_skipped:
+            return
+        self._later = LaterCheckpoints(self._trainer, loops, os.fspath(callbacks[0].dirpath))
+        # Without a saved state, `install` has taken this run's files for those of another run.
+        unwritten = [] if resumes else self._later.own_paths()
+        self._paths.difference_update(map(_normalized, unwritten))
+        for callback in callbacks:
+            if unwritten:
+                stack.enter_context(wrapped(callback, "file_exists", self._exists))
+            if callback.save_last == "link":
+                stack.enter_context(wrapped(callback, _compat.LINK_METHOD, self._link))
+
+    def release_later(self, before_step: float = math.inf) -> None:
+        """Stop protecting the files whose steps precede ``before_step``."""
+        if self._later is not None:
+            self._later.release(before_step)
+
+    def finish(self) -> None:
+        """Leave only the Trainer's files, because the ``fit`` has succeeded."""
+        if self._later is not None:
+            self._later.remove_record()
 
     def read(self) -> dict[str, Any]:
         """Return the paths of the files, and what the callbacks' own states omit."""
@@ -132,11 +162,25 @@ class CheckpointFiles:
     def _save(
         self, save: Callable[..., None], checkpoint: Any, filepath: Any, *args: Any, **kwargs: Any
     ) -> None:
-        save(checkpoint, filepath, *args, **kwargs)
+        save(checkpoint, self._prepare_save(filepath), *args, **kwargs)
         self._paths.add(_normalized(filepath))
 
+    def _link(self, link: Callable[..., None], trainer: Any, filepath: str, linkpath: str) -> None:
+        is_same_file = filepath == linkpath  # Lightning then creates no link.
+        link(trainer, filepath, linkpath if is_same_file else self._prepare_save(linkpath))
+
+    def _prepare_save(self, path: Any) -> Any:
+        # The script may read a file that it saves itself, so only the callbacks' are diverted.
+        is_from_callback = any(
+            path in (callback.best_model_path, callback.last_model_path, *callback.best_k_models)
+            for callback in self._callbacks()
+        )
+        if self._later is None or not is_from_callback:
+            return path
+        return self._later.prepare_save(path)
+
     def _remove(self, remove: Callable[[Any], None], filepath: Any) -> None:
-        remove(filepath)
+        remove(filepath if self._later is None else self._later.prepare_removal(filepath))
         self._paths.discard(_normalized(filepath))
 
     def _exists(self, _original: object, filepath: Any, _trainer: object) -> bool:

@@ -11,8 +11,9 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
+from reknit.worker.integrations.wrapping import wrapped
+
 from . import _compat
-from .wrapping import wrapped
 
 
 class CsvLogs:

@@ -14,6 +14,7 @@ from contextlib import ExitStack, contextmanager
 from typing import Any
 
 from reknit._utils.errors import UsageError
+from reknit.worker.integrations.wrapping import wrapped
 from reknit.worker.state.api import TrainerHandle
 from reknit.worker.state.declared.held_modules import HeldModules
 from reknit.worker.state.loops import skipping
@@ -31,7 +32,6 @@ from .resizing import BatchSettings
 from .resume import FitResume, placeholder_iterator
 from .step_reporter import StepReporter
 from .trainer_state import FitPosition, TrainerState
-from .wrapping import wrapped
 
 
 class _Phase(enum.Enum):
@@ -151,8 +151,12 @@ class Fit:
             for name, path in _compat.METHODS.items():
                 owner, method = _compat.owner_and_name(self._trainer, path)
                 stack.enter_context(wrapped(owner, method, loop_wrappers[name]))
+            stack.enter_context(
+                wrapped(self._trainer, "save_checkpoint", self._steps.save_checkpoint)
+            )
 
             yield
+            self._files.finish()
             if self._phase is not _Phase.SETTING_UP:
                 # Lightning skips its loop if the limits leave nothing to train.
                 self._loops.stop_early()
@@ -278,6 +282,7 @@ class Fit:
             self._start_resumed_training(original)
             return
         self._checkpoint_argument.check_new_run()
+        self._files.protect_later(self._stack, self._loops, resumes=False)
         self._settings.start_training()
         original()
         self._declare_held_modules()
@@ -287,6 +292,7 @@ class Fit:
         self._checkpoint_argument.check_resume(position["initial_path"], self._loops.report)
         self._settings.start_training()
         self._resume.rewind_counters()
+        self._files.protect_later(self._stack, self._loops, resumes=True)
         original()
         self._declare_held_modules()
         self._loops.start()
@@ -342,6 +348,7 @@ class Fit:
         self._settings.check_accumulation()
         self._settings.schedule_validation()
 
+        self._files.release_later(before_step=self._trainer.global_step)
         self._steps.start_batch(self._loops)
         original(fetcher)
 
@@ -354,6 +361,7 @@ class Fit:
             )
         self._phase = _Phase.ENDED
         self._metrics.report_new()
+        self._files.release_later()
         self._steps.finish(self._loops)
         original()
 

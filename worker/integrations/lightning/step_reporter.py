@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any
 
 from reknit._utils.errors import UsageError
@@ -18,6 +19,12 @@ class StepReporter:
         self._optimizers: list[Any] = []
         # A step is counted only when the next one starts, so one is uncounted once this is True.
         self._has_run_batch = False
+        self._has_saved = False
+
+    def save_checkpoint(self, original: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+        """Wrap ``Trainer.save_checkpoint``, which is collective, so that a snapshot follows."""
+        original(*args, **kwargs)
+        self._has_saved = True
 
     def record_optimizers(self) -> dict[str, Any]:
         """Remember the optimizers that all steps must use, and return them by item name."""
@@ -37,7 +44,10 @@ class StepReporter:
             self._reject_replaced_optimizers()
             # The end of an epoch, with its hooks and validation, makes a step unusually long.
             has_ended_epoch = started == 0
-            loops.step_completed(irregular=has_ended_epoch)
+            if self._has_saved:
+                loops.mark_save()
+            loops.step_completed(irregular=has_ended_epoch or self._has_saved)
+            self._has_saved = False
 
         self._has_run_batch = True
         loops.start_step()

@@ -5,8 +5,10 @@
 from __future__ import annotations
 
 import functools
+import importlib
 import inspect
 from collections.abc import Callable
+from contextlib import AbstractContextManager
 from typing import Any, NamedTuple
 
 import accelerate
@@ -14,6 +16,7 @@ import transformers
 from packaging.version import Version
 
 from reknit._utils.errors import UsageError
+from reknit.worker.integrations.wrapping import wrapped
 
 # These are the bounds of the extra `transformers`, which a training tool's environment may ignore.
 _OLDEST_VERSIONS = ((transformers, "5.5"), (accelerate, "1.11"))
@@ -73,6 +76,8 @@ def probe_methods() -> None:
         method = getattr(transformers.Trainer, name, None)
         if method is None or not parameters <= inspect.signature(method).parameters.keys():
             raise _unsupported(f"Trainer.{name} is missing or has other parameters")
+    if not hasattr(importlib.import_module("transformers.trainer"), "rotate_checkpoints"):
+        raise _unsupported("the Trainer does not use rotate_checkpoints")
 
 
 def probe_attributes(trainer: Any) -> None:
@@ -126,6 +131,14 @@ def before_finalizing(trainer: Any, hook: Callable[[float], float]) -> None:
         return original(**arguments)
 
     trainer._finalize_training = finalize_training
+
+
+def wrapped_rotation(wrapper: Callable[..., None]) -> AbstractContextManager[None]:
+    """Make Trainers delete old checkpoints with ``wrapper(original, ...)`` in this context.
+
+    No method does this, and a changed ``save_total_limit`` would be saved in the checkpoints.
+    """
+    return wrapped(importlib.import_module("transformers.trainer"), "rotate_checkpoints", wrapper)
 
 
 def running_sums(trainer: Any) -> dict[str, Any]:

@@ -217,6 +217,8 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
             self._skip_batches,
             replay=self._replay,
         )
+        rotation = _compat.wrapped_rotation(self._training.rotation.rotate)
+        self._until_train_ends.enter_context(rotation)
         if self._training.resumes and args.eval_on_start:
             self._until_first_epoch.callback(setattr, args, "eval_on_start", args.eval_on_start)
             args.eval_on_start = False  # That evaluation has preceded the first snapshot.
@@ -227,6 +229,10 @@ class _Attachment(TrainerCallback):  # type: ignore[misc]
 
     def on_log(self, *_: Any, logs: dict[str, Any], **__: Any) -> None:
         log_scalars(logs)
+
+    def on_save(self, *_: Any, **__: Any) -> None:
+        if self._latest_training is not None:
+            self._latest_training.mark_save()
 
     def on_evaluate(self, *_: Any, **__: Any) -> None:
         # Unlike a save, an evaluation always involves all ranks. It may also precede `train()`.

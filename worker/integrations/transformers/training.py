@@ -54,6 +54,7 @@ class Training:
 
     Attributes:
         resumes: Whether a saved state was found.
+        rotation: Deletes the Trainer's old checkpoints.
     """
 
     # The text that TRL's online trainers have generated. The first `before_epoch` sets this.
@@ -98,6 +99,12 @@ class Training:
         if self.resumes and args.should_save:
             checkpoint_files.remove_temporary_files(Path(args.output_dir))
 
+        self.rotation = checkpoint_files.CheckpointRotation(trainer)
+        # After the loss of all state, a restart at step 0 cannot be told from a new run.
+        may_repeat_steps = (self.resumes or self._loops.is_first) and not self._loops.is_skipped
+        if args.should_save and may_repeat_steps and not self._loops.follows_rollback:
+            self.rotation.protect_later(self._loops.report)
+
     def _standard_items(self) -> dict[str, Any]:
         """Return the items that ``State`` saves for every Trainer."""
         trainer = self._trainer
@@ -125,6 +132,10 @@ class Training:
     def mark_irregular(self) -> None:
         """Record that the current step takes unusually long."""
         self._was_irregular = True
+
+    def mark_save(self) -> None:
+        """Record that the Trainer has saved a checkpoint on this rank."""
+        self._loops.mark_save()
 
     def _check_requested_checkpoint(self) -> None:
         args = self._trainer.args
@@ -288,10 +299,17 @@ class Training:
     def _has_uncounted_step(self) -> bool:
         return bool(self._counted_step != self._trainer.state.global_step)
 
+    @property
+    def _is_save_step(self) -> bool:
+        # All ranks agree on this, whereas a callback may cause or cancel a save on one rank.
+        state = self._trainer.state
+        has_interval = self._trainer.args.save_strategy == "steps" and state.save_steps > 0
+        return bool(has_interval and state.global_step % state.save_steps == 0)
+
     def _count_previous_step(self, *, starts_epoch: bool) -> None:
         self._counted_step = self._trainer.state.global_step
         self._record_time()
-        irregular = starts_epoch or self._was_irregular
+        irregular = starts_epoch or self._was_irregular or self._is_save_step
         self._was_irregular = False
         self._loops.step_completed(irregular=irregular)
 
@@ -321,6 +339,7 @@ class Training:
             # is therefore saved only if another training follows.
             self._loops.stop_early()
         else:
+            self.rotation.finish()
             self._loops.finish(has_uncounted_step=self._has_uncounted_step)
         return self._start_time
 

@@ -49,6 +49,9 @@ class TrainerLoops:
         is_resized: Whether the training resumes from a state that was saved at another world size.
         is_skipped: Whether this training runs no steps, because the script had already started a
             later training before the restart.
+        is_first: Whether this is the script's first training.
+        follows_rollback: Whether a rollback has just abandoned the later steps.
+        training_name: The name of the job and the number of this training.
         report: Prints a message on rank 0.
         report_difference: Records a reason why this rank's resume differs from the original run.
         is_true_on_all: Returns whether a condition holds on all ranks. It is collective.
@@ -67,6 +70,9 @@ class TrainerLoops:
         coordinator = loops.coordinator
         self.is_resized = loops.starter.is_resized
         self.is_skipped = loops.is_skipped
+        self.is_first = coordinator.num_earlier_trainings == 0
+        self.follows_rollback = coordinator.follows_rollback
+        self.training_name = f"{coordinator.context.job}-{coordinator.num_earlier_trainings + 1}"
         self.report: Callable[[str], None] = coordinator.group.report
         self.report_difference = coordinator.report_difference
         self.is_true_on_all = coordinator.group.is_true_on_all
@@ -124,6 +130,14 @@ class TrainerLoops:
         """
         assert self._batches is not None
         self._loops.mark_first_item(self._batches)
+
+    def mark_save(self) -> None:
+        """Request a snapshot, so that no resume starts before the framework's own checkpoint.
+
+        One rank suffices. The snapshot follows this step if it is ``irregular``, and otherwise
+        within about a second.
+        """
+        self._loops.coordinator.mark_trainer_save()
 
     def open_batches(
         self,
