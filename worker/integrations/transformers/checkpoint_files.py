@@ -10,7 +10,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from transformers.trainer_utils import sort_checkpoints
+from transformers import trainer_utils
 
 from reknit.worker.integrations.own_checkpoints import report_later_checkpoint
 
@@ -58,7 +58,7 @@ class CheckpointRotation:
         kept = {current}
         if best := options["best_model_checkpoint"]:
             kept.add(Path(best).resolve())
-        for name in reversed(sort_checkpoints(output_dir, use_mtime=True)):
+        for name in reversed(trainer_utils.sort_checkpoints(output_dir, use_mtime=True)):
             path = Path(name).resolve()
             if path in later or path in kept:
                 continue
