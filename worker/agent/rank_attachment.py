@@ -89,7 +89,6 @@ class AttachmentState:
             generation=NO_ATTEMPT,
             files=self._snapshots.paths(),
             address=address,
-            snapshot_steps=attempt.spec.snapshot_every or None,
             checkpoint_steps=0,
             checkpoint_seconds=0.0,
             reached_step=self._run_progress.reached_step,
@@ -102,6 +101,7 @@ class AttachmentState:
         return msgspec.structs.replace(
             attached,
             generation=attempt.generation,
+            snapshot_steps=attempt.spec.snapshot_every or None,
             checkpoint_steps=attempt.spec.checkpoint_every_steps,
             checkpoint_seconds=attempt.spec.checkpoint_every_seconds,
             on_resume_mismatch=attempt.spec.on_resume_mismatch,

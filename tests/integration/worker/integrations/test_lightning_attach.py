@@ -184,7 +184,7 @@ def test_layout_follows_the_job(
     monkeypatch.setattr(api, "TrainerHandle", lambda *_, **__: SimpleNamespace(saves=True))
     for _ in range(2):  # A script may attach before each call of `fit`.
         api.attach(trainer)
-        assert trainer.fit.declared_world_size == declared
+        assert api._declared_world_sizes[trainer] == declared
     assert (
         trainer.strategy.launcher.launch(lambda: trainer.distributed_sampler_kwargs["num_replicas"])
         == 6
