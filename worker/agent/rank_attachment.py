@@ -60,7 +60,6 @@ class AttachmentState:
     """
 
     def __init__(self, run: str, snapshots: SnapshotStore) -> None:
-        self._run = run
         self._snapshots = snapshots
         self._run_progress = RunProgress(run)
         self._event_log = ""

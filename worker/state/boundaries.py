@@ -41,7 +41,7 @@ class StepBoundaries:
         self._final_save.record_training(is_unfinished=not has_ended)
 
     def body_starts(self) -> None:
-        """Record that the weights may change."""
+        """Mark the training as unfinished, because the weights may change."""
         self._final_save.record_training(is_unfinished=True)
 
     def iteration_starts(self, item: object) -> None:
