@@ -82,7 +82,7 @@ class BrokerWatchdog:
 
     def _restart_if_exited(self) -> None:
         if not self._broker.alive:
-            self._notify("the broker exited; restarting it while training continues", warning=True)
+            self._notify("the broker exited; restarting it", warning=True)
             broker_lookup.wait_for_store(self._directory.store)
             self._broker.start()
 

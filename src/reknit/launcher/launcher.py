@@ -571,7 +571,10 @@ class Launcher:
             self._main_task.cancel()
 
     def _on_process_change(self, notice: process_supervisor.Notice) -> None:
-        if notice.kind in {"died", "given up"}:
+        # A scheduler may signal every process, in any order. A service then exits with code 0, and
+        # is restarted because the final save needs it.
+        was_signaled = notice.name != AGENT and notice.code == 0
+        if notice.kind == "given up" or (notice.kind == "died" and not was_signaled):
             self._warn(str(notice))
         if notice.kind == "given up" and notice.name in {AGENT, "membership"}:
             self._stop_causes.fail(str(notice))

@@ -51,6 +51,7 @@ def test_job_resumes_at_the_same_step_when_every_process_is_signaled(
     job = signal_in_step_7(sandbox, sandbox.processes)
     assert job.wait(TIMEOUT) != 0, job.shown
     assert "saved step 10" in job.shown
+    assert "failed: exit code 0" not in job.shown, job.shown
     sandbox.assert_no_processes()
     assert result_line(run(sandbox, LAUNCHER, "state_signaled", "", **WITH_TORCH).out) == expected
     assert_no_step_was_repeated(sandbox)
