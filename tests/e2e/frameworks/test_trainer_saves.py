@@ -20,17 +20,15 @@ MODULES = {"transformers": "transformers.trainer", "lightning": "lightning"}
 NOTICE = "before the Trainer's checkpoint"
 LATEST = {"transformers": ["checkpoint-10"], "lightning": ["last.ckpt", "linked/last.ckpt"]}
 
-pytestmark = pytest.mark.parametrize("framework", MODULES)
-
 
 @pytest.fixture(scope="module")
 def references(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    jobs = {name: Reference(script_source(SCRIPT), 1, {"FRAMEWORK": name}) for name in MODULES}
+    jobs = {name: Reference(script_source(SCRIPT), 2, {"FRAMEWORK": name}) for name in MODULES}
     return run_references(tmp_path_factory.mktemp("torchrun"), ",".join(MODULES.values()), jobs)
 
 
 def launch(sandbox: Sandbox, framework: str, faults: str, *flags: str) -> Command:
-    launcher = reknit_run(1, "--job=saves", "--checkpoint-dir=saved", "--keep=10", *flags)
+    launcher = reknit_run(2, "--job=saves", "--checkpoint-dir=saved", "--keep=10", *flags)
     preload = preloading(MODULES[framework])
     return start(sandbox, launcher, SCRIPT, "out", FRAMEWORK=framework, FAULTS=faults, **preload)
 
@@ -48,6 +46,7 @@ def keeps_step_10(attempt: Path, framework: str, references: Path) -> bool:
     )
 
 
+@pytest.mark.parametrize("framework", MODULES)
 def test_repeated_steps_keep_later_checkpoints_after_the_loss_of_all_state(
     sandbox: Sandbox, references: Path, framework: str
 ) -> None:
@@ -68,9 +67,39 @@ def test_repeated_steps_keep_later_checkpoints_after_the_loss_of_all_state(
         assert f"training starts at step {step}, {NOTICE}" in job.shown, job.shown
         assert keeps_step_10(out / f"attempt-{attempt}", framework, references)
     assert "checkpoint-2" not in read(out / "attempt-3")["6"]
-    assert read(out / "result") == read(references / framework / "result")
+    result = read(out / "result")
+    if framework == "lightning":  # A new run does not reuse the names of another run's files.
+        assert (result["last.ckpt"], result["last-v1.ckpt"]) == (10, 12)
+    else:
+        assert result == read(references / framework / "result")
 
 
+@pytest.mark.parametrize("fault", ["none", "stop-7"])
+def test_lightning_keeps_later_checkpoints_after_a_resume_from_storage(
+    sandbox: Sandbox, references: Path, fault: str
+) -> None:
+    out = sandbox.directory / "out"
+    lost = launch(sandbox, "lightning", "wait-11", "--checkpoint-every-steps=3")
+    until(lambda: (out / "waiting").exists() or lost.process.poll() is not None, "step 11", TIMEOUT)
+    sandbox.clean()
+    lost.wait(TIMEOUT)
+    shutil.rmtree(sandbox.home)
+    for checkpoint in list((sandbox.directory / "saved").rglob("step-00000009-*")):
+        shutil.rmtree(checkpoint)
+
+    job = launch(sandbox, "lightning", f"wait-11 {fault}")
+    assert job.wait(TIMEOUT) == 0, job.shown
+    assert NOTICE in job.shown, job.shown
+    assert keeps_step_10(out / "attempt-1", "lightning", references)
+    result = read(out / "result")
+    if fault == "none":
+        assert result == read(references / "lightning" / "result")
+    else:
+        for name in LATEST["lightning"]:
+            assert (result[name], result[f"{name}.step-10"]) == (8, 10)
+
+
+@pytest.mark.parametrize("framework", MODULES)
 def test_rollback_abandons_later_checkpoints(
     sandbox: Sandbox, references: Path, framework: str
 ) -> None:

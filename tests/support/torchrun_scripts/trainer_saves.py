@@ -1,22 +1,23 @@
 """A Trainer of FRAMEWORK saves every second step, and logs the steps of its checkpoints before each step.
 
-Each start consumes one entry of FAULTS, such as `kill-4` or `wait-11`.
+Each start consumes one entry of FAULTS, such as `kill-4`, `stop-7` or `wait-11`.
 """
 import hashlib, json, os, signal
 from pathlib import Path
 import torch
 
 OUT = Path(os.environ["OUT"])
+IS_MAIN = os.environ["RANK"] == "0"
 FILES = OUT / "files"
 OUT.mkdir(exist_ok=True)
 torch.manual_seed(0)
-data = torch.randn(32, 4)
+data = torch.randn(64, 4)
 attempt = len(list(OUT.glob("attempt-*")))
 fault = (os.environ.get("FAULTS", "").split()[attempt:] or [""])[0]
 seen = {}
 
 def describe(path):
-    if path.suffix == ".ckpt":
+    if ".ckpt" in path.suffixes and path.exists():
         return torch.load(path, weights_only=False)["global_step"]
     return path.suffix == ".safetensors" and hashlib.sha256(path.read_bytes()).hexdigest()
 
@@ -24,6 +25,11 @@ def files():
     return {str(path.relative_to(FILES)): describe(path) for path in FILES.rglob("*")}
 
 def reach(step):
+    torch.distributed.barrier()
+    if fault == f"stop-{step}":
+        trainer.should_stop = True
+    if not IS_MAIN:
+        return
     seen[step] = files()
     (OUT / f"attempt-{attempt}").write_text(json.dumps(seen))
     # The Trainer of transformers ignores modification times that are less than a second apart.
@@ -70,7 +76,8 @@ else:
         pl.callbacks.ModelCheckpoint(FILES, "best", monitor="step", mode="max", save_top_k=2, every_n_train_steps=2, save_last=True),
         pl.callbacks.ModelCheckpoint(FILES / "linked", every_n_train_steps=2, save_last="link"),
     ]
-    trainer = pl.Trainer(accelerator="cpu", max_steps=12, logger=False, enable_progress_bar=False, callbacks=callbacks)
+    trainer = pl.Trainer(accelerator="cpu", devices=2, strategy="ddp", max_steps=12, logger=False, enable_progress_bar=False, callbacks=callbacks)
     reknit.lightning.attach(trainer)  # reknit
     trainer.fit(Module(), torch.utils.data.DataLoader(data, 2))
-(OUT / "result").write_text(json.dumps(files()))
+if IS_MAIN:
+    (OUT / "result").write_text(json.dumps(files()))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import os
 import weakref
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -85,7 +86,14 @@ def train_attached(trainer: Any, fit: Callable[..., Any], /, *args: Any, **kwarg
     if trainer in _fitting:  # The script has called `attach`.
         return fit(*args, **kwargs)
 
-    callbacks = _compat.package_of(trainer).callbacks
+    package = _compat.package_of(trainer)
+    is_local = isinstance(trainer.strategy, package.strategies.SingleDeviceStrategy)
+    if is_local and int(os.environ.get("WORLD_SIZE", "1")) > 1:
+        # The other ranks may not call `fit`, so they would never join the collectives.
+        report("warning: --attach does not protect a single-device fit in a job with several ranks")
+        return fit(*args, **kwargs)
+
+    callbacks = package.callbacks
     for callback in trainer.callbacks:
         # The Tuner calls `fit` with these callbacks. A restart repeats its search.
         if isinstance(callback, callbacks.BatchSizeFinder | callbacks.LearningRateFinder):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import os
 import posixpath
 from collections.abc import Callable, Iterable, Mapping
@@ -86,10 +85,15 @@ class CheckpointFiles:
             if callback.save_last == "link":
                 stack.enter_context(wrapped(callback, _compat.LINK_METHOD, self._link))
 
-    def release_later(self, before_step: float = math.inf) -> None:
+    def release_later(self, before_step: int) -> None:
         """Stop protecting the files whose steps precede ``before_step``."""
         if self._later is not None:
             self._later.release(before_step)
+
+    def end_training(self) -> None:
+        """Stop protecting all files."""
+        if self._later is not None:
+            self._later.end_training()
 
     def finish(self) -> None:
         """Leave only the Trainer's files, because the ``fit`` has succeeded."""

@@ -361,7 +361,7 @@ class Fit:
             )
         self._phase = _Phase.ENDED
         self._metrics.report_new()
-        self._files.release_later()
+        self._files.end_training()
         self._steps.finish(self._loops)
         original()
 

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import hashlib
 import math
-import sys
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -20,7 +18,7 @@ _REPEATED_SUFFIX = ".repeated"
 
 class _Save(NamedTuple):
     step: int
-    command: str  # A digest, because the arguments may contain secrets.
+    run: str
 
 
 class LaterCheckpoints:
@@ -36,7 +34,7 @@ class LaterCheckpoints:
 
     def __init__(self, trainer: Any, loops: TrainerLoops, directory: str) -> None:
         self._trainer = trainer
-        self._command = hashlib.sha256(ascii(sys.argv).encode()).hexdigest()
+        self._loops = loops
         self._record = f"{directory}/.reknit-{loops.training_name}.json"
         saves = self._read() if trainer.is_global_zero else {}
         self._saves: dict[str, _Save] = trainer.strategy.broadcast(saves)
@@ -53,11 +51,11 @@ class LaterCheckpoints:
             report_later_checkpoint(trainer.global_step, latest, loops.report)
 
     def own_paths(self) -> list[str]:
-        """Return the later checkpoints that this job has written with the same command."""
+        """Return the later checkpoints that this run has written."""
         return [
             path
             for path, save in self._saves.items()
-            if self._is_later(path) and save.command == self._command
+            if self._is_later(path) and save.run == self._loops.run
         ]
 
     def prepare_save(self, path: str) -> str:
@@ -65,13 +63,8 @@ class LaterCheckpoints:
         if self._is_later(path):
             return path + _REPEATED_SUFFIX
         self._forget(path)
-        self._saves[path] = _Save(self._trainer.global_step, self._command)
-        if self._trainer.is_global_zero:
-            filesystem, record = url_to_fs(self._record)
-            with suppress(OSError):  # The Trainer's own save reports a failure of the storage.
-                filesystem.makedirs(record.rpartition("/")[0], exist_ok=True)
-                filesystem.pipe_file(f"{record}.partial", msgspec.json.encode(self._saves))
-                filesystem.mv(f"{record}.partial", record)
+        self._saves[path] = _Save(self._trainer.global_step, self._loops.run)
+        self._write()
         return path
 
     def prepare_removal(self, path: str) -> str:
@@ -90,8 +83,22 @@ class LaterCheckpoints:
         for path in passed:
             if _exists(path + _REPEATED_SUFFIX):
                 _remove(path)
-                filesystem, local = url_to_fs(path)
-                filesystem.mv(local + _REPEATED_SUFFIX, local, recursive=True)
+                _rename(path + _REPEATED_SUFFIX, path)
+
+    def end_training(self) -> None:
+        """Complete all diverted saves, because the script may now load them by their names.
+
+        A file whose step the training has not reached is kept under another name.
+        """
+        for path in sorted(filter(self._is_later, self._inherited)):
+            if self._trainer.is_global_zero and _exists(path + _REPEATED_SUFFIX) and _exists(path):
+                kept = f"{path}.step-{self._saves[path].step}"
+                _remove(kept)
+                _rename(path, kept)
+                self._loops.report(f"training has ended before {path}, which is kept as {kept}")
+                self._saves[path] = _Save(self._trainer.global_step, self._loops.run)
+                self._write()
+        self.release()
 
     def remove_record(self) -> None:
         """Remove the hidden file."""
@@ -109,6 +116,14 @@ class LaterCheckpoints:
         self._inherited.discard(path)
         self._saves.pop(path, None)
 
+    def _write(self) -> None:
+        if self._trainer.is_global_zero:
+            filesystem, record = url_to_fs(self._record)
+            with suppress(OSError):  # The Trainer's own save reports a failure of the storage.
+                filesystem.makedirs(record.rpartition("/")[0], exist_ok=True)
+                filesystem.pipe_file(f"{record}.partial", msgspec.json.encode(self._saves))
+                filesystem.mv(f"{record}.partial", record)
+
     def _read(self) -> dict[str, _Save]:
         filesystem, record = url_to_fs(self._record)
         try:
@@ -121,6 +136,11 @@ class LaterCheckpoints:
 def _exists(path: str) -> bool:
     filesystem, local = url_to_fs(path)
     return bool(filesystem.lexists(local))
+
+
+def _rename(source: str, target: str) -> None:
+    filesystem, local = url_to_fs(source)
+    filesystem.mv(local, url_to_fs(target)[1], recursive=True)
 
 
 def _remove(path: str) -> None:

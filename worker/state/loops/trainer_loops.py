@@ -51,6 +51,7 @@ class TrainerLoops:
             later training before the restart.
         is_first: Whether this is the script's first training.
         follows_rollback: Whether a rollback has just abandoned the later steps.
+        run: The ID of the run, which all of its attempts share.
         training_name: The name of the job and the number of this training.
         report: Prints a message on rank 0.
         report_difference: Records a reason why this rank's resume differs from the original run.
@@ -72,6 +73,7 @@ class TrainerLoops:
         self.is_skipped = loops.is_skipped
         self.is_first = coordinator.num_earlier_trainings == 0
         self.follows_rollback = coordinator.follows_rollback
+        self.run = coordinator.context.run
         self.training_name = f"{coordinator.context.job}-{coordinator.num_earlier_trainings + 1}"
         self.report: Callable[[str], None] = coordinator.group.report
         self.report_difference = coordinator.report_difference
