@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -10,6 +11,7 @@ import pytest
 import torch
 from safetensors.torch import load_file
 
+from reknit._utils.atomic_file import DurableFile
 from reknit.checkpoint.manifest import read_manifest
 from reknit.checkpoint.run_record import RunRecords
 from reknit.events import CheckpointCommitted, CheckpointFailed, Range, WorkerFinished
@@ -70,11 +72,11 @@ class Harness:
     def use_small_chunks(self) -> None:
         self.saving._committer.writer.min_chunk_bytes = 64
 
-    def take(self) -> None:
-        """Request a checkpoint in step 0, start step 1, and wait for the state to be copied."""
+    def take(self, step: int = 1) -> None:
+        """Request a checkpoint before `step`, start that step, and wait for the state's copy."""
         decision = StepDecision(owners=OWNERS, checkpoint=True)
-        self.saving.schedule(Committed(0, 1, OWNERS, decision, 77, 0))
-        self.saving.start_checkpoint(1)
+        self.saving.schedule(Committed(step - 1, 1, OWNERS, decision, 77, 0))
+        self.saving.start_checkpoint(step)
         self.saving.wait()
 
     def failed(self) -> list[CheckpointFailed]:
@@ -147,6 +149,27 @@ def test_failed_background_copy_reports_its_step(
     monkeypatch.setattr("reknit.worker.ring.replica.snapshotter.write", fail)
     harness.take()
     assert [(event.checkpoint, event.step) for event in harness.failed()] == [("run-g1n1", 1)]
+
+
+def test_outage_keeps_only_the_oldest_and_the_latest_checkpoint(
+    harness: Harness, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    outage_ended = threading.Event()
+    write_file = DurableFile.write
+
+    def blocking_write(file: DurableFile, data: bytes) -> None:
+        outage_ended.wait()
+        write_file(file, data)
+
+    monkeypatch.setattr(DurableFile, "write", blocking_write)
+    try:
+        for step in range(1, 5):
+            harness.take(step)
+            harness.saving.confirm(step, *harness.agreed)
+    finally:
+        outage_ended.set()
+    wait_until(lambda: len(harness.written()) >= 2, what="two checkpoints are written")
+    assert [event.step for event in harness.written()] == [1, 4]
 
 
 def test_resync_discards_pending_checkpoint(harness: Harness) -> None:
