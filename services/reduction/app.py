@@ -153,6 +153,13 @@ class _Service:
             return
         if submitted is None or self._run_finished:
             return
+        if submitted.mode != "ring":
+            # The server keeps running, because the job's next run may use ring mode.
+            _log.warning(
+                "this server is idle, because only a job that runs with --ring uses it",
+                job=context.job,
+            )
+            return
 
         expected = submitted.secret_check
         if expected and expected != secret_check(context.secret, context.job):
