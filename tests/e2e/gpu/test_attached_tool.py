@@ -12,6 +12,8 @@ from support.training_tools.inputs import trl_settings, write_inputs
 from support.training_tools.tool_job import CONFIG, ToolJob, attached
 
 TRL_SFT = ("-m", "trl.scripts.sft", "--config", CONFIG)
+# The emulator runs only the kernels of torch itself.
+VARIABLES = GPU_VARIABLES | {"USE_HUB_KERNELS": "0", "WITHOUT_TRITON": "1"}
 FSDP2 = {
     "use_cpu": False,
     "fsdp": "full_shard",
@@ -29,10 +31,10 @@ def test_trl_with_fsdp2_has_the_same_weights_after_two_kills_and_a_stop(
     require("trl")
     settings = trl_settings(write_inputs(tmp_path_factory.mktemp("inputs"))) | FSDP2
     with Sandbox(tmp_path_factory.mktemp("torchrun")) as other:
-        reference = ToolJob(other, settings, **GPU_VARIABLES)
+        reference = ToolJob(other, settings, **VARIABLES)
         reference.run([*torchrun(2), *TRL_SFT])
     assert list(other.directory.glob("out/checkpoint-*/pytorch_model_fsdp*"))
 
-    job = ToolJob(sandbox, settings, **GPU_VARIABLES)
+    job = ToolJob(sandbox, settings, **VARIABLES)
     job.run_with_faults(attached(2, *TRL_SFT))
     assert job.weights() == reference.weights()

@@ -10,10 +10,14 @@ that directory, which the affected rank removes at the start of the step:
 import json
 import os
 import signal
+import sys
 import time
 from pathlib import Path
 
 import wrapt
+
+if os.environ.get("WITHOUT_TRITON"):
+    sys.modules["triton"] = None
 
 
 def before_batch(step, samples):
