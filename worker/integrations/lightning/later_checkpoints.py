@@ -82,8 +82,7 @@ class LaterCheckpoints:
             return
         for path in passed:
             if _exists(path + _REPEATED_SUFFIX):
-                _remove(path)
-                _rename(path + _REPEATED_SUFFIX, path)
+                _replace(path + _REPEATED_SUFFIX, path)
 
     def end_training(self) -> None:
         """Complete all diverted saves, because the script may now load them by their names.
@@ -93,8 +92,7 @@ class LaterCheckpoints:
         for path in sorted(filter(self._is_later, self._inherited)):
             if self._trainer.is_global_zero and _exists(path + _REPEATED_SUFFIX) and _exists(path):
                 kept = f"{path}.step-{self._saves[path].step}"
-                _remove(kept)
-                _rename(path, kept)
+                _replace(path, kept)
                 self._loops.report(f"training has ended before {path}, which is kept as {kept}")
                 self._saves[path] = _Save(self._trainer.global_step, self._loops.run)
                 self._write()
@@ -138,9 +136,11 @@ def _exists(path: str) -> bool:
     return bool(filesystem.lexists(local))
 
 
-def _rename(source: str, target: str) -> None:
-    filesystem, local = url_to_fs(source)
-    filesystem.mv(local, url_to_fs(target)[1], recursive=True)
+def _replace(source: str, target: str) -> None:
+    filesystem, local_target = url_to_fs(target)
+    if filesystem.isdir(local_target):  # A file is replaced atomically, so a kill cannot lose it.
+        _remove(target)
+    filesystem.mv(url_to_fs(source)[1], local_target, recursive=True)
 
 
 def _remove(path: str) -> None:
