@@ -93,7 +93,8 @@ def test_ddp_resumes_exactly_after_kills_and_a_planned_stop(
     complete(sandbox, "ddp", KILL_AT="validation-13,save-15,end")
 
     out = sandbox.directory / "out"
-    assert records(out, "starts") == ["0:0", "0:10", "0:10", "0:12", "1:10", "1:10", "1:12"]
+    # The last attempt repeats the step at which the script has decided to stop early.
+    assert records(out, "starts") == ["0:0", "0:10", "0:10", "0:12", "1:10", "1:10", "1:12", "2:10"]
     [result] = records(references / "ddp", "result")
     assert result["step"] < 9 * 7, "the reference must stop early"
     assert_same_results(sandbox, references / "ddp")
