@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from harness import clusters
 from reknit import events
 from reknit._utils import msgpack_codec
 from reknit._utils.errors import ControlPlaneUnreachable, StaleWorld, Unauthorized
@@ -34,7 +35,6 @@ from reknit.security import authority
 from reknit.security.key_file import Key
 from reknit.security.nats_jwt import NKey
 from reknit.security.permissions import BrokerRole, permissions
-from support import clusters
 from support.buses import joined, numbered, numbers, until
 from support.keys import JOB, OTHER, Keys, connected
 from support.proxy import Proxy
