@@ -25,8 +25,9 @@ from reknit.network.reduction.block_sum import Blocks
 
 # The first sum returns only after the first chunk was uploaded, so a share needs many chunks.
 _CHUNKS_PER_SERVER = 32
-# Smaller chunks cost too much CPU time.
-_MIN_CHUNK = 64 << 10
+# Smaller chunks cost too much CPU time. With a larger minimum, the chunks in flight fill the queues
+# of a slow link.
+_MIN_CHUNK = 16 << 10
 _MAX_CHUNK = 256 << 10
 
 

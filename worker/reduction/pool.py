@@ -43,6 +43,11 @@ _MAX_PAUSE = 10.0
 _STABLE_AFTER = _MAX_PAUSE
 # The size limit of the server's first message, in bytes.
 _MAX_WELCOME = 256
+# The *window* limits the chunks in flight to as many as the server has returned in this time.
+# Without a limit, the connections fill the queues of the network and advance at different speeds.
+_WINDOW_SECONDS = 0.01
+# One chunk is uploaded while the sum of the previous one returns.
+_MIN_WINDOW = 2
 
 _log = log.get("reduction")
 
@@ -52,7 +57,7 @@ class _Frame(NamedTuple):
     round_number: int
     chunk: int
     payload: bytes | memoryview
-    after: int = 0  # The frame is sent once this many sums have been received.
+    preceding_sums: int = 0  # The number of sums that precede the sum of this chunk.
 
 
 class ServerConnection:
@@ -94,6 +99,7 @@ class ServerConnection:
         # The frames for the sender thread. `None` ends that thread.
         self._outgoing: queue.SimpleQueue[_Frame | None] = queue.SimpleQueue()
         self._window_advanced = threading.Condition()
+        self._recent_arrivals: collections.deque[float] = collections.deque()
         self._has_window = not tcp.has_high_latency(sock)
 
     def start(self, round_spec: Round, into: Sequence[memoryview]) -> int:
@@ -112,17 +118,18 @@ class ServerConnection:
         )
         return before
 
-    def upload(self, round_number: int, chunk: int, term: memoryview, *, after: int) -> None:
+    def upload(
+        self, round_number: int, chunk: int, term: memoryview, *, preceding_sums: int
+    ) -> None:
         """Queue a term, which is one operand of the sum of the chunk with the index `chunk`.
 
-        The term must not change until the round has ended. It is sent once `after` sums have
-        arrived, which limits the chunks in flight to a *window*. With a window of 4, the caller
-        passes 6 for the connection's tenth chunk.
+        The term must not change until the round has ended. It is sent once so many of the
+        connection's `preceding_sums` have arrived that its chunk fits into the window.
         """
         # A path with high latency needs more data in flight than the window allows.
         if not self._has_window:
-            after = 0
-        self._outgoing.put(_Frame(Kind.REDUCE, round_number, chunk, term, after))
+            preceding_sums = 0
+        self._outgoing.put(_Frame(Kind.REDUCE, round_number, chunk, term, preceding_sums))
 
     def wait_for_sums(self, count: int, monitor: LinkMonitor) -> bool:
         """Wait until `count` sums have arrived in total. Return False if the connection ends."""
@@ -163,8 +170,16 @@ class ServerConnection:
 
         round_number, chunk, view = self._pending_sums.popleft()
         frame_io.receive_payload(self._sock, header, (Kind.FINAL, round_number, chunk), view)
+        now = time.monotonic()
+        self._recent_arrivals.append(now)
+        while self._recent_arrivals[0] < now - _WINDOW_SECONDS:
+            self._recent_arrivals.popleft()
         self.received += 1
         self._notify()
+
+    def _fits_window(self, frame: _Frame) -> bool:
+        window = max(_MIN_WINDOW, len(self._recent_arrivals))
+        return frame.preceding_sums - self.received < window
 
     def _notify(self) -> None:
         with self._window_advanced:
@@ -176,7 +191,7 @@ class ServerConnection:
         try:
             while (frame := self._outgoing.get()) is not None:
                 with self._window_advanced:
-                    while self.received < frame.after and not self.closed.is_set():
+                    while not self._fits_window(frame) and not self.closed.is_set():
                         self._window_advanced.wait()
                 frame_io.send(
                     self._sock, frame.kind, frame.round_number, frame.chunk, frame.payload

@@ -29,10 +29,6 @@ from .link_monitor import LinkMonitor
 from .plan import TransferRole, WorkerOffer
 from .pool import ServerConnection
 
-# The number of chunks that a worker may upload ahead of the sums that a server has returned.
-# Without a limit, its connections fill the queues of the network and advance at different speeds.
-_WINDOW = 4
-
 
 class PeerCollectives(Protocol):
     """The collectives among the workers themselves."""
@@ -54,11 +50,6 @@ class _ChunkPosition(NamedTuple):
     connection: ServerConnection
     piece: int  # The chunk's index in its round.
     preceding_sums: int  # The number of sums that the connection delivers before this chunk's.
-
-    @property
-    def upload_after(self) -> int:
-        """The number of sums that must arrive first: 6 for the tenth chunk and a window of 4."""
-        return self.preceding_sums + 1 - _WINDOW
 
 
 @dataclasses.dataclass(slots=True)
@@ -128,7 +119,10 @@ class ServerTransfer:
         for term in terms:
             position = self._positions[chunk]
             position.connection.upload(
-                self._round_number, position.piece, term.data, after=position.upload_after
+                self._round_number,
+                position.piece,
+                term.data,
+                preceding_sums=position.preceding_sums,
             )
 
     def wait(self, chunk: BufferChunk) -> bool:
