@@ -81,7 +81,8 @@ def test_failure_ends_a_script_that_is_not_known_to_resume(sandbox: Sandbox) -> 
         assert (sandbox.directory / "best").read_text() == "30"
         for name in "best", "crashed":
             (sandbox.directory / name).unlink()
-    assert "to enable restarts, use reknit.State, or pass --max-restarts" in job.err[-1], job.shown
+    for advice in "to enable restarts", "reknit.State", "--attach", "--max-restarts":
+        assert advice in job.err[-1], job.shown
     sandbox.assert_no_processes()
 
 
