@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from harness.checkpoints import saved_checkpoints
 from harness.job import reknit_run
 from harness.sandbox import Command, Sandbox
 from harness.waiting import TIMEOUT, until
@@ -84,8 +85,9 @@ def test_lightning_keeps_later_checkpoints_after_a_resume_from_storage(
     sandbox.clean()
     lost.wait(TIMEOUT)
     shutil.rmtree(sandbox.home)
-    for checkpoint in list((sandbox.directory / "saved").rglob("step-00000009-*")):
-        shutil.rmtree(checkpoint)
+    for checkpoint in saved_checkpoints(sandbox.directory / "saved", "saves"):
+        if checkpoint.step == 9:
+            shutil.rmtree(checkpoint.path)
 
     job = launch(sandbox, "lightning", f"wait-11 {fault}")
     assert job.wait(TIMEOUT) == 0, job.shown
