@@ -7,7 +7,6 @@ The selection is that of `make test-all`. Compare the CPU seconds, which depend 
 
 from __future__ import annotations
 
-import ctypes
 import json
 import os
 import subprocess
@@ -17,10 +16,11 @@ import time
 from pathlib import Path
 from xml.etree import ElementTree as ET
 
+from reknit._utils import prctl
+
 E2E = Path(__file__).parent / "e2e"
 RECORD = E2E / "durations.json"
 PYTEST = [sys.executable, "-P", "-m", "pytest", "-m", "not scheduler", "-nauto", "--dist=loadfile"]
-PR_SET_CHILD_SUBREAPER = 36
 
 
 def measure(directory: Path) -> dict[str, int]:
@@ -47,7 +47,7 @@ def measure(directory: Path) -> dict[str, int]:
 
 def main() -> None:
     # Adopt the children of killed processes, so that their CPU time counts too.
-    ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
+    prctl.adopt_orphans()
     names = sys.argv[1:] or sorted({path.parent.name for path in E2E.glob("*/test_*.py")})
     has_failed = False
     for name in names:

@@ -22,7 +22,7 @@ print(*asyncio.run(create_provider(provider).provide(wanted)))
 
 
 def node_request_command(provider: str, job: str, nodes: int, *present: str) -> list[str]:
-    """Return a command that asks for `nodes` nodes in total, and prints the provider's answer."""
+    """Return a command that requests `nodes` nodes in total, and prints the provider's reply."""
     return [sys.executable, "-c", _REQUEST_NODES, provider, job, str(nodes), *present]
 
 

@@ -16,7 +16,7 @@ from reknit.worker.state.snapshots.file import DATA_OFFSET
 def refuses_request_without_tls(
     home: Path, job: str, address: tuple[str, int], *, sender: str, receiver: str
 ) -> bool:
-    """Ask a node of a secured job for snapshots, with the job's secret but without TLS."""
+    """Request snapshots from a node of a secured job, with the job's secret but without TLS."""
     key = read_key(str(key_path(home / "secure")))
     hello = peer_authentication.Hello(job, transfer.PURPOSE, 0, sender, 0, receiver)
     with socket.create_connection(address, TIMEOUT) as connection:

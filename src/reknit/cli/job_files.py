@@ -1,6 +1,6 @@
 """Measures and deletes the files of a job.
 
-Files are deleted by name, so that a user's own files, such as an exported model, are kept.
+Only reknit's own files are deleted. A user's files, such as an exported model, are kept.
 """
 
 from __future__ import annotations

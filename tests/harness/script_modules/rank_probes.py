@@ -12,7 +12,7 @@ from typing import Any
 
 
 def wait_for_stop_request() -> None:
-    """Block until the agent asks this rank to stop, and leave the request for reknit to read."""
+    """Block until the agent requests a stop, and leave the request for reknit to read."""
     from reknit.worker.process.agent_channel import to_agent
 
     select.select([to_agent()], [], [])

@@ -28,7 +28,7 @@ def rm(
         str, typer.Argument(metavar="JOB", help="Name of the job; see `reknit status --all`.")
     ],
     *,
-    yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")] = False,
+    yes: Annotated[bool, typer.Option("--yes", "-y", help="Skip the confirmation prompt.")] = False,
 ) -> None:
     """Delete a finished job's checkpoints and logs.
 
@@ -49,7 +49,7 @@ def rm(
     if not yes:
         typer.confirm(f"Delete job {name} (size on disk: {size})?", abort=True, err=True)
 
-    # The job may have started during the question. The lock keeps its broker from starting now.
+    # The job may have started during the prompt. The lock keeps its broker from starting now.
     with job.lock_broker("rm") as has_lock:
         if not has_lock:
             raise UsageError(

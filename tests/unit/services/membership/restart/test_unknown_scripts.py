@@ -1,4 +1,4 @@
-"""A script that is not known to resume is restarted only if its user has asked for that."""
+"""A script that is not known to resume is restarted only at its user's request."""
 
 from __future__ import annotations
 
@@ -106,7 +106,7 @@ def test_job_with_several_sizes_restarts_only_for_its_nodes(gracefully: bool) ->
 
 def test_operator_can_restart_the_ranks() -> None:
     cluster = unknown_script("a")
-    cluster.desk.publish(JobRestartRequested(run="r", reason="an operator asked"))
+    cluster.desk.publish(JobRestartRequested(run="r", reason="requested by an operator"))
     cluster.stop_others()
     cluster.ready("a")
     assert (cluster.end, len(cluster.attempts)) == (None, 2)
