@@ -16,7 +16,7 @@ from accelerate import utils
 from accelerate.commands import launch
 
 from reknit._utils.errors import UsageError
-from reknit.worker.state.adapters import _accelerate_compat
+from reknit.worker.state.items import _accelerate_compat
 
 _RENDEZVOUS_VARIABLES = ("MASTER_ADDR", "MASTER_PORT")
 

@@ -22,8 +22,8 @@ from reknit.checkpoint.storage import CHECKPOINT_DIR_HINT
 from reknit.config.child_process_env import WORKER, WorkerContext, from_env
 from reknit.worker.process import agent_channel
 
-from .declared.capture import capture
-from .declared.items import Items
+from .items.capture import capture
+from .items.items import Items
 from .loops.resizability import Resizable, check_argument, check_declaration
 from .options import DEFAULT_MAX_TRAININGS, Options
 

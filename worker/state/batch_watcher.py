@@ -8,10 +8,10 @@ from typing import Any, TypedDict
 from . import restorable_sizes
 from .accumulation import declared_batch
 from .batch_meter import BatchMeter, ChangedBatch, ShortUpdate, Update
-from .declared.items import Items
-from .declared.optimizer_steps import OptimizerSteps
 from .group import Group
-from .saved import SavedState
+from .items.items import Items
+from .items.optimizer_steps import OptimizerSteps
+from .snapshots.saved import SavedState
 
 _RESTARTED_INDEX = (
     "the index of enumerate(state.loop(loader)) starts at zero after a restart, so use "

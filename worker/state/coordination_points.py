@@ -6,16 +6,16 @@ There they all-reduce their ``Measurements``, from which each rank derives the s
 
 from __future__ import annotations
 
+from .checks.guard import NumericalGuard
+from .checks.step_recorder import StepRecorder
 from .epoch_restriction import EpochRestriction
 from .live_state import Locate
 from .measurements import Measurements
-from .numerics.guard import NumericalGuard
 from .resume_check_procedure import ResumeCheckProcedure
 from .save_executor import SaveExecutor
 from .save_planner import SavePlanner
 from .snapshotter import RankSnapshotter
 from .step_tracker import StepTracker
-from .verification.step_recorder import StepRecorder
 
 
 class CoordinationPoints:

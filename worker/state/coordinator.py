@@ -22,15 +22,15 @@ from reknit.worker.process import rank_exit
 from . import prepared_schedulers
 from .batch_watcher import BatchWatcher
 from .boundaries import EpochBoundaries, StepBoundaries
-from .declared.items import Items
+from .checks.verdict import Condition
 from .exit_handler import before_exit
+from .items.items import Items
 from .live_state import Locate
 from .measurements import ResizeWindow
 from .options import Options
 from .rank_components import RankComponents
-from .saved import SavedState
+from .snapshots.saved import SavedState
 from .trainings import label_candidates
-from .verification.verdict import Condition
 
 
 class _Phase(enum.Enum):

@@ -9,13 +9,13 @@ from typing import Any
 from reknit._compat import torch_internals
 from reknit.checkpoint.description import LOOP_STATE_KEY
 
-from .declared.capture import CapturedState, capture
-from .declared.items import Items
-from .declared.optimizer_steps import OptimizerSteps
-from .declared.stale_gradients import describe_stale
-from .declared.unsaved_parameters import describe_unsaved
+from .checks.guard import NumericalGuard
 from .group import Group
-from .numerics.guard import NumericalGuard
+from .items.capture import CapturedState, capture
+from .items.items import Items
+from .items.optimizer_steps import OptimizerSteps
+from .items.stale_gradients import describe_stale
+from .items.unsaved_parameters import describe_unsaved
 from .step_tracker import StepTracker
 from .tensors.checksums import checksums
 from .training_labels import TrainingLabels

@@ -6,11 +6,11 @@ import time
 from collections.abc import Callable
 
 from .checkpoints.rank_checkpoints import Checkpoints
-from .ddp.bucket_order import BucketOrders
-from .declared.items import Items
+from .checks.loss_watcher import LossWatcher
 from .group import Group
+from .items.bucket_order import BucketOrders
+from .items.items import Items
 from .live_state import LiveState
-from .loss_watcher import LossWatcher
 from .measurement_readers import Readers
 from .measurements import Measurements, ResizeWindow, pack, unpack
 from .step_tracker import StepTracker

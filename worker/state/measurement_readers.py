@@ -16,16 +16,16 @@ from .accumulation import declared_batch
 from .agent_inbox import AgentInbox
 from .batch_watcher import BatchWatcher
 from .checkpoints.rank_checkpoints import Checkpoints
-from .declared.items import Items
-from .declared.optimizer_steps import OptimizerSteps
-from .loss_watcher import LossWatcher
+from .checks.guard import NumericalGuard
+from .checks.loss_watcher import LossWatcher
+from .checks.resume_check import ResumeCheck
+from .checks.step_recorder import StepRecorder
+from .items.items import Items
+from .items.optimizer_steps import OptimizerSteps
 from .measurements import Measurements
-from .numerics.guard import NumericalGuard
 from .snapshots.replicated import ReplicatedSnapshots
 from .snapshotter import RankSnapshotter
 from .stop_handshake import StopHandshake
-from .verification.resume_check import ResumeCheck
-from .verification.step_recorder import StepRecorder
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)

@@ -18,12 +18,12 @@ from torch.optim.lr_scheduler import LambdaLR
 
 from . import restorable_sizes
 from .accumulation import declared_batch
-from .adapters import _accelerate_compat
-from .adapters.accelerate_items import is_accelerator
-from .declared.items import Items
-from .declared.restore import Restorer
 from .group import Group
-from .saved import SavedState
+from .items import _accelerate_compat
+from .items.accelerate_items import is_accelerator
+from .items.items import Items
+from .items.restore import Restorer
+from .snapshots.saved import SavedState
 
 _DEPENDS_ON_SIZE = (
     "a scheduler that Accelerate has prepared advances once for each process, so its schedule "

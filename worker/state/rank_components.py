@@ -9,8 +9,8 @@ import socket
 
 from .batch_watcher import BatchWatcher
 from .coordination_points import CoordinationPoints
-from .ddp.bucket_order import BucketOrders
-from .declared.items import Items
+from .items.bucket_order import BucketOrders
+from .items.items import Items
 from .measurement_collector import MeasurementCollector
 from .measurement_readers import AccumulationReader, CheckReader, Readers, RequestReader, SaveReader
 from .rank_layers import ChecksLayer, CoreLayer, StoppingLayer, StorageLayer

@@ -16,24 +16,24 @@ from reknit.worker.process import agent_channel
 from .agent_inbox import AgentInbox
 from .batch_planner import BatchPlanner
 from .checkpoints.rank_checkpoints import Checkpoints
-from .declared.items import Items
-from .declared.optimizer_steps import OptimizerSteps
+from .checks.guard import NumericalGuard
+from .checks.loss_watcher import LossWatcher
+from .checks.resume_check import ResumeCheck
+from .checks.step_recorder import StepRecorder
 from .epoch_restriction import EpochRestriction
 from .final_save import FinalSave
 from .group import Group
 from .history_requests import HistoryRequests
+from .items.items import Items
+from .items.optimizer_steps import OptimizerSteps
 from .live_state import LiveState
-from .loss_watcher import LossWatcher
 from .milestones import Milestones
-from .numerics.guard import NumericalGuard
 from .snapshots.replicated import ReplicatedSnapshots
 from .snapshotter import RankSnapshotter
 from .state_search import StateSearch
 from .step_tracker import StepTracker
 from .stop_handshake import StopHandshake
 from .trainings import Trainings
-from .verification.resume_check import ResumeCheck
-from .verification.step_recorder import StepRecorder
 
 
 class CoreLayer:

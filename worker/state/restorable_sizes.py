@@ -12,11 +12,11 @@ from __future__ import annotations
 from reknit.events import UsableSizes
 from reknit.worker.process import usable_sizes
 
-from .declared import optimizers
-from .declared.items import Items
 from .group import Group
-from .saved import SavedState
+from .items import optimizers
+from .items.items import Items
 from .snapshots.contents import PartContents
+from .snapshots.saved import SavedState
 
 # A source names a restriction, so that a later report can replace or lift it.
 _RESUME_SOURCE = "resume"

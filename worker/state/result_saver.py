@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from .checks.guard import NumericalGuard
 from .live_state import LiveState, Locate
 from .measurement_collector import MeasurementCollector
 from .measurements import Measurements
-from .numerics.guard import NumericalGuard
 from .result_writer import ResultWriter
 from .snapshot_procedure import SnapshotKind
 from .step_tracker import StepTracker

@@ -10,11 +10,11 @@ import dataclasses
 
 from reknit._utils.errors import UsageError
 
+from .checks.resume_check import Conclusion, ResumeCheck
 from .final_save import FinalSave
 from .measurements import Measurements
 from .snapshotter import RankSnapshotter
 from .step_tracker import StepTracker
-from .verification.resume_check import Conclusion, ResumeCheck
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)

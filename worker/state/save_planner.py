@@ -6,8 +6,8 @@ import dataclasses
 
 from . import schedule
 from .accumulation_wait import AccumulationWait, NonFiniteWait
+from .checks.guard import NumericalGuard
 from .measurements import Measurements
-from .numerics.guard import NumericalGuard
 from .snapshotter import RankSnapshotter
 
 

@@ -39,16 +39,16 @@ from reknit.events import History
 from reknit.worker.process import agent_channel
 
 from .checkpoints.rank_checkpoints import Checkpoints
+from .checks.checkpoint_record import gather_traces
+from .checks.verdict import Trace
 from .group import Group
-from .restore_order import is_superseded
 from .save_requests import GroupSave
-from .saved import PartSource, first_intact, matches_checksum, read_description
 from .snapshots.contents import WrittenPart
 from .snapshots.inherited import InheritedSnapshots
 from .snapshots.parts import Part, assign_writers, complete_snapshots
+from .snapshots.restore_order import is_superseded
+from .snapshots.saved import PartSource, first_intact, matches_checksum, read_description
 from .snapshots.staging import pieces_of
-from .verification.checkpoint_record import gather_traces
-from .verification.verdict import Trace
 
 # With `--preload off`, a node may have to import torch first.
 _RENDEZVOUS_TIMEOUT = datetime.timedelta(seconds=60)

@@ -13,16 +13,16 @@ from . import restorable_sizes, schedule
 from .agent_inbox import AgentInbox
 from .batch_planner import BatchPlanner
 from .checkpoints.rank_checkpoints import Checkpoints
+from .checks.guard import NumericalGuard
+from .checks.loss_watcher import LossWatcher
+from .checks.resume_check import ResumeCheck
+from .checks.step_recorder import StepRecorder
 from .group import Group
 from .live_state import LiveState
-from .loss_watcher import LossWatcher
-from .numerics.guard import NumericalGuard
 from .snapshots.parts import Part
 from .snapshotter import RankSnapshotter
 from .step_tracker import StepTracker
 from .trainings import RankState, Trainings
-from .verification.resume_check import ResumeCheck
-from .verification.step_recorder import StepRecorder
 
 
 class SnapshotKind(enum.Enum):

@@ -16,12 +16,12 @@ from reknit._utils.errors import CheckpointError
 from reknit.config.child_process_env import WorkerContext
 
 from .checkpoints.finder import CheckpointFinder
-from .declared.items import Items
 from .group import Group
-from .restore_order import restore_order
-from .saved import PartSource, SavedState
+from .items.items import Items
 from .snapshots.parts import Part, PartCopy, choose, complete_snapshots
 from .snapshots.replicated import ReplicatedSnapshots
+from .snapshots.restore_order import restore_order
+from .snapshots.saved import PartSource, SavedState
 from .trainings import Trainings
 
 _Read = Callable[[PartSource], SavedState]

@@ -5,12 +5,12 @@ from __future__ import annotations
 import dataclasses
 
 from . import schedule
+from .checks.step_recorder import StepRecorder
 from .final_save import FinalSave
 from .group import Group
 from .measurements import Measurements
 from .snapshotter import RankSnapshotter
 from .stop_handshake import StopHandshake
-from .verification.step_recorder import StepRecorder
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)

@@ -12,7 +12,7 @@ from __future__ import annotations
 import itertools
 from collections.abc import Mapping
 
-from .verification.step_digests import of_value
+from .checks.step_digests import of_value
 
 # The labels are saved in the header of a snapshot, whose fixed size limits their number.
 _MAX_LABELS = 16

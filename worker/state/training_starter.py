@@ -8,21 +8,21 @@ from reknit._utils.formatting import format_count
 from reknit.config.child_process_env import WorkerContext
 
 from . import restorable_sizes
-from .declared.items import Items
-from .declared.optimizer_steps import OptimizerSteps
+from .checks.checkpoint_record import read_trace
+from .checks.guard import NumericalGuard
+from .checks.loss_watcher import LossWatcher
+from .checks.resume_check import ResumeCheck
+from .checks.step_recorder import StepRecorder
 from .group import Group
-from .loss_watcher import LossWatcher
+from .items.items import Items
+from .items.optimizer_steps import OptimizerSteps
 from .milestones import Milestones
-from .numerics.guard import NumericalGuard
-from .saved import SavedState
 from .snapshots.parts import PartCopy
 from .snapshots.replicated import ReplicatedSnapshots
+from .snapshots.saved import SavedState
 from .snapshotter import RankSnapshotter
 from .state_search import FromCheckpoint, FromFinishedTraining, FromSnapshot, StateSearch
 from .step_tracker import StepTracker
-from .verification.checkpoint_record import read_trace
-from .verification.resume_check import ResumeCheck
-from .verification.step_recorder import StepRecorder
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)

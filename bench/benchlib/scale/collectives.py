@@ -31,9 +31,10 @@ from reknit._utils import memfd
 from reknit.checkpoint.description import StoredTensor
 from reknit.config.child_process_env import Endpoint, RunContext
 from reknit.worker.process.agent_channel import Attached
-from reknit.worker.state.declared.items import Items
+from reknit.worker.state.checks.guard import NumericalGuard
+from reknit.worker.state.checks.resume_check import ResumeCheck
 from reknit.worker.state.group import Group
-from reknit.worker.state.numerics.guard import NumericalGuard
+from reknit.worker.state.items.items import Items
 from reknit.worker.state.snapshots import header, sharing
 from reknit.worker.state.snapshots.contents import agree_on_holders
 from reknit.worker.state.snapshots.file import SnapshotFile
@@ -47,7 +48,6 @@ from reknit.worker.state.snapshots.parts import (
 )
 from reknit.worker.state.snapshots.placement import NodeDemand, place_replicas
 from reknit.worker.state.snapshots.replicated import ReplicatedSnapshots
-from reknit.worker.state.verification.resume_check import ResumeCheck
 
 from . import model
 from .cost import Cost

@@ -63,7 +63,7 @@ def report_inexact_resume(step: int) -> None:
 
 def sees_pending_gradients(engine: Any) -> bool:
     """Return whether reknit finds gradients that a DeepSpeed engine has not applied yet."""
-    from reknit.worker.state.adapters import _deepspeed_compat
+    from reknit.worker.state.items import _deepspeed_compat
 
     return _deepspeed_compat.has_gradients(engine)
 

@@ -14,8 +14,8 @@ from torch.utils.checkpoint import checkpoint
 
 import reknit
 from reknit.worker.state.tensors import module_extras
-from reknit.worker.state.ddp.bucket_order import BucketOrders
-from reknit.worker.state.declared.items import Items
+from reknit.worker.state.items.bucket_order import BucketOrders
+from reknit.worker.state.items.items import Items
 
 STEPS = 6
 dist.init_process_group("gloo")

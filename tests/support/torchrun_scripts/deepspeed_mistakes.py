@@ -9,8 +9,8 @@ from torch import nn
 
 import reknit
 from reknit._utils.errors import UsageError
-from reknit.worker.state.adapters import _deepspeed_compat
-from reknit.worker.state.adapters.deepspeed_items import EngineState
+from reknit.worker.state.items import _deepspeed_compat
+from reknit.worker.state.items.deepspeed_items import EngineState
 from reknit.worker.state.api import enter_ring_mode
 
 

@@ -16,7 +16,7 @@ from typing import Any
 from reknit._utils.errors import UsageError
 from reknit.worker.integrations.wrapping import wrapped
 from reknit.worker.state.api import TrainerHandle
-from reknit.worker.state.declared.held_modules import HeldModules
+from reknit.worker.state.items.held_modules import HeldModules
 from reknit.worker.state.loops import skipping
 from reknit.worker.state.loops.trainer_loops import TrainerLoops
 

@@ -9,7 +9,7 @@ from typing import Any
 from torch.utils.data import DataLoader, DistributedSampler
 
 from reknit._utils.errors import NEW_RUN_HINT, UsageError
-from reknit.worker.state.declared import random_state
+from reknit.worker.state.items import random_state
 from reknit.worker.state.loops import skipping
 from reknit.worker.state.loops.trainer_loops import TrainerLoops
 

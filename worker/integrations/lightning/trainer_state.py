@@ -7,7 +7,7 @@ import importlib
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple, TypedDict
 
-from reknit.worker.state.declared.held_modules import name_by_class
+from reknit.worker.state.items.held_modules import name_by_class
 
 from . import _compat
 from .checkpoint_files import CheckpointFiles

@@ -10,8 +10,8 @@ import torch
 from transformers import trainer_callback
 
 from reknit._utils.errors import NEW_RUN_HINT, UsageError
-from reknit.worker.state.declared.held_modules import name_by_class
-from reknit.worker.state.declared.items import has_state_dict
+from reknit.worker.state.items.held_modules import name_by_class
+from reknit.worker.state.items.items import has_state_dict
 
 from . import _compat
 

@@ -10,8 +10,8 @@ from transformers import TrainerCallback
 
 from reknit._utils.errors import StateError
 from reknit.checkpoint.formats.non_tensor_codec import Encoder
-from reknit.worker.state.adapters.accelerate_items import unwrap_optimizer
-from reknit.worker.state.declared.items import accessors, has_state_dict, is_data_source
+from reknit.worker.state.items.accelerate_items import unwrap_optimizer
+from reknit.worker.state.items.items import accessors, has_state_dict, is_data_source
 
 from . import _compat
 

@@ -10,10 +10,10 @@ from typing import Any
 
 from reknit._utils.errors import UsageError
 from reknit.worker.integrations.own_checkpoints import RequestedCheckpoint
-from reknit.worker.state.adapters.accelerate_items import unwrap_optimizer
 from reknit.worker.state.api import TrainerHandle
-from reknit.worker.state.declared.held_modules import HeldModules, name_by_class
-from reknit.worker.state.declared.items import has_state_dict
+from reknit.worker.state.items.accelerate_items import unwrap_optimizer
+from reknit.worker.state.items.held_modules import HeldModules, name_by_class
+from reknit.worker.state.items.items import has_state_dict
 from reknit.worker.state.loops.accelerate_loaders import WithIterator
 
 from . import _compat, best_checkpoint, checkpoint_files, settings

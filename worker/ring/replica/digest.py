@@ -20,7 +20,7 @@ import torch
 import xxhash
 
 from reknit.worker.process.accelerator import HOST, Downloads, hash_bytes
-from reknit.worker.state.declared.capture import capture
+from reknit.worker.state.items.capture import capture
 from reknit.worker.state.tensors.checksums import download_row_sums, row_sums
 
 from .tracked import Tracked

@@ -16,7 +16,7 @@ import torch
 
 from reknit._utils.errors import StateError
 from reknit.checkpoint.formats.non_tensor_codec import Encoder, check_tensor
-from reknit.worker.state.declared.items import has_state_dict
+from reknit.worker.state.items.items import has_state_dict
 
 from .tracked import Tracked
 from .untracked_optimizers import UNSAVABLE_CONSEQUENCE

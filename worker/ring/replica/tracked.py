@@ -17,8 +17,8 @@ import torch
 from reknit._compat import torch_internals
 from reknit._utils.errors import StateError
 from reknit.checkpoint.formats.non_tensor_codec import check_tensor, dtype_name
-from reknit.worker.state.declared import optimizers
-from reknit.worker.state.declared.items import Items, has_state_dict, is_rng
+from reknit.worker.state.items import optimizers
+from reknit.worker.state.items.items import Items, has_state_dict, is_rng
 
 from .merge_rules import Merge, MergeRules, default_merge
 from .module_structure import ModuleStructure

@@ -15,8 +15,8 @@ import msgspec
 from torch.utils.data import BatchSampler, DataLoader, IterableDataset, SequentialSampler
 
 from reknit._utils.optional_classes import class_if_imported
-from reknit.worker.state.declared import random_state
-from reknit.worker.state.declared.random_state import RandomState
+from reknit.worker.state.items import random_state
+from reknit.worker.state.items.random_state import RandomState
 
 from . import skipping
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from reknit._utils.errors import StateError
-from reknit.worker.state.verification.verdict import Condition
+from reknit.worker.state.checks.verdict import Condition
 
 from .loop_site import DatasetLengths
 

@@ -12,7 +12,7 @@ from typing import Any
 
 import msgspec
 
-from reknit.worker.state.declared.random_state import RandomState
+from reknit.worker.state.items.random_state import RandomState
 
 from .accelerate_loaders import AccelerateIterator
 from .data_order import DataOrder

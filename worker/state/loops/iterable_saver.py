@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from reknit._utils.errors import UsageError
-from reknit.worker.state.verification.step_digests import of_value
+from reknit.worker.state.checks.step_digests import of_value
 
 from . import resizability, skipping
 from .saved_values import SavedIterable

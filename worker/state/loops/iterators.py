@@ -16,9 +16,9 @@ from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
 from reknit.worker.state.coordinator import Coordinator
-from reknit.worker.state.declared import random_state
-from reknit.worker.state.declared.random_state import RandomState
-from reknit.worker.state.saved import SavedState
+from reknit.worker.state.items import random_state
+from reknit.worker.state.items.random_state import RandomState
+from reknit.worker.state.snapshots.saved import SavedState
 
 from . import accelerate_loaders, skipping
 from .frames import Frame, OpenLoop

@@ -33,8 +33,8 @@ import torch
 from torch.utils.data import DataLoader, get_worker_info
 
 from reknit.worker.process.script_misuse import warn_once
-from reknit.worker.state.declared import random_state
-from reknit.worker.state.declared.random_state import RandomState
+from reknit.worker.state.items import random_state
+from reknit.worker.state.items.random_state import RandomState
 
 from . import skipping
 from .skipping import Observe, unobserved

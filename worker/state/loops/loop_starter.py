@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 
 from reknit._utils.errors import StateError
-from reknit.worker.state.changes import ScriptChanges
+from reknit.worker.state.checks.changes import ScriptChanges
 from reknit.worker.state.coordinator import Coordinator
-from reknit.worker.state.declared.random_state import RandomState
+from reknit.worker.state.items.random_state import RandomState
 
 from . import accelerate_loaders, skipping
 from .data_order import DataOrder

@@ -17,10 +17,10 @@ import msgspec
 import torch
 
 from reknit._utils.errors import UsageError
-from reknit.worker.state.changes import ScriptChanges
+from reknit.worker.state.checks.changes import ScriptChanges
 from reknit.worker.state.coordinator import Coordinator
-from reknit.worker.state.declared import framework_checks, random_state
-from reknit.worker.state.declared.items import Items
+from reknit.worker.state.items import framework_checks, random_state
+from reknit.worker.state.items.items import Items
 from reknit.worker.state.options import Options
 
 from . import accelerate_loaders, skipping

@@ -6,14 +6,14 @@ import dataclasses
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from reknit.worker.state.declared import random_state
-from reknit.worker.state.verification.step_digests import of_value
+from reknit.worker.state.checks.step_digests import of_value
+from reknit.worker.state.items import random_state
 
 from .pipeline_state import Histories
 
 if TYPE_CHECKING:
     from reknit.worker.state.coordinator import Coordinator
-    from reknit.worker.state.declared.items import Items
+    from reknit.worker.state.items.items import Items
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

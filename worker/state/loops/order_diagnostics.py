@@ -15,7 +15,7 @@ variable is *unclaimed* until a loop of the restarted script starts with a match
 
 from __future__ import annotations
 
-from reknit.worker.state.declared import framework_checks
+from reknit.worker.state.items import framework_checks
 
 from . import accelerate_loaders
 from .loop_site import LoopStart

@@ -14,7 +14,7 @@ import numpy as np
 import torch
 import xxhash
 
-from reknit.worker.state.verification.step_digests import of_value
+from reknit.worker.state.checks.step_digests import of_value
 
 # The items 1, 4, 16 and so on are hashed, which are ten of the first million.
 _SAMPLING_FACTOR = 4

@@ -27,7 +27,7 @@ import torch
 from torch import nn
 from torch.utils.data import DataLoader, IterableDataset, Sampler
 
-from reknit.worker.state.declared.items import accessors, is_rng
+from reknit.worker.state.items.items import accessors, is_rng
 
 from . import skipping
 

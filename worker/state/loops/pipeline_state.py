@@ -25,8 +25,8 @@ import weakref
 from collections.abc import Iterable
 from typing import Any, TypedDict
 
-from reknit.worker.state.declared.items import has_state_dict
-from reknit.worker.state.verification.step_digests import of_value
+from reknit.worker.state.checks.step_digests import of_value
+from reknit.worker.state.items.items import has_state_dict
 
 from .pipeline import IndexListVariable, IntegerVariable, Pipeline, RngVariable, Variable
 

@@ -9,10 +9,10 @@ import torch
 
 from reknit._compat import torch_internals
 from reknit._utils import msgpack_codec
-from reknit.worker.state.changes import ScriptChanges
+from reknit.worker.state.checks.changes import ScriptChanges
 from reknit.worker.state.coordinator import Coordinator
-from reknit.worker.state.declared import random_state
-from reknit.worker.state.declared.items import Items
+from reknit.worker.state.items import random_state
+from reknit.worker.state.items.items import Items
 
 from .frames import LoopPosition
 from .iterable_saver import IterableSaver

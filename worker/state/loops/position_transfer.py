@@ -30,7 +30,7 @@ from .saved_values import SavedIterable
 
 if TYPE_CHECKING:
     from reknit.worker.state.coordinator import Coordinator
-    from reknit.worker.state.saved import SavedState
+    from reknit.worker.state.snapshots.saved import SavedState
 
     from .frames import Frame, OpenLoop
 

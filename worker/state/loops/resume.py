@@ -14,16 +14,16 @@ from reknit._utils import msgpack_codec
 from reknit._utils.errors import StateError
 from reknit.checkpoint.description import LOOP_STATE_KEY
 from reknit.worker.state import prepared_schedulers
+from reknit.worker.state.checks.restore_check import check_restored
 from reknit.worker.state.coordinator import Coordinator
-from reknit.worker.state.declared import random_state
-from reknit.worker.state.declared.items import Items
-from reknit.worker.state.declared.random_state import RandomState
-from reknit.worker.state.declared.restore import Restorer
+from reknit.worker.state.items import random_state
+from reknit.worker.state.items.items import Items
+from reknit.worker.state.items.random_state import RandomState
+from reknit.worker.state.items.restore import Restorer
 from reknit.worker.state.options import Options
-from reknit.worker.state.saved import SavedState
+from reknit.worker.state.snapshots.saved import SavedState
 from reknit.worker.state.tensors import dtensors
 from reknit.worker.state.tensors.load_history import LoadHistory
-from reknit.worker.state.verification.restore_check import check_restored
 
 from . import skipping
 from .data_order import DataOrder

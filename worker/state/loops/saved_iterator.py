@@ -7,7 +7,7 @@ from typing import Any
 
 from torch.utils.data import DataLoader
 
-from reknit.worker.state.saved import SavedState
+from reknit.worker.state.snapshots.saved import SavedState
 
 from . import skipping
 from .accelerate_loaders import NO_RNG_STATE, PrefetchState

@@ -12,8 +12,8 @@ from torch.utils.data import DataLoader
 
 from reknit._utils.errors import UsageError
 from reknit.events import StepRanges
+from reknit.worker.state.checks.verdict import Condition
 from reknit.worker.state.coordinator import Coordinator
-from reknit.worker.state.verification.verdict import Condition
 
 
 class Iterations(TypedDict):

@@ -24,7 +24,7 @@ import xxhash
 from torch.utils.data import BatchSampler, DataLoader, DistributedSampler, IterableDataset
 
 from reknit._utils.optional_classes import class_if_imported
-from reknit.worker.state.declared.items import has_state_dict
+from reknit.worker.state.items.items import has_state_dict
 
 # Checkpoints store this fingerprint for all iterables that are not hashed, so they compare equal.
 _UNHASHED = 0

@@ -14,7 +14,7 @@ from typing import Any
 from torch.utils.data import DataLoader
 
 from reknit.worker.state.coordinator import Coordinator
-from reknit.worker.state.declared.random_state import RandomState
+from reknit.worker.state.items.random_state import RandomState
 
 from . import accelerate_loaders, skipping
 from .accelerate_loaders import AccelerateIterator

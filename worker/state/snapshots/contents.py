@@ -21,8 +21,8 @@ from reknit._utils.large_buffers import Buffer
 from reknit.checkpoint.description import Description, StoredTensor
 from reknit.checkpoint.part_layout import Slice
 from reknit.checkpoint.tensor_layout import aligned
-from reknit.worker.state.declared.capture import CapturedState
 from reknit.worker.state.group import Group
+from reknit.worker.state.items.capture import CapturedState
 from reknit.worker.state.tensors import shard_table
 from reknit.worker.state.tensors.checksums import checksums, uses_device_checksum
 

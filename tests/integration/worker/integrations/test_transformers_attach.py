@@ -14,7 +14,7 @@ import torch
 
 import reknit
 from reknit._utils.errors import UsageError
-from reknit.worker.state.adapters import _accelerate_compat
+from reknit.worker.state.items import _accelerate_compat
 from support.documentation import ROOT
 
 pytestmark = pytest.mark.slow  # Importing transformers takes several seconds.

@@ -11,9 +11,9 @@ import pytest
 import torch
 from torch.optim import lr_scheduler
 
-from reknit.worker.state.changes import ScriptChanges
-from reknit.worker.state.declared.items import Items
-from reknit.worker.state.verification.verdict import Condition
+from reknit.worker.state.checks.changes import ScriptChanges
+from reknit.worker.state.checks.verdict import Condition
+from reknit.worker.state.items.items import Items
 
 SCHEDULES: dict[str, Callable[[Any], Callable[[], object]]] = {
     "constant": lambda _: lambda: None,

@@ -13,14 +13,14 @@ from torch import nn
 from reknit._utils.errors import CheckpointError, StateError
 from reknit.checkpoint.description import Description, ShardGrid, StoredTensor
 from reknit.checkpoint.part_layout import Slice
-from reknit.worker.state import saved as saved_module
-from reknit.worker.state.declared.capture import capture
-from reknit.worker.state.declared.items import Items
-from reknit.worker.state.declared.restore import Restorer
 from reknit.worker.state.group import Group
-from reknit.worker.state.saved import SavedState
+from reknit.worker.state.items.capture import capture
+from reknit.worker.state.items.items import Items
+from reknit.worker.state.items.restore import Restorer
+from reknit.worker.state.snapshots import saved as saved_module
 from reknit.worker.state.snapshots.contents import PartContents, append_metadata
 from reknit.worker.state.snapshots.parts import Part
+from reknit.worker.state.snapshots.saved import SavedState
 from reknit.worker.state.tensors.blocks import Block
 from reknit.worker.state.tensors.checksums import RunningChecksum, device_checksums
 from reknit.worker.state.tensors.load_history import LoadHistory

@@ -11,10 +11,10 @@ import pytest
 import torch
 from torch import nn
 
-from reknit.worker.state.declared.capture import capture
-from reknit.worker.state.declared.held_modules import HeldModules
-from reknit.worker.state.declared.items import Items
-from reknit.worker.state.declared.unsaved_parameters import describe_unsaved
+from reknit.worker.state.items.capture import capture
+from reknit.worker.state.items.held_modules import HeldModules
+from reknit.worker.state.items.items import Items
+from reknit.worker.state.items.unsaved_parameters import describe_unsaved
 
 
 def start(seed: int = 0) -> tuple[SimpleNamespace, HeldModules, list[str]]:

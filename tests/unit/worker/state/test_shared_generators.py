@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from reknit.worker.state.declared.random_state import RandomState, digests, merge, shared_generators
+from reknit.worker.state.items.random_state import RandomState, digests, merge, shared_generators
 
 
 def state(host: bytes, accelerator: bytes) -> RandomState:

@@ -5,7 +5,7 @@ from unittest import mock
 import pytest
 
 from reknit._utils.errors import StateError
-from reknit.worker.state.declared.items import Items
+from reknit.worker.state.items.items import Items
 from reknit.worker.state.state_search import StateSearch
 
 

@@ -31,8 +31,8 @@ from reknit.worker.ring.replica.background_snapshots import BackgroundSnapshots
 from reknit.worker.ring.replica.tracked import Tracked
 from reknit.worker.ring.runtime.event_sink import EventSink
 from reknit.worker.ring.runtime.ledger_queue import LedgerQueue
-from reknit.worker.state.restore_order import restore_order
 from reknit.worker.state.save_requests import RingSave
+from reknit.worker.state.snapshots.restore_order import restore_order
 from reknit.worker.state.snapshots.store import FilePair
 from support.ring.exchange import context
 from support.ring.rings import wait_until

@@ -27,10 +27,10 @@ from torch.utils.data import (
 from tqdm import tqdm
 
 from reknit._utils.errors import StateError
-from reknit.worker.state.declared import random_state
-from reknit.worker.state.declared.items import Items
 from reknit.worker.state.deferred_sigterm import DeferredSigterm
 from reknit.worker.state.group import Group
+from reknit.worker.state.items import random_state
+from reknit.worker.state.items.items import Items
 from reknit.worker.state.loops import skipping
 from reknit.worker.state.loops.data_order import DataOrder
 from reknit.worker.state.loops.order_context import OrderContext

@@ -19,7 +19,7 @@ from torch.utils.data._utils.pin_memory import pin_memory
 from torchdata.stateful_dataloader import StatefulDataLoader
 
 from reknit._compat.torch_internals import stop_loader_processes
-from reknit.worker.state.declared import random_state
+from reknit.worker.state.items import random_state
 from reknit.worker.state.loops import loader_iterator, skipping
 from reknit.worker.state.loops.loader_iterator import LoaderIterator, fresh_state
 from reknit.worker.state.loops.worker_loaders import WorkerLoaders

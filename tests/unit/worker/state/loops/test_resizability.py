@@ -11,7 +11,7 @@ from tqdm import tqdm
 
 import reknit
 from reknit._utils.errors import UsageError
-from reknit.worker.state.declared import random_state
+from reknit.worker.state.items import random_state
 from reknit.worker.state.loops.frames import Frame
 from reknit.worker.state.loops.resizability import TransferMethod, choose_transfer, convert_count
 from reknit.worker.state.measurements import Measurements, ResizeWindow

@@ -1,0 +1,139 @@
+"""The verdict on the steps that were repeated after a restart."""
+
+from __future__ import annotations
+
+import pytest
+from msgspec.structs import replace
+
+from reknit.job.run.resume_test_plan import ResumeTestPlan, most_advanced
+from reknit.worker.state.checks.verdict import (
+    Comparison,
+    Condition,
+    changed_conditions,
+    compare,
+    has_unexplained_difference,
+    verdict,
+)
+from reknit.worker.state.snapshots.parts import DIGEST_FIELDS, StepDigests
+
+SAME = StepDigests(*[0] * len(StepDigests._fields))
+
+
+def trace(**changes: int) -> dict[int, StepDigests]:
+    """Return a trace of two steps, whose second step has the given digests."""
+    return {5: SAME, 6: SAME._replace(**changes)}
+
+
+def test_verdict_claims_only_what_was_compared() -> None:
+    assert (
+        verdict([compare(trace(), {7: SAME})], deterministic_kernels=True).outcome == "not compared"
+    )
+    outcome, detail = verdict([compare(trace(), trace()), Comparison()], deterministic_kernels=True)
+    assert outcome == "verified"
+    assert "2 compared steps (up to step 6) on 1 of 2 ranks" in detail
+
+
+@pytest.mark.parametrize("field", DIGEST_FIELDS)
+def test_only_different_weights_are_excused_by_nondeterministic_kernels(field: str) -> None:
+    comparison = compare(trace(), trace(**{field: 1}))
+    assert verdict([comparison], deterministic_kernels=True).outcome == "differs"
+    expected = "nondeterministic" if field == "weights" else "differs"
+    assert verdict([comparison], deterministic_kernels=False).outcome == expected
+    assert has_unexplained_difference(comparison, deterministic_kernels=False) == (
+        expected == "differs"
+    )
+
+
+def test_verdict_names_the_earliest_cause() -> None:
+    comparisons = [compare(trace(), trace(weights=1)), compare(trace(), trace(weights=1, batch=1))]
+    detail = verdict(comparisons, deterministic_kernels=True).detail
+    assert "in step 6, the batch of rank 1" in detail
+    assert "state.loop(loader, replay=True)" in detail
+    assert "data position" in detail
+
+
+@pytest.mark.parametrize("field", ["weights", "torch_generators"])
+def test_verdict_names_the_data_position_when_the_loop_does_not_yield_batches(field: str) -> None:
+    """If a loop over a range calls next(iterator), the digests of its batches never differ."""
+    outcome, detail = verdict([compare(trace(), trace(**{field: 1}))], deterministic_kernels=True)
+    assert outcome == "differs"
+    assert "data position" in detail
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "expected"),
+    [
+        ({"weights": 1}, {"weights": 1}, "differs"),
+        ({"weights": 1}, {"weights": 2}, "nondeterministic"),
+        ({"weights": 1}, {}, "nondeterministic"),
+        ({"weights": 1, "learning_rates": 1}, {"weights": 2, "learning_rates": 1}, "differs"),
+    ],
+)
+def test_second_replay_separates_nondeterminism_from_lost_state(
+    first: dict, second: dict, expected: str
+) -> None:
+    comparison = compare(trace(), trace(**first), trace(**second))
+    assert verdict([comparison], deterministic_kernels=True).outcome == expected
+
+
+@pytest.mark.parametrize(
+    ("condition", "changes", "expected"),
+    [
+        (Condition.CODE, {}, "verified"),
+        (Condition.ARGUMENTS, {"learning_rates": 1}, "inconclusive"),
+        (Condition.HARDWARE, {"weights": 1}, "inconclusive"),
+        (Condition.HARDWARE, {"weights": 1, "learning_rates": 1}, "differs"),
+    ],
+)
+def test_change_on_any_rank_excuses_only_what_it_affects(
+    condition: Condition, changes: dict, expected: str
+) -> None:
+    comparisons = [compare(trace(), trace(**changes)), Comparison(changed=frozenset({condition}))]
+    assert verdict(comparisons, deterministic_kernels=True).outcome == expected
+
+
+def test_unknown_condition_is_not_a_change() -> None:
+    assert changed_conditions({"hardware": "a"}, {"hardware": "b", "thread count": "1"}) == {
+        Condition.HARDWARE
+    }
+
+
+def test_difference_that_a_loop_reports_is_never_excused() -> None:
+    reported = Comparison(reported_difference="the epoch is short", changed=frozenset(Condition))
+    found = verdict([compare(trace(), trace()), reported], deterministic_kernels=False)
+    assert found == ("differs", "on rank 1, the epoch is short.")
+
+
+@pytest.mark.parametrize("unchecked", [Comparison(), compare(trace(), trace())])
+def test_data_order_is_claimed_only_when_all_ranks_have_checked_it(unchecked: Comparison) -> None:
+    checked = replace(unchecked, is_data_order_checked=True)
+    assert "data order" in verdict([checked, checked], deterministic_kernels=True).detail
+    assert "data order" not in verdict([checked, unchecked], deterministic_kernels=True).detail
+
+
+def test_plan_runs_each_test_once_when_nodes_hold_older_plans() -> None:
+    plans = [ResumeTestPlan.for_run(0, has_default_tests=True, chosen_step=50)]
+    tested = []
+    for step in range(1, 100):
+        plan = most_advanced([None, *plans])
+        if step > 20:
+            plan = plan.in_later_epoch(step)
+        if plan.is_due(step):
+            tested.append(step)
+            plan = plan.after_test(step)
+        plans.append(plan)
+    assert tested == [13, 24, 50]
+
+
+def test_chosen_step_does_not_replace_the_test_in_a_later_epoch() -> None:
+    plan = ResumeTestPlan.for_run(0, has_default_tests=True, chosen_step=33)
+    assert plan.after_test(13).in_later_epoch(21).steps == {24, 33}
+
+
+def test_plan_omits_a_chosen_step_that_an_earlier_run_has_passed() -> None:
+    assert not ResumeTestPlan.for_run(60, has_default_tests=False, chosen_step=50).is_due(1000)
+
+
+def test_plan_has_one_test_when_the_run_starts_in_a_later_epoch() -> None:
+    plan = ResumeTestPlan.for_run(60, has_default_tests=True, chosen_step=None)
+    assert plan.in_later_epoch(61).in_later_epoch(62).steps == {73}

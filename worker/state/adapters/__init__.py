@@ -1,1 +1,0 @@
-"""Saves and restores the objects of Accelerate, DeepSpeed and torchdata."""

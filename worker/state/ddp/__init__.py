@@ -1,1 +1,0 @@
-"""Resumes ``DistributedDataParallel`` exactly."""
