@@ -11,9 +11,8 @@ from reknit.job.run.grace import pending_checkpoint_timeout
 from reknit.worker.process import agent_channel
 from reknit.worker.process.step_counter import StepCounter
 
-from . import schedule
 from .agent_inbox import AgentInbox
-from .checkpoints.rank_checkpoints import Checkpoints
+from .checkpoints.rank_checkpoints import Checkpoints, Wait
 from .group import Group
 from .measurements import Measurements
 from .snapshots.replicated import ReplicatedSnapshots
@@ -129,7 +128,7 @@ class FinalSave:
         self._memory.discard_digests()
         with self._counter.saving():
             self._memory.wait_for_replication()
-            self._checkpoints.wait(schedule.Wait.UNTIL_STALLED)
+            self._checkpoints.wait(Wait.UNTIL_STALLED)
             discard_suspect_steps()
         self.end(is_saved=False)
         self._group.exit_barrier()

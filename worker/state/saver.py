@@ -39,7 +39,7 @@ from reknit.events import History
 from reknit.worker.process import agent_channel
 
 from .checkpoints.rank_checkpoints import Checkpoints
-from .checks.checkpoint_record import gather_traces
+from .checks.checkpoint_record import CheckpointRecord, gather_traces
 from .checks.verdict import Trace
 from .group import Group
 from .save_requests import GroupSave
@@ -144,7 +144,7 @@ def _save_snapshot(
     )
     if any(traces):
         # The digests only serve to verify a resume, so the checkpoint is valid without them.
-        record_written = checkpoints.create_record().copy_from(traces)
+        record_written = CheckpointRecord(group, *checkpoints.watch_newest()).copy_from(traces)
         wait([record_written], timeout=LISTING_TIMEOUT)
 
 

@@ -11,7 +11,6 @@ to storage. Nothing in this module performs I/O or reads a clock.
 from __future__ import annotations
 
 import dataclasses
-import enum
 import math
 
 from reknit.checkpoint.policy import (
@@ -30,10 +29,6 @@ _MIN_STEP_SECONDS = 1e-9
 _COORDINATION_SECONDS = 1.0
 # Limits that delay if the steps become much slower than the measured ones.
 _MAX_COORDINATION_STEPS = 200
-# Seconds for which training waits for storage that completes no file.
-STALL_TIMEOUT = 5.0
-# Seconds for which workers that need a checkpoint wait for storage that makes no progress.
-OUTAGE_TIMEOUT = 300.0
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -105,38 +100,6 @@ class Restrictions:
     must_postpone_save: bool = False
     suspect_gradients: bool = False
     incomplete_update: bool = False
-
-
-class Wait(enum.Enum):
-    """For how long the ranks wait for the checkpoints that they have started.
-
-    Attributes:
-        BRIEFLY: The next checkpoint can be postponed.
-        UNTIL_STALLED: The checkpoints can be completed in the background.
-        THROUGH_OUTAGE: The ranks are about to exit, or have no memory for another checkpoint.
-    """
-
-    BRIEFLY = enum.auto()
-    UNTIL_STALLED = enum.auto()
-    THROUGH_OUTAGE = enum.auto()
-
-
-def keeps_waiting(wait: Wait, *, age: float, idle: float, has_stalled: bool) -> bool:
-    """Decide whether the ranks wait any longer for storage.
-
-    Args:
-        wait: The kind of wait.
-        age: The seconds since the latest checkpoint or commit was started.
-        idle: The seconds since any rank last made progress with a checkpoint.
-        has_stalled: Whether an earlier wait for the same operation has timed out.
-    """
-    if wait is Wait.THROUGH_OUTAGE:
-        return idle < OUTAGE_TIMEOUT
-    if has_stalled:
-        return False
-    if wait is Wait.BRIEFLY:
-        return age < STALL_TIMEOUT
-    return idle < STALL_TIMEOUT
 
 
 def allows_deferred_resize(measured: Measurements) -> bool:

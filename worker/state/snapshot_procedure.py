@@ -9,10 +9,11 @@ from collections.abc import Callable
 
 import msgspec
 
-from . import restorable_sizes, schedule
+from . import restorable_sizes
 from .agent_inbox import AgentInbox
 from .batch_planner import BatchPlanner
-from .checkpoints.rank_checkpoints import Checkpoints
+from .checkpoints.rank_checkpoints import Checkpoints, Wait
+from .checks.checkpoint_record import CheckpointRecord
 from .checks.guard import NumericalGuard
 from .checks.loss_watcher import LossWatcher
 from .checks.resume_check import ResumeCheck
@@ -172,7 +173,7 @@ class SnapshotProcedure:
         if the storage is busy, so the ranks first wait for the earlier checkpoints.
         """
         if is_irreplaceable:
-            self.checkpoints.wait(schedule.Wait.UNTIL_STALLED)
+            self.checkpoints.wait(Wait.UNTIL_STALLED)
         self.checkpoints.drop_superseded()
 
     def _notify_checks(self, *, checkpoint: bool) -> None:
@@ -184,7 +185,9 @@ class SnapshotProcedure:
         if is_stored:
             self.guard.on_snapshot(step)
         if checkpoint:
-            self.step_recorder.on_checkpoint(self.checkpoints.create_record())
+            self.step_recorder.on_checkpoint(
+                CheckpointRecord(self.group, *self.checkpoints.watch_newest())
+            )
 
     def _annotate(self, state: RankState) -> RankState:
         """Add the information that the checks need after a resume from this state."""

@@ -15,7 +15,7 @@ from reknit.worker.process.agent_channel import Attached
 from reknit.worker.process.step_counter import StepCounter
 
 from . import schedule
-from .checkpoints.rank_checkpoints import Checkpoints
+from .checkpoints.rank_checkpoints import Checkpoints, Wait
 from .group import Group
 from .measurements import Measurements
 from .snapshots.buffers import SnapshotMemory
@@ -152,7 +152,7 @@ class RankSnapshotter:
         if is_due and not measured.stop_requested:
             # The wait lets the next checkpoint have exactly the configured step. A stop skips the
             # wait, because it needs its grace period for the final checkpoint.
-            have_ended = self._checkpoints.wait(schedule.Wait.BRIEFLY)
+            have_ended = self._checkpoints.wait(Wait.BRIEFLY)
             return dataclasses.replace(measured, writing=not have_ended)
         if self._checkpoints.has_pending and not measured.writing:
             # No rank is writing, so the files of the oldest checkpoint are ready for its commit.

@@ -38,6 +38,7 @@ from reknit.config.child_process_env import Endpoint, RunContext
 from reknit.worker.process import agent_channel
 from reknit.worker.state.checkpoints import writer
 from reknit.worker.state.checkpoints.rank_checkpoints import Checkpoints
+from reknit.worker.state.checks.checkpoint_record import CheckpointRecord
 from reknit.worker.state.group import Group
 from reknit.worker.state.loss_history import WINDOW, LossHistory
 from reknit.worker.state.snapshots.contents import WrittenPart
@@ -135,7 +136,7 @@ def _commit(group: _Rank, agent: socket.socket, context: RunContext, part: Writt
     with _joining_threads():
         checkpoints.start([part])
         assert checkpoints.commit_and_wait()
-    record = checkpoints.create_record()
+    record = CheckpointRecord(group, *checkpoints.watch_newest())
     step = part.part.step
     while not record.is_complete:
         step += 1

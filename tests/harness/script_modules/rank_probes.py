@@ -20,10 +20,10 @@ def wait_for_stop_request() -> None:
 
 def limit_storage_outages(seconds: float) -> None:
     """Set how long the final checkpoint waits for storage that fails."""
-    from reknit.worker.state import schedule
+    from reknit.worker.state.checkpoints import committer, rank_checkpoints
 
-    assert seconds < schedule.OUTAGE_TIMEOUT
-    schedule.OUTAGE_TIMEOUT = seconds
+    assert seconds < committer.OUTAGE_TIMEOUT
+    committer.OUTAGE_TIMEOUT = rank_checkpoints.OUTAGE_TIMEOUT = seconds
 
 
 def finish_lazy_imports() -> None:

@@ -7,14 +7,9 @@ import dataclasses
 import pytest
 
 from reknit.checkpoint.policy import SNAPSHOT_SHARE, CheckpointSchedule
+from reknit.worker.state.checkpoints.rank_checkpoints import Wait, keeps_waiting
 from reknit.worker.state.measurements import Measurements, ResizeWindow, pack, unpack
-from reknit.worker.state.schedule import (
-    Intervals,
-    Restrictions,
-    Wait,
-    keeps_waiting,
-    plan,
-)
+from reknit.worker.state.schedule import Intervals, Restrictions, plan
 from reknit.worker.state.snapshots.parts import Part, PartCopy, choose, complete_snapshots
 
 MEASURED = Measurements(

@@ -7,7 +7,7 @@ nesting of the state, its non-tensor values, and the entries that make up each t
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 
 import numpy as np
 import torch
@@ -15,9 +15,11 @@ import torch
 from reknit._utils.errors import StateError, parsing
 from reknit.checkpoint.description import Description, StoredTensor
 from reknit.checkpoint.formats.non_tensor_codec import parse_dtype
+from reknit.checkpoint.manifest import INDEX_NUMBER
 from reknit.checkpoint.part_layout import encode_skeleton
 from reknit.checkpoint.skeleton import SavedTensor, Skeleton
-from reknit.checkpoint.tensor_layout import Entry, Layout, aligned
+from reknit.checkpoint.tensor_layout import Entry, Index, Layout, aligned, chunk_span
+from reknit.worker.state.snapshots.buffers import Snapshot
 from reknit.worker.state.tensors import dtensors
 from reknit.worker.state.tensors.blocks import Block
 
@@ -148,3 +150,18 @@ class FlatState:
         else:
             return self._data[offset : offset + size]
         return buffer
+
+
+def flat_files(
+    snapshot: Snapshot, numbers: Iterable[int], chunk_bytes: int
+) -> dict[int, memoryview]:
+    """Return views of some files of a ring's checkpoint, which the snapshot must cover."""
+    files = {}
+    for number in numbers:
+        if number == INDEX_NUMBER:
+            index = Index(layout=snapshot.layout, script=snapshot.script_state)
+            files[number] = memoryview(index.encode())
+        else:
+            first, end = chunk_span(snapshot.layout.total, chunk_bytes, number)
+            files[number] = snapshot.memory[first - snapshot.offset : end - snapshot.offset]
+    return files
