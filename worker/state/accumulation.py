@@ -11,7 +11,7 @@ import sys
 from reknit.events import UsableSizes
 from reknit.worker.process import usable_sizes
 
-from .global_batch import GlobalBatch
+from .batch_plan import GlobalBatch
 
 # The script may declare its batch before any `State` exists, so the value belongs to the process.
 _declared: GlobalBatch | None = None

@@ -28,9 +28,9 @@ from .loops.resizability import Resizable, check_argument, check_declaration
 from .options import DEFAULT_MAX_TRAININGS, Options
 
 if TYPE_CHECKING:
-    from .batch_planner import BatchPlanner
     from .loops.nested_loops import Loops
     from .loops.trainer_loops import TrainerLoops
+    from .resizing import BatchPlanner
 
 T = TypeVar("T")
 
@@ -215,7 +215,7 @@ class _Runner:
         # The items that a Trainer has declared for the current training.
         self.trainer_names: set[str] = set()
         self._has_checked_serialization = False
-        self._agent = agent_channel.to_agent()
+        self.saves = agent_channel.to_agent() is not None
 
         self._context = from_env(WORKER, WorkerContext) if os.environ.get(WORKER) else None
         self.in_ring_mode = self._context is not None and self._context.mode == "ring"
@@ -226,16 +226,7 @@ class _Runner:
             self.check_can_save()
             # The script may have wrapped layers since it declared their model.
             self.items.reject_fsdp1()
-        if self.saves:
-            loop = self._run_saving(iterable, replay=replay, resizable=resizable)
-        else:
-            loop = self._run_unchanged(iterable)
-        return self._count_as_open(loop)
-
-    @property
-    def saves(self) -> bool:
-        """Whether this process is a rank of ``reknit run`` in restart mode."""
-        return self._agent is not None
+        return self._iterate(iterable, replay=replay, resizable=resizable)
 
     def check_can_save(self) -> None:
         """Raise `UsageError` if a job in restart mode would train without saving its state."""
@@ -251,34 +242,17 @@ class _Runner:
                 "then call `reknit run`",
             )
 
-    def trainer_loops(self, resizable: Resizable) -> TrainerLoops:
-        """Start a Trainer's training, which looks for its saved state. This is collective."""
-        from .loops.trainer_loops import TrainerLoops  # noqa: PLC0415
-
-        loops = _ensure_process_loops(is_trainer=True)
-        loops.start_training(self.items, self.options)
-        return TrainerLoops(loops, on_close=self._remove_trainer_items, resizable=resizable)
-
-    def enter_ring_mode(self) -> None:
-        """Reject ``state.loop()`` and Trainers from now on."""
-        self.in_ring_mode = True
-
-    def add_trainer_names(self, names: Iterable[str]) -> None:
-        """Mark items as a Trainer's, so that they are removed when its training ends."""
-        self.trainer_names.update(names)
-
-    def skip_restore_check(self, name: str) -> None:
-        """Exempt an item from being read back after a restore."""
-        self.options.skip_restore_check.add(name)
-
-    def _remove_trainer_items(self) -> None:
+    def remove_trainer_items(self) -> None:
         while self.trainer_names:
             self.items.values.pop(self.trainer_names.pop(), None)
 
-    def _count_as_open(self, loop: Iterator[T]) -> Iterator[T]:
+    def _iterate(self, iterable: Iterable[T], *, replay: bool, resizable: Resizable) -> Iterator[T]:
         self.open_loops += 1
         try:
-            yield from loop
+            if self.saves:
+                yield from self._run_saving(iterable, replay=replay, resizable=resizable)
+            else:
+                yield from self._run_unchanged(iterable)
         finally:
             self.open_loops -= 1
 
@@ -318,14 +292,14 @@ def _ensure_process_loops(*, is_trainer: bool) -> Loops:
     script's first training, so later calls ignore it.
     """
     # Scripts that run without reknit's launcher should not pay for these imports.
-    from .coordinator import Coordinator  # noqa: PLC0415
     from .loops.nested_loops import Loops  # noqa: PLC0415
+    from .session import Session  # noqa: PLC0415
 
     global _loops  # noqa: PLW0603
     if _loops is None:
         agent = agent_channel.to_agent()
         assert agent is not None
-        _loops = Loops(Coordinator(agent, is_trainer=is_trainer))
+        _loops = Loops(Session(agent, is_trainer=is_trainer))
     return _loops
 
 
@@ -350,7 +324,7 @@ def enter_ring_mode(state: State) -> Items:
         raise UsageError(
             "ring mode cannot train a DeepSpeed engine", hint="use restart mode and state.loop()"
         )
-    runner.enter_ring_mode()
+    runner.in_ring_mode = True
     return runner.items
 
 
@@ -406,7 +380,7 @@ class TrainerHandle:
 
         This is collective.
         """
-        return _ensure_process_loops(is_trainer=True).coordinator.prepare_trainer()
+        return _ensure_process_loops(is_trainer=True).session.prepare_trainer()
 
     @property
     def batch_planner(self) -> BatchPlanner:
@@ -414,7 +388,7 @@ class TrainerHandle:
 
         Call :meth:`prepare` first. Otherwise this access may run a collective.
         """
-        return _ensure_process_loops(is_trainer=True).coordinator.batch_planner
+        return _ensure_process_loops(is_trainer=True).session.batch_planner
 
     def start(self, **items: Any) -> TrainerLoops:
         """Add the framework's objects to the ``State``, and look for a saved state.
@@ -425,8 +399,13 @@ class TrainerHandle:
             UsageError: If the script has declared one of the names itself, or if another training
                 is running.
         """
+        from .loops.trainer_loops import TrainerLoops  # noqa: PLC0415
+
         self.declare(**items)
-        return self._runner.trainer_loops(self.resizable)
+        runner = self._runner
+        loops = _ensure_process_loops(is_trainer=True)
+        loops.start_training(runner.items, runner.options)
+        return TrainerLoops(loops, on_close=runner.remove_trainer_items, resizable=self.resizable)
 
     def declare(self, **items: Any) -> None:
         """Add or replace objects of the framework. This is possible until the first step.
@@ -440,13 +419,13 @@ class TrainerHandle:
                 f"{self._caller} declares {', '.join(sorted(taken))} itself",
                 hint="remove these items from the State, or rename them if they are other objects",
             )
-        self._runner.add_trainer_names(items)
+        self._runner.trainer_names.update(items)
         for name, item in items.items():
             setattr(self._state, name, item)
 
     def skip_restore_check(self, name: str) -> None:
         """Exempt an item of the framework from being read back after a restore."""
-        self._runner.skip_restore_check(name)
+        self._runner.options.skip_restore_check.add(name)
 
 
 def _check_name(name: str) -> None:

@@ -1,4 +1,4 @@
-"""Decides how a Trainer keeps its global batch at each world size.
+"""Divides a constant global batch among the ranks, for a script or a Trainer.
 
 The *global batch* is the number of samples in one optimizer step across all ranks. The functions
 compare two plans. The *run plan* is saved with the state, and defines the global batch to keep. The
@@ -16,7 +16,56 @@ import msgspec
 from reknit._utils.errors import NEW_RUN_HINT, UsageError
 from reknit.events import UsableSizes
 
-from .global_batch import GlobalBatch
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class GlobalBatch:
+    """The samples of one optimizer step.
+
+    The constructor raises ``UsageError`` if no world size can divide them.
+    """
+
+    global_batch_size: int
+    micro_batch_size: int
+    model_parallel_size: int = 1  # The number of ranks that process the same micro-batch.
+
+    def __post_init__(self) -> None:
+        """Check the numbers."""
+        for name, value in dataclasses.asdict(self).items():
+            if type(value) is not int or value < 1:
+                raise UsageError(f"{name} must be a positive integer, not {value!r}")
+        if self.global_batch_size % self.micro_batch_size:
+            raise UsageError(
+                f"the global batch size {self.global_batch_size} is not a multiple of the "
+                f"micro-batch size {self.micro_batch_size}",
+                hint="change one of the two sizes",
+            )
+
+    @property
+    def micro_batches(self) -> int:
+        """The number of micro-batches in an optimizer step, across all ranks."""
+        return self.global_batch_size // self.micro_batch_size
+
+    def world_sizes(self) -> tuple[int, ...]:
+        """Return the world sizes that divide the micro-batches equally, in ascending order."""
+        divisors = UsableSizes.divisors_of(self.micro_batches, self.reason).sizes
+        return tuple(divisor * self.model_parallel_size for divisor in divisors)
+
+    def accumulation_steps(self, world_size: int) -> int | None:
+        """Return the micro-batches per rank and optimizer step, or None at an unusable size."""
+        if world_size not in self.world_sizes():
+            return None
+        return self.micro_batches * self.model_parallel_size // world_size
+
+    @property
+    def reason(self) -> str:
+        """A clause that explains :meth:`world_sizes` to the user."""
+        holders = "ranks"
+        if self.model_parallel_size > 1:
+            holders = f"groups of {self.model_parallel_size} ranks"
+        return (
+            f"the {holders} must share a global batch of {self.global_batch_size} samples "
+            f"equally, in micro-batches of {self.micro_batch_size}"
+        )
 
 
 class BatchPlan(msgspec.Struct, frozen=True):
@@ -83,64 +132,33 @@ def usable_sizes(
 
     # These sizes give the run's global batch without a change of the accumulation.
     sizes = {run_plan.world_size}
-    if script_plan.global_batch_size == run_plan.global_batch_size:
+    global_size = run_plan.global_batch_size
+    keeps_global_batch = script_plan.global_batch_size == global_size
+    if keeps_global_batch:
         sizes.add(script_plan.world_size)
     if constraints.fixed_accumulation_reason is not None:
         return UsableSizes(tuple(sorted(sizes)), constraints.fixed_accumulation_reason)
 
-    derived = _derived_sizes(run_plan, script_plan, declared, constraints.epoch_samples)
-    reason = derived.reason
-    needs_smaller_batches = run_plan.accumulation_steps == 1 and run_plan.micro_batch_size > 1
-    if declared is None and needs_smaller_batches:
-        reason += f"; to use more ranks, set the batch size per device to {_declaration(run_plan)}"
-    return UsableSizes(tuple(sorted(sizes.union(derived.sizes))), reason)
-
-
-def _derived_sizes(
-    run_plan: BatchPlan,
-    script_plan: BatchPlan,
-    declared: GlobalBatch | None,
-    epoch_samples: int | None,
-) -> UsableSizes:
-    """Return the world sizes to which reknit or the script can adapt the batch settings."""
-    base_plan = _choose_base_plan(run_plan, script_plan)
-    batch = GlobalBatch(
-        run_plan.global_batch_size, base_plan.micro_batch_size, base_plan.model_parallel_size
-    )
-    keeps_global_batch = script_plan.global_batch_size == run_plan.global_batch_size
+    # The script may have rounded its micro-batch size. For example, `64 // world_size` is 21 on 3
+    # ranks, and no world size gives a global batch of 64 with micro-batches of 21.
+    base = run_plan if global_size % script_plan.micro_batch_size else script_plan
+    batch = GlobalBatch(global_size, base.micro_batch_size, base.model_parallel_size)
     if keeps_global_batch and declared is not None and script_plan.has_batch(declared):
         batch = declared
+    derived = list(batch.world_sizes())
+    reason = batch.reason
 
-    if epoch_samples is None or epoch_samples % run_plan.global_batch_size == 0:
-        return UsableSizes(batch.world_sizes(), batch.reason)
-
-    # The last optimizer step of an epoch is smaller, and the ranks must share it equally too.
-    remainder = epoch_samples % run_plan.global_batch_size
-    return UsableSizes(
-        _sizes_that_divide_epoch(batch.world_sizes(), base_plan, epoch_samples),
-        f"{batch.reason}, and likewise the last {remainder} samples of an epoch "
-        "that drop_last or a limit has shortened",
-    )
-
-
-def _choose_base_plan(run_plan: BatchPlan, script_plan: BatchPlan) -> BatchPlan:
-    """Return the settings from whose micro-batch size the world sizes are derived.
-
-    These are the script's, unless it has rounded that size. For example, ``64 // world_size`` is
-    21 on 3 ranks, and no world size gives a global batch of 64 with micro-batches of 21.
-    """
-    is_rounded = run_plan.global_batch_size % script_plan.micro_batch_size != 0
-    return run_plan if is_rounded else script_plan
-
-
-def _sizes_that_divide_epoch(
-    sizes: tuple[int, ...], base_plan: BatchPlan, samples: int
-) -> tuple[int, ...]:
-    """Return the world sizes at which an epoch of ``samples`` has only full micro-batches.
-
-    For example, 80 samples in micro-batches of 8 fit 1 or 2 ranks, but not 4 or 8.
-    """
-    return tuple(size for size in sizes if samples % base_plan.at(size).samples_per_batch == 0)
+    epoch = constraints.epoch_samples
+    if epoch is not None and epoch % global_size:
+        # The last optimizer step of an epoch is smaller, and the ranks must share it equally too.
+        derived = [size for size in derived if epoch % base.at(size).samples_per_batch == 0]
+        reason += (
+            f", and likewise the last {epoch % global_size} samples of an epoch that drop_last or "
+            "a limit has shortened"
+        )
+    if declared is None and run_plan.accumulation_steps == 1 and run_plan.micro_batch_size > 1:
+        reason += f"; to use more ranks, set the batch size per device to {_declaration(run_plan)}"
+    return UsableSizes(tuple(sorted(sizes.union(derived))), reason)
 
 
 def _declaration(run_plan: BatchPlan) -> str:

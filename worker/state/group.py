@@ -8,8 +8,8 @@ import math
 import os
 import struct
 import sys
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
 from typing import Any
 
 import torch
@@ -18,7 +18,7 @@ import torch.distributed as dist
 from reknit._compat.torch_features import GROUP_TIMEOUT
 from reknit._compat.torch_internals import default_group_timeout
 from reknit._utils import msgpack_codec
-from reknit._utils.errors import UsageError
+from reknit._utils.errors import CheckpointError, UsageError
 from reknit.worker.process.script_misuse import warn_once
 
 # Digests are reduced below this limit, so that the all-reduced float64 values hold them exactly.
@@ -114,6 +114,17 @@ class Group:
         if source == self.size:
             return None
         return self.broadcast(value, kind, source=source)
+
+    @contextmanager
+    def failing_together(self) -> Iterator[None]:
+        """Raise ``CheckpointError`` on all ranks if the block raises it on any of them."""
+        problem = None
+        try:
+            yield
+        except CheckpointError as error:
+            problem = str(error)
+        if problem := self.first(problem, str):
+            raise CheckpointError(problem)
 
     def is_true_on_any(self, condition: bool) -> bool:
         """Return whether a condition holds on at least one rank."""

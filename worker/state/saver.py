@@ -34,13 +34,10 @@ from reknit._utils.errors import CheckpointError
 from reknit._utils.large_buffers import Buffer
 from reknit.checkpoint.deadline import LISTING_TIMEOUT
 from reknit.config.address import split
-from reknit.config.child_process_env import AgentContext
 from reknit.events import History
-from reknit.worker.process import agent_channel
 
 from .checkpoints.rank_checkpoints import Checkpoints
 from .checks.checkpoint_record import CheckpointRecord, gather_traces
-from .checks.verdict import Trace
 from .group import Group
 from .save_requests import GroupSave
 from .snapshots.contents import WrittenPart
@@ -64,9 +61,7 @@ def save_with_group(request: GroupSave, agent: socket.socket) -> None:
     """
     _init_process_group(request)
     group = Group()
-    _save_snapshot(
-        group, request.context, agent, request.attached, after_failure=request.group.after_failure
-    )
+    _save_snapshot(request, group, agent)
     group.exit_barrier()  # An earlier exit could break the last collective of another saver.
 
 
@@ -92,22 +87,13 @@ def _init_process_group(request: GroupSave) -> None:
     )
 
 
-def _save_snapshot(
-    group: Group,
-    context: AgentContext,
-    agent: socket.socket,
-    attached: agent_channel.Attached,
-    *,
-    after_failure: bool,
-) -> None:
-    """Write the preferred intact snapshot as a checkpoint, unless a checkpoint makes it needless.
-
-    This is collective. ``after_failure`` states that a rank has made the run fail.
-
-    Raises:
-        CheckpointError: If no snapshot is complete and intact, or the checkpoint cannot be written.
-    """
-    attached = _with_latest_rollback(attached, group)
+def _save_snapshot(request: GroupSave, group: Group, agent: socket.socket) -> None:
+    """Write the preferred intact snapshot, unless a checkpoint makes that needless. Collective."""
+    context = request.context
+    after_failure = request.group.after_failure
+    # Some agents may not have received the latest rollback yet.
+    histories = group.all_gather(request.attached.history, History)
+    attached = request.attached.with_history(max(histories, key=_rollback_generation))
     memory = InheritedSnapshots(group, agent, attached, context)
     checkpoints = Checkpoints(
         group,
@@ -118,24 +104,50 @@ def _save_snapshot(
         local_ranks=context.nproc,
     )
 
-    headers = [copies[0].part for copies in complete_snapshots(memory.copies).values()]
     if memory.has_only_abandoned_copies:
-        # A rollback has discarded the steps in these snapshots.
-        return
-    if not headers:
+        return  # A rollback has discarded the steps in these snapshots.
+    complete = complete_snapshots(memory.copies)
+    if not complete:
         # The agent prints this after "failed to save the latest snapshot:".
         raise CheckpointError(
             "some of its parts are only on nodes that have left or are unresponsive"
         )
-    latest = max(headers, key=lambda part: part.snapshot)
-    if _is_already_saved(latest, checkpoints, group, attached, after_failure=after_failure):
+
+    latest = complete[max(complete)][0].part
+    position = latest.generation, latest.step
+    committed = checkpoints.finder.find_latest_position()
+    repeats_last_step = latest.loop_ended and after_failure
+    if is_superseded(latest, committed) or (committed == position and not repeats_last_step):
+        return
+    # The ranks may have committed the final step, although a stale listing does not show it yet.
+    # An earlier step must not become the job's last commit then.
+    has_completed = latest.loop_ended and not after_failure
+    if group.is_true_on_any(has_completed and attached.latest_checkpoint == position):
         return
 
-    selected, parts = _read_first_intact(_by_preference(headers), memory, group, context.node)
-    traces = _gather_snapshot_traces(selected, memory, group, context.node)
-    _write_files(parts, checkpoints, group, context, after_failure=after_failure)
-    if not _commit_unless_superseded(selected, latest, checkpoints, memory, group):
-        return
+    headers = [copies[0].part for copies in complete.values()]
+    selected, parts = _read_first_intact(headers, memory, group, context.node)
+    local_traces = {
+        copy.part.rank: memory.read_digests(copy)
+        for copy in complete[selected.snapshot]
+        if copy.node == context.node
+    }
+    traces = gather_traces(group, local_traces, selected.world_size)
+
+    saver_id = group.broadcast(secrets.randbits(_SAVER_ID_BITS), int, source=0)
+    checkpoints.start(parts, saver=saver_id, after_failure=after_failure)
+    if not checkpoints.wait_for_writes(seconds=None):
+        raise CheckpointError(f"{context.checkpoint_dir} is unresponsive")
+
+    # Running ranks may reuse the snapshot's memory. If they did so before this check, the files may
+    # mix two states. If they do so afterward, the files are already complete.
+    is_unchanged = group.is_true_on_all(memory.is_unchanged(selected.snapshot))
+    if is_superseded(latest, checkpoints.finder.find_latest_position()):
+        return  # A resume uses the last commit, so this one would undo the ranks' progress.
+    if not is_unchanged:
+        raise CheckpointError(f"the ranks have overwritten the snapshot of step {selected.step}")
+    if not checkpoints.commit_and_wait():
+        raise CheckpointError(f"the checkpoint of step {selected.step} was not written")
 
     reached = memory.last_step_since(selected.snapshot)
     group.report(
@@ -148,72 +160,26 @@ def _save_snapshot(
         wait([record_written], timeout=LISTING_TIMEOUT)
 
 
-def _with_latest_rollback(attached: agent_channel.Attached, group: Group) -> agent_channel.Attached:
-    """Agree on the run's history, since some agents may not have received a rollback yet."""
-    histories = group.all_gather(attached.history, History)
-    return attached.with_history(max(histories, key=_rollback_generation))
-
-
 def _rollback_generation(history: History) -> int:
     return 0 if history.rollback is None else history.rollback.generation
-
-
-def _is_already_saved(
-    latest: Part,
-    checkpoints: Checkpoints,
-    group: Group,
-    attached: agent_channel.Attached,
-    *,
-    after_failure: bool,
-) -> bool:
-    """Return whether a checkpoint makes it unnecessary to save a snapshot. This is collective."""
-    position = latest.generation, latest.step
-    committed = checkpoints.finder.find_latest_position()
-    if is_superseded(latest, committed):
-        return True
-    # A checkpoint of the same step normally suffices. If the script has failed after its loop,
-    # however, the next run needs an earlier state, so that it repeats the last iteration.
-    repeats_last_step = latest.loop_ended and after_failure
-    if committed == position and not repeats_last_step:
-        return True
-
-    # The ranks may have committed the final step, although a stale listing does not show it yet.
-    # `_by_preference` would select an earlier step, which would then become the job's last commit.
-    has_completed = latest.loop_ended and not after_failure
-    is_announced = attached.latest_checkpoint == position
-    return group.is_true_on_any(has_completed and is_announced)
-
-
-def _by_preference(headers: list[Part]) -> list[Part]:
-    """Return the snapshots from the latest to the earliest, but those after a loop's end last."""
-    return sorted(headers, key=lambda part: (not part.loop_ended, part.snapshot), reverse=True)
 
 
 def _read_first_intact(
     headers: list[Part], memory: InheritedSnapshots, group: Group, node: str
 ) -> tuple[Part, list[WrittenPart]]:
-    """Return a header of the first intact snapshot, and the parts of it that this node writes.
-
-    This is collective. All savers skip a snapshot if any of them finds a damaged part.
-    """
-    for header in headers:
+    """Return the preferred snapshot that all savers can read, and this node's parts of it."""
+    preferred = sorted(headers, key=lambda part: (not part.loop_ended, part.snapshot), reverse=True)
+    for header in preferred:
         source = memory.source(header.snapshot)
         writers = assign_writers(
             copy for copy in memory.copies if copy.part.snapshot == header.snapshot
         )
         assigned = [part for part in source.parts if writers[part.rank] == node]
-        intact_parts: list[WrittenPart] = []
-        problem = None
         try:
-            with ThreadPoolExecutor() as threads:
-                intact_parts = list(threads.map(functools.partial(_read_intact, source), assigned))
+            with group.failing_together(), ThreadPoolExecutor() as threads:
+                return header, list(threads.map(functools.partial(_read_intact, source), assigned))
         except CheckpointError as error:
-            problem = str(error)
-
-        problem = group.first(problem, str)
-        if problem is None:
-            return header, intact_parts
-        group.report(f"warning: skipped the snapshot of step {header.step}: {problem}")
+            group.report(f"warning: skipped the snapshot of step {header.step}: {error}")
     raise CheckpointError("all snapshots are damaged")
 
 
@@ -236,53 +202,3 @@ def _read_intact(source: PartSource, part: Part) -> WrittenPart:
     read = functools.partial(source.read, part.rank, 0, part.size)
     data = first_intact(source, f"the part of rank {part.rank}", read, is_intact)
     return WrittenPart(part, description, data)
-
-
-def _gather_snapshot_traces(
-    header: Part, memory: InheritedSnapshots, group: Group, node: str
-) -> list[Trace]:
-    """Collect the digests of the steps that followed a snapshot, to verify a later resume."""
-    copies = complete_snapshots(memory.copies)[header.snapshot]
-    local = {copy.part.rank: memory.read_digests(copy) for copy in copies if copy.node == node}
-    return gather_traces(group, local, header.world_size)
-
-
-def _write_files(
-    parts: list[WrittenPart],
-    checkpoints: Checkpoints,
-    group: Group,
-    context: AgentContext,
-    *,
-    after_failure: bool,
-) -> None:
-    """Write this node's parts to storage, without committing them. This is collective."""
-    saver_id = group.broadcast(secrets.randbits(_SAVER_ID_BITS), int, source=0)
-    checkpoints.start(parts, saver=saver_id, after_failure=after_failure)
-    if not checkpoints.wait_for_writes(seconds=None):
-        raise CheckpointError(f"{context.checkpoint_dir} is unresponsive")
-
-
-def _commit_unless_superseded(
-    selected: Part, latest: Part, checkpoints: Checkpoints, memory: InheritedSnapshots, group: Group
-) -> bool:
-    """Commit the written files, or return False if the ranks have saved a later step meanwhile.
-
-    This is collective. Running ranks may reuse the memory of the snapshot. If they did so before
-    the check, the files may mix two states, and must not be committed. If they do so afterward, the
-    files are already complete.
-
-    ``selected`` is the snapshot that was written. It may be older than ``latest`` on purpose, so
-    only a checkpoint that is newer than ``latest`` counts as progress of the ranks.
-
-    Raises:
-        CheckpointError: If the checkpoint is still needed, but its snapshot was overwritten or the
-            commit has failed.
-    """
-    is_unchanged = group.is_true_on_all(memory.is_unchanged(selected.snapshot))
-    if is_superseded(latest, checkpoints.finder.find_latest_position()):
-        return False  # A resume uses the last commit, so this one would undo the ranks' progress.
-    if not is_unchanged:
-        raise CheckpointError(f"the ranks have overwritten the snapshot of step {selected.step}")
-    if not checkpoints.commit_and_wait():
-        raise CheckpointError(f"the checkpoint of step {selected.step} was not written")
-    return True

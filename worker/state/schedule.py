@@ -1,25 +1,20 @@
-"""Decides when the ranks communicate, take a snapshot and write a checkpoint.
+"""Decides when the ranks communicate, take a snapshot, write a checkpoint and stop.
 
-To limit overhead, the ranks communicate only at certain steps, called coordination points. At these
-steps they all-reduce their timing measurements, so that every rank calls :func:`plan` with the same
-arguments and gets the same result.
-
-A *snapshot* is a copy of the state in memory, and a *checkpoint* is a snapshot that is also written
-to storage. Nothing in this module performs I/O or reads a clock.
+Every rank passes the same all-reduced measurements, and so gets the same plan. This module performs
+no I/O and reads no clock.
 """
 
 from __future__ import annotations
 
+import collections
 import dataclasses
+import enum
 import math
+from collections.abc import Sequence
+from typing import NamedTuple, get_type_hints
 
-from reknit.checkpoint.policy import (
-    CheckpointSchedule,
-    passed_multiple,
-    snapshot_interval,
-)
-
-from .measurements import Measurements, ResizeWindow
+from reknit._utils.errors import UsageError
+from reknit.checkpoint.policy import CheckpointSchedule, passed_multiple, snapshot_interval
 
 # The fraction of the training time that digests may take.
 _DIGEST_SHARE = 0.003
@@ -29,177 +24,313 @@ _MIN_STEP_SECONDS = 1e-9
 _COORDINATION_SECONDS = 1.0
 # Limits that delay if the steps become much slower than the measured ones.
 _MAX_COORDINATION_STEPS = 200
+# A save waits for an update for at least this many steps, but usually for at most this long.
+MIN_WAIT_STEPS = 32
+MAX_WAIT_SECONDS = 120.0
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class Intervals:
-    """The configured intervals between snapshots and between checkpoints."""
+class ResizeWindow(enum.IntEnum):
+    """When the open loops allow a change of the world size.
 
-    snapshot_steps: int | None = None  # By default, the interval follows the cost of a snapshot.
-    checkpoints: CheckpointSchedule = dataclasses.field(default_factory=CheckpointSchedule)
-    in_memory: bool = True  # Whether snapshots are taken between checkpoints.
+    The highest value of any rank applies.
+    """
+
+    ALWAYS = 0
+    NOW = 1  # Only between epochs, and an epoch is about to start.
+    LATER = 2  # Only between epochs, and an epoch has started.
+
+
+@dataclasses.dataclass(slots=True, kw_only=True)
+class Measurements:
+    """The observations of one rank, or their combination over all ranks.
+
+    The combination has the maximum of each field, so a flag is set if any rank sets it. Only
+    ``lowest_step`` and ``stop_timeout`` have the minimum.
+
+    All ranks receive the same combination, so only the combination may decide whether a collective
+    runs. Each field is sent as a float, and must therefore be a bool, int, float or ``IntEnum``.
+    """
+
+    # Progress. A rank puts its number of steps into both fields, which yields their range.
+    step: int = 0
+    lowest_step: int = 0
+
+    # Timings, in seconds.
+    step_seconds: float = 0.0  # To run one step.
+    snapshot_seconds: float = 0.0  # To take and replicate a snapshot, or 0 before the first one.
+    digest_seconds: float = 0.0  # To hash the weights, with which a resume is verified.
+    since_snapshot: float = 0.0
+    since_checkpoint: float = 0.0
+
+    # Obstacles to a save.
+    must_postpone_save: bool = False  # The script could not resume from this point.
+    is_snapshot_pinned: bool = False  # A check may have to restart from the latest snapshot.
+    incomplete_update: bool = False  # An optimizer step may have had too few samples.
+
+    # Stops.
+    stop_requested: bool = False  # By the agent.
+    signaled: bool = False  # A rank has received SIGTERM directly.
+    stop_timeout: float = 0.0  # The seconds for which a stop may wait for an optimizer step.
+    saver_running: bool = False  # The agents are writing the latest snapshot to storage.
+    saver_succeeded: bool = False  # The agents have written that snapshot.
+
+    # Checkpoints.
+    trainer_saved: bool = False  # A Trainer has saved its own checkpoint since the latest snapshot.
+    writing: bool = False  # A checkpoint is being written or committed.
+    requested_step: int = 0  # A user has requested a checkpoint of at least this step.
+
+    # Gradient accumulation.
+    accumulating: bool = False  # An optimizer has not applied its gradients yet.
+    update_step: int = 0  # The step in which an optimizer last stepped.
+    update_interval: int = 1  # The highest number of steps between two steps of one optimizer.
+
+    # Changes of the cluster.
+    may_resize: bool = False  # The job is elastic, and keeps snapshots in memory.
+    resize_window: ResizeWindow = ResizeWindow.ALWAYS
+    resize_deferred: bool = False  # A resize is waiting for the end of the epoch.
+
+    # Checks of the results.
+    resume_mismatch: bool = False  # A repeated step has given a different result.
+    non_finite_loss: bool = False  # The state must be checked before the next snapshot.
+    loss_priority: int = 0  # The rank with the highest value reports the loss spikes.
+    has_accelerator: bool = False  # The steps run asynchronously on a device such as a GPU.
+
+    def pack(self) -> list[float]:
+        """Encode one rank's measurements for an all-reduce with MAX."""
+        return [_SIGNS.get(name, 1) * float(getattr(self, name)) for name in _FIELD_TYPES]
+
+    @classmethod
+    def unpack(cls, values: Sequence[float]) -> Measurements:
+        """Decode the result of that all-reduce."""
+        fields = zip(_FIELD_TYPES.items(), values, strict=True)
+        return cls(**{name: kind(_SIGNS.get(name, 1) * value) for (name, kind), value in fields})
+
+    @property
+    def is_stopping(self) -> bool:
+        """Whether the agent has requested a stop, or a rank has received SIGTERM."""
+        return self.stop_requested or self.signaled
+
+    @property
+    def allows_deferred_resize(self) -> bool:
+        """Whether a resize is waiting, and the ranks can save a state for any world size."""
+        if self.must_postpone_save or self.incomplete_update or self.accumulating:
+            return False
+        return self.resize_deferred and self.resize_window != ResizeWindow.LATER
+
+    @property
+    def digest_interval(self) -> int:
+        """The steps between two digests. The ranks hash together, so that the delays overlap."""
+        budget = max(self.step_seconds, _MIN_STEP_SECONDS) * _DIGEST_SHARE
+        return max(1, math.ceil(self.digest_seconds / budget))
+
+    def check_steps_are_equal(self) -> None:
+        """Raise ``UsageError`` unless all ranks have completed the same number of steps."""
+        if self.step != self.lowest_step:
+            raise UsageError(
+                f"the ranks have completed between {self.lowest_step} and {self.step} "
+                "iterations of state.loop(), but all ranks must run the same iterations",
+                hint=(
+                    "give each rank the same number of batches, and do not wrap loops that only "
+                    "some ranks run"
+                ),
+            )
+
+
+_FIELD_TYPES = get_type_hints(Measurements)
+# These are sent negated, so that one all-reduce with MAX also yields their minimum.
+_SIGNS = {"lowest_step": -1, "stop_timeout": -1}
+
+
+class SavePlan(NamedTuple):
+    """What the ranks do at a coordination point."""
+
+    snapshot: bool = False
+    checkpoint: bool = False  # This implies `snapshot`.
+    stop: bool = False  # Without `snapshot`, the steps since the previous one are lost.
+    starts_test: bool = False  # The ranks take the snapshot from which `--test-resume` restarts.
 
 
 @dataclasses.dataclass(slots=True)
-class StepTimer:
-    """Estimates the duration of a step while the host may run ahead of the device.
+class _UpdateWait:
+    """A save's wait for an update. Its clock is ``since_snapshot``, which all ranks share."""
 
-    A measurement counts only the steps that were both launched and completed within it, so it is
-    never too short.
-    """
-
-    start_step: int  # The number of steps that had been launched at `start_time`.
+    start_step: int
     start_time: float
-    seconds: float = 0.0  # The latest estimate, or 0 before the first one.
-
-    def measure(self, now: float, *, completed: int) -> float:
-        """Return the seconds per step, or the previous estimate if no step has completed."""
-        if completed > self.start_step:
-            self.seconds = (now - self.start_time) / (completed - self.start_step)
-        return self.seconds
-
-    def restart(self, now: float, *, launched: int, completed: int) -> None:
-        """Start the next measurement, unless the device still runs the first step of this one."""
-        if completed > self.start_step or completed == launched:
-            self.start_step = launched
-            self.start_time = now
+    stop_deadline: float = math.inf
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class SavePlan:
-    """The ranks' joint decision whether to take a snapshot, write a checkpoint or stop.
+class Schedule:
+    """The intervals of the saves, and their waits for the end of a gradient accumulation.
+
+    Partially accumulated gradients are valid only at the current world size, and may have
+    overflowed. If the optimizer steps at 8 and 16, a save that is due at step 10 thus waits for 16.
 
     Attributes:
-        snapshot: Whether to take a snapshot now.
-        checkpoint: Whether to also write it to storage. This implies ``snapshot``.
-        stop: Whether to stop afterward. Without ``snapshot``, the latest steps are lost.
-        next_coordination: The step of the next coordination point.
-        digest_interval: Steps between two hashes of the weights. All ranks hash after the same
-            steps, so that the delays overlap.
+        next_point: The step after which the next regular coordination point follows.
+        in_memory: Whether snapshots fit into memory, so that they are taken between checkpoints.
+        trainer_saved: Whether this rank's Trainer has saved a checkpoint since the latest snapshot.
     """
 
-    snapshot: bool
-    checkpoint: bool
-    stop: bool
-    next_coordination: int
-    digest_interval: int
+    def __init__(self, checkpoints: CheckpointSchedule, *, now: float) -> None:
+        self._checkpoints = checkpoints
+        self.in_memory = True
+        self.trainer_saved = False
+        self.snapshot_time = now
+        self.checkpoint_time = now
+        self.start_at(0)
+        self.start_training(None)
 
+    def start_training(self, snapshot_steps: int | None) -> None:
+        """Forget the previous training. Without ``snapshot_steps``, the cost sets the interval."""
+        self.snapshot_steps = snapshot_steps
+        self.next_point = 0
+        self._durations: collections.deque[float] = collections.deque(maxlen=2)
+        self._wait: _UpdateWait | None = None
+        self._expired_step = -1  # The latest step at which a save has stopped waiting.
+        self._non_finite_step = -1  # The step at which an overflow first postponed a snapshot.
 
-@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
-class Restrictions:
-    """The obstacles to a save, which ``SavePlanner`` derives identically on all ranks.
+    def start_at(self, step: int) -> None:
+        """Count the intervals in steps from ``step``."""
+        self.snapshot_step = step
+        self.checkpoint_step = step
 
-    Attributes:
-        must_postpone_save: Any save or stop waits for the next step. For example, the script
-            could not resume after the last iteration of a loop.
-        suspect_gradients: Accumulated gradients are not finite, as after an overflow.
-        incomplete_update: An optimizer step may have the wrong number of samples, as after a
-            resize inside a gradient accumulation.
-    """
+    def record_snapshot(self, step: int, now: float, seconds: float) -> None:
+        """Record a snapshot, also if it did not fit into memory."""
+        self.snapshot_step = step
+        self.snapshot_time = now
+        self.trainer_saved = False
+        self._durations.append(seconds)
 
-    must_postpone_save: bool = False
-    suspect_gradients: bool = False
-    incomplete_update: bool = False
+    def record_checkpoint(self, step: int, now: float) -> None:
+        """Record the start of a checkpoint."""
+        self.checkpoint_step = step
+        self.checkpoint_time = now
 
+    @property
+    def has_snapshot(self) -> bool:
+        """Whether this process has taken a snapshot of the current training."""
+        return bool(self._durations)
 
-def allows_deferred_resize(measured: Measurements) -> bool:
-    """Return whether a resize is waiting, and the ranks can save a state for any world size."""
-    if not measured.resize_deferred:
-        return False
-    is_transferable = measured.resize_window != ResizeWindow.LATER and not measured.accumulating
-    return is_transferable and measured.is_resumable
+    @property
+    def snapshot_seconds(self) -> float:
+        """The shorter of the last two durations, so that one delay cannot set a long interval."""
+        return min(self._durations, default=0.0)
 
+    @property
+    def awaits_update(self) -> bool:
+        """Whether a save is waiting for the end of a gradient accumulation."""
+        return self._wait is not None
 
-def plan(
-    intervals: Intervals,
-    measured: Measurements,
-    restrictions: Restrictions,
-    *,
-    snapshot_step: int,
-    checkpoint_step: int,
-) -> SavePlan:
-    """Decide whether the ranks save or stop now, and when they next communicate.
+    def is_checkpoint_step(self, step: int) -> bool:
+        """Return whether ``--checkpoint-every-steps`` makes a checkpoint due."""
+        return self._checkpoints.is_due_by_steps(step, self.checkpoint_step)
 
-    The first applicable rule decides: a postponement, a stop, a reason to keep the previous
-    snapshot, and finally the regular intervals.
+    def plan(self, measured: Measurements, *, is_test_due: bool = False) -> SavePlan:
+        """Decide what the ranks do now, and set :attr:`next_point`."""
+        if measured.incomplete_update:
+            snapshot = checkpoint = False
+        elif measured.is_stopping:
+            snapshot = True
+            # Two checkpoints would delay each other, so agents that are already saving continue
+            # with the new snapshot.
+            checkpoint = not (measured.saver_running and self.in_memory)
+        elif measured.is_snapshot_pinned:
+            snapshot = checkpoint = False
+        else:
+            checkpoint = self._is_checkpoint_due(measured)
+            snapshot = checkpoint or self._is_snapshot_due(measured)
 
-    Args:
-        intervals: The configured intervals.
-        measured: The all-reduced measurements. If the latest snapshot is *pinned*, for example
-            because a resume test will restart from it, only a stop replaces it.
-        restrictions: The obstacles to a save.
-        snapshot_step: The step of the latest snapshot.
-        checkpoint_step: The step of the latest checkpoint.
-    """
-    step = measured.step
-    step_seconds = max(measured.step_seconds, _MIN_STEP_SECONDS)
-    digest_interval = max(1, math.ceil(measured.digest_seconds / (step_seconds * _DIGEST_SHARE)))
-    if restrictions.must_postpone_save:
-        return SavePlan(
-            snapshot=False,
-            checkpoint=False,
-            stop=False,
-            next_coordination=step + 1,
-            digest_interval=digest_interval,
+        self._advance_wait(measured, is_due=snapshot or is_test_due)
+        if measured.must_postpone_save or self.awaits_update:
+            self.next_point = measured.step + 1
+            return SavePlan()
+
+        self.next_point = measured.step + self._steps_until_next_point(measured)
+        if _abandons_accumulation(measured):
+            snapshot = checkpoint = False
+        starts_test = is_test_due and not measured.incomplete_update
+        return SavePlan(snapshot, checkpoint, measured.is_stopping, starts_test)
+
+    def plan_for_non_finite_gradients(self, plan: SavePlan, measured: Measurements) -> SavePlan:
+        """Drop a plan's save until an optimizer has stepped, as after an overflow in fp16.
+
+        Gradients that are still not finite then belong to an idle optimizer. They are saved,
+        because they would otherwise prevent all further saves.
+        """
+        if self._non_finite_step <= self.snapshot_step:
+            self._non_finite_step = measured.step
+        if measured.update_step > self._non_finite_step:
+            return plan
+        return plan._replace(snapshot=False, checkpoint=False)
+
+    def _is_checkpoint_due(self, measured: Measurements) -> bool:
+        return not measured.writing and self._checkpoints.is_due(
+            measured.step,
+            self.checkpoint_step,
+            measured.since_checkpoint,
+            requested_step=measured.requested_step,
         )
 
-    is_unusable = restrictions.suspect_gradients or restrictions.incomplete_update
-    if measured.is_stopping:
-        snapshot = not is_unusable  # Otherwise, the previous state remains the latest one.
-        checkpoint = snapshot and not _is_left_to_agents(intervals, measured)
-    elif measured.is_snapshot_pinned or is_unusable:
-        snapshot = False
-        checkpoint = False
-    else:
-        checkpoint = _is_checkpoint_due(intervals, measured, checkpoint_step)
-        snapshot = checkpoint or _is_snapshot_due(intervals, measured, snapshot_step)
-
-    return SavePlan(
-        snapshot=snapshot,
-        checkpoint=checkpoint,
-        stop=measured.is_stopping,
-        next_coordination=step + _steps_until_coordination(intervals, step, step_seconds),
-        digest_interval=digest_interval,
-    )
-
-
-def _is_left_to_agents(intervals: Intervals, measured: Measurements) -> bool:
-    """Return whether the agents write the checkpoint of a stop.
-
-    Two checkpoints would delay each other, so agents that are already saving continue with the new
-    snapshot. The ranks still write the checkpoint if the job keeps no snapshots in memory for the
-    agents.
-    """
-    return measured.saver_running and intervals.in_memory
-
-
-def _is_checkpoint_due(intervals: Intervals, measured: Measurements, previous_step: int) -> bool:
-    if measured.writing:
-        return False
-    return intervals.checkpoints.is_due(
-        measured.step,
-        previous_step,
-        measured.since_checkpoint,
-        requested_step=measured.requested_step,
-    )
-
-
-def _is_snapshot_due(intervals: Intervals, measured: Measurements, previous_step: int) -> bool:
-    if not intervals.in_memory:
-        return False
-    if measured.trainer_saved:
-        return True
-    if not intervals.snapshot_steps:
+    def _is_snapshot_due(self, measured: Measurements) -> bool:
+        if not self.in_memory:
+            return False
+        if measured.trainer_saved or not self.has_snapshot:
+            return True
+        if self.snapshot_steps:
+            return passed_multiple(measured.step, self.snapshot_step, self.snapshot_steps)
+        if len(self._durations) == 1:
+            return True  # The first snapshot has one-time costs, so it must not set the interval.
         return measured.since_snapshot >= snapshot_interval(measured.snapshot_seconds)
-    if not measured.has_snapshot:
-        return True
-    return passed_multiple(measured.step, previous_step, intervals.snapshot_steps)
+
+    def _steps_until_next_point(self, measured: Measurements) -> int:
+        steps = max(1, int(_COORDINATION_SECONDS / max(measured.step_seconds, _MIN_STEP_SECONDS)))
+        for interval in (self.snapshot_steps, self._checkpoints.every_steps):
+            if interval:
+                steps = min(steps, interval - measured.step % interval)
+        return min(steps, _MAX_COORDINATION_STEPS)
+
+    def _advance_wait(self, measured: Measurements, *, is_due: bool) -> None:
+        """Start, continue or end the wait of a due save for an update."""
+        # If the script accumulates, a delay at an unresumable position counts toward the limits.
+        is_delayed = measured.must_postpone_save and (
+            measured.update_interval > 1 or self.awaits_update
+        )
+        if not is_due or not (measured.accumulating or is_delayed):
+            self._wait = None
+            return
+        if self._wait is None:
+            self._wait = _UpdateWait(measured.step, measured.since_snapshot)
+        if measured.is_stopping and self._wait.stop_deadline == math.inf:
+            self._wait.stop_deadline = measured.since_snapshot + measured.stop_timeout
+        if not measured.must_postpone_save and self._has_expired(self._wait, measured):
+            self._expired_step = measured.step
+            self._wait = None
+
+    def _has_expired(self, wait: _UpdateWait, measured: Measurements) -> bool:
+        if measured.update_step <= self._expired_step:
+            return True  # An earlier save has already waited for this accumulation.
+        deadline = wait.stop_deadline
+        if not _must_follow_update(measured):
+            deadline = min(deadline, wait.start_time + MAX_WAIT_SECONDS)
+        if measured.since_snapshot + measured.step_seconds > deadline:
+            return True
+        return measured.step - wait.start_step >= _wait_limit(measured)
 
 
-def _steps_until_coordination(intervals: Intervals, step: int, step_seconds: float) -> int:
-    """Return the steps in about a second, or fewer if a save is scheduled before then."""
-    steps = max(1, int(_COORDINATION_SECONDS / step_seconds))
-    for interval in (intervals.snapshot_steps, intervals.checkpoints.every_steps):
-        if interval:
-            steps = min(steps, interval - step % interval)
-    return min(steps, _MAX_COORDINATION_STEPS)
+def _wait_limit(measured: Measurements) -> int:
+    """Return the steps that a save may wait. A gradient scaler may skip one update."""
+    return max(MIN_WAIT_STEPS, 2 * measured.update_interval)
+
+
+def _must_follow_update(measured: Measurements) -> bool:
+    """Return whether the job needs states for any world size, and its accumulations do end."""
+    return measured.may_resize and measured.update_interval > 1
+
+
+def _abandons_accumulation(measured: Measurements) -> bool:
+    """Return whether a stop keeps the previous snapshot, which is valid at any world size."""
+    if not measured.is_stopping or not measured.accumulating:
+        return False
+    # If updates have ceased, every stop would discard its steps, so the gradients are saved.
+    has_recent_update = measured.step - measured.update_step < _wait_limit(measured)
+    return has_recent_update and _must_follow_update(measured)

@@ -13,7 +13,7 @@ from reknit._utils import log
 from reknit.worker.state.items.items import Items
 from reknit.worker.state.snapshots.parts import StepDigests
 from reknit.worker.state.snapshots.replicated import ReplicatedSnapshots
-from reknit.worker.state.tensors.device_queue import DeviceQueue
+from reknit.worker.state.steps import Steps
 
 from . import step_digests
 from .checkpoint_record import CheckpointRecord
@@ -68,7 +68,7 @@ class StepRecorder:
     """
 
     def __init__(
-        self, check: ResumeCheck, memory: ReplicatedSnapshots, queue: DeviceQueue, *, rank: int
+        self, check: ResumeCheck, memory: ReplicatedSnapshots, queue: Steps, *, rank: int
     ) -> None:
         self._check = check
         self._memory = memory

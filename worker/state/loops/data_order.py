@@ -182,7 +182,7 @@ class DataOrder:
             change = dataset_changes.find(
                 self._dataset_lengths, at_start=at_start, at_snapshot=at_snapshot
             )
-        if dataset_changes.check_on_all_ranks(change, step, self._context.coordinator):
+        if dataset_changes.check_on_all_ranks(change, step, self._context.session):
             self.has_dataset_length_changed = True
 
     @contextmanager
@@ -220,7 +220,7 @@ class DataOrder:
         distinct = {id(loader): loader for loader in self.wrapped_loaders.values()}
         with ExitStack() as stack:
             for loader in distinct.values():
-                stack.enter_context(self._context.coordinator.protecting_workers(loader))
+                stack.enter_context(self._context.session.protecting_workers(loader))
             yield
 
     def check_exhausted(self, count: int, total: int | None) -> None:

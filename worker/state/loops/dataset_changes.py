@@ -14,7 +14,7 @@ from reknit.worker.state.checks.verdict import Condition
 from .loop_site import DatasetLengths
 
 if TYPE_CHECKING:
-    from reknit.worker.state.coordinator import Coordinator
+    from reknit.worker.state.session import Session
 
 
 def find(
@@ -39,7 +39,7 @@ def find(
     return None
 
 
-def check_on_all_ranks(change: tuple[int, int] | None, step: int, coordinator: Coordinator) -> bool:
+def check_on_all_ranks(change: tuple[int, int] | None, step: int, session: Session) -> bool:
     """Reject or accept a changed length. All ranks must call this, and get the same result.
 
     An accepted change prints a warning, and is recorded for the verdict of the resume check. If
@@ -48,7 +48,7 @@ def check_on_all_ranks(change: tuple[int, int] | None, step: int, coordinator: C
     Args:
         change: This rank's result of :func:`find`.
         step: The step of the saved state.
-        coordinator: The coordinator of this rank.
+        session: The session of this rank.
 
     Returns:
         True if a change was accepted, and false if no rank has found one.
@@ -56,7 +56,7 @@ def check_on_all_ranks(change: tuple[int, int] | None, step: int, coordinator: C
     Raises:
         StateError: If a length has changed, and the job has no ``--allow-dataset-change``.
     """
-    group = coordinator.group
+    group = session.group
     change = group.first(change, tuple[int, int])
     if change is None:
         return False
@@ -64,7 +64,7 @@ def check_on_all_ranks(change: tuple[int, int] | None, step: int, coordinator: C
     before, now = change
     problem = f"the dataset has {now} samples, but it had {before} when step {step} was saved"
     consequence = "the rest of this epoch may repeat some samples and omit others"
-    if not coordinator.allows_dataset_change:
+    if not session.attached.allow_dataset_change:
         raise StateError(
             f"{problem}, so {consequence}; no state was lost",
             hint=(
@@ -75,5 +75,5 @@ def check_on_all_ranks(change: tuple[int, int] | None, step: int, coordinator: C
             ),
         )
     group.report(f"warning: {problem}, so {consequence}")
-    coordinator.note_change(Condition.DATASET)
+    session.resume_check.note_change(Condition.DATASET)
     return True

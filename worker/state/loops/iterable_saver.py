@@ -17,8 +17,8 @@ from . import resizability, skipping
 from .saved_values import SavedIterable
 
 if TYPE_CHECKING:
-    from reknit.worker.state.coordinator import Coordinator
     from reknit.worker.state.group import Group
+    from reknit.worker.state.session import Session
 
     from .frames import OpenLoop
 
@@ -27,13 +27,13 @@ class IterableSaver:
     """Reads the ``state_dict()`` of a loop's iterable for a snapshot.
 
     Args:
-        coordinator: Provides the ranks, and knows whether they are stopping for a resize.
+        session: Provides the ranks, and knows whether they are stopping for a resize.
         loops: A live view of the open loops, outermost first.
     """
 
-    def __init__(self, coordinator: Coordinator, loops: Sequence[OpenLoop]) -> None:
-        self._group = coordinator.group
-        self._restriction = coordinator.epoch_restriction
+    def __init__(self, session: Session, loops: Sequence[OpenLoop]) -> None:
+        self._group = session.group
+        self._restriction = session.epoch_restriction
         self._loops = loops
 
     def copy_position(self, loop: OpenLoop) -> None:

@@ -15,9 +15,9 @@ from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
-from reknit.worker.state.coordinator import Coordinator
 from reknit.worker.state.items import random_state
 from reknit.worker.state.items.random_state import RandomState
+from reknit.worker.state.session import Session
 from reknit.worker.state.snapshots.saved import SavedState
 
 from . import accelerate_loaders, skipping
@@ -49,7 +49,7 @@ class LoopIterators:
     the current world size and batch size, and ``SourceOpener`` then skips the consumed items.
 
     Args:
-        coordinator: The coordinator of this rank.
+        session: The session of this rank.
         transfer: Converts a position that was saved at another world size.
         warn: Called with an iterable and the reason why it may not resume exactly.
         restore_random: Restores the global generators, if a resume is still in progress.
@@ -57,15 +57,15 @@ class LoopIterators:
 
     def __init__(
         self,
-        coordinator: Coordinator,
+        session: Session,
         transfer: PositionTransfer,
         warn: Callable[[object, str], None],
         restore_random: Callable[[RandomState], None],
     ) -> None:
-        self._group = coordinator.group
+        self._group = session.group
         self._transfer = transfer
         self._warn = warn
-        self.opener = SourceOpener(coordinator, warn, restore_random)
+        self.opener = SourceOpener(session, warn, restore_random)
 
     def check_iterable(self, loop: OpenLoop) -> None:
         """Warn if the iterable of a loop would resume inexactly or slowly."""

@@ -6,8 +6,8 @@ from collections.abc import Callable, Collection
 
 from reknit._utils.errors import StateError
 from reknit.worker.state.checks.changes import ScriptChanges
-from reknit.worker.state.coordinator import Coordinator
 from reknit.worker.state.items.random_state import RandomState
+from reknit.worker.state.session import Session
 
 from . import accelerate_loaders, skipping
 from .data_order import DataOrder
@@ -51,7 +51,7 @@ class LoopStarter:
                 ...
 
     Args:
-        coordinator: The coordinator of this rank.
+        session: The session of this rank.
         stack: The open loops.
         transfer: Converts a position that was saved at another world size.
         changes: Reports how the script has changed since the state was saved.
@@ -60,19 +60,19 @@ class LoopStarter:
 
     def __init__(
         self,
-        coordinator: Coordinator,
+        session: Session,
         stack: LoopStack,
         transfer: PositionTransfer,
         changes: ScriptChanges,
         warn: Callable[[object, str], None],
     ) -> None:
-        self._coordinator = coordinator
-        self._group = coordinator.group
+        self._session = session
+        self._group = session.group
         self._stack = stack
         self._position_transfer = transfer
         self._changes = changes
         self._resume: LoopResume | None = None
-        self.iterators = LoopIterators(coordinator, transfer, warn, self._restore_random)
+        self.iterators = LoopIterators(session, transfer, warn, self._restore_random)
 
     @property
     def is_resuming(self) -> bool:
@@ -104,10 +104,10 @@ class LoopStarter:
         older versions may lack those records.
         """
         self._resume = resume
-        if not self._coordinator.is_training_skipped:
+        if not self._session.trainings.is_skipped:
             self._changes.compare_sources(resume.values.get("script"))
             skipped_steps.resume(resume.values.get("skips"))
-            self._coordinator.batches.resume(resume.saved, resume.values.get("batches", {}))
+            self._session.batches.resume(resume.saved, resume.values.get("batches", {}))
         resume.prepare_generators()
         # These are the persistent DataLoader workers that no loop was using at the snapshot.
         self.iterators.opener.restore_idle_workers(resume)
@@ -128,7 +128,7 @@ class LoopStarter:
         if self._resume is None or ordinal >= self._resume.frames[depth].ordinal:
             return False
         self._stack.add_sibling(end=self._resume.skip_finished_loop(depth, ordinal))
-        self._coordinator.note_caveat(_REPEATED_WITH_LATER_WEIGHTS)
+        self._session.resume_check.note_caveat(_REPEATED_WITH_LATER_WEIGHTS)
         return True
 
     def prepare_order(self, order: DataOrder, depth: int) -> None:
@@ -151,7 +151,7 @@ class LoopStarter:
         if self._resume is not None:
             self._resume.enter_iteration(loop, depth=self._stack.loops.index(loop))
         else:
-            self._coordinator.restored()
+            self._session.restored()
 
     def check_resume_has_ended(self) -> None:
         """Raise ``StateError`` if the script has passed the saved position without entering it."""
@@ -187,7 +187,7 @@ class LoopStarter:
         saved.close()
 
         on_resize = resume.options.on_resize if saved.resized else None
-        if not self._coordinator.is_training_skipped:
+        if not self._session.trainings.is_skipped:
             if saved.resized:
                 self._warn_about_idle_streams(resume, not_iterated)
             if on_resize is None:  # The callback may change the hyperparameters deliberately.

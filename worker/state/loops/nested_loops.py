@@ -18,10 +18,10 @@ import torch
 
 from reknit._utils.errors import UsageError
 from reknit.worker.state.checks.changes import ScriptChanges
-from reknit.worker.state.coordinator import Coordinator
 from reknit.worker.state.items import framework_checks, random_state
 from reknit.worker.state.items.items import Items
 from reknit.worker.state.options import Options
+from reknit.worker.state.session import Session
 
 from . import accelerate_loaders, skipping
 from .data_order import DataOrder
@@ -71,32 +71,34 @@ class Loops:
     collectives. :meth:`leave` must not run one, because a single rank may call it after an error.
 
     Args:
-        coordinator: Takes the snapshots.
+        session: Takes the snapshots.
     """
 
-    def __init__(self, coordinator: Coordinator) -> None:
-        self.coordinator = coordinator
+    def __init__(self, session: Session) -> None:
+        self.session = session
         self._items = Items({})
         self._device: torch.device | None = None
         self.stack = LoopStack()
         self._histories = Histories()
         self._unfinished_streams = UnfinishedStreams()
-        self._iterable_saver = IterableSaver(coordinator, self.stack.loops)
-        self._position_transfer = PositionTransfer(coordinator, self.stack.loops, self._warn)
+        self._iterable_saver = IterableSaver(session, self.stack.loops)
+        self._position_transfer = PositionTransfer(session, self.stack.loops, self._warn)
 
-        coordinator.set_resize_window(self._position_transfer.resize_window)
-        self._group = coordinator.group
+        session.resize_window = self._position_transfer.resize_window
+        self._group = session.group
         # Detects non-finite values. Its `replay` repeats a failed step, and needs each batch's
         # indices. That is unrelated to the `replay` argument of a loop.
-        self._guard = coordinator.guard
-        self._changes = ScriptChanges(self._group.rank, self._group.report, coordinator.note_change)
-        self.skipped_steps = SkippedSteps(coordinator)
+        self._guard = session.guard
+        self._changes = ScriptChanges(
+            self._group.rank, self._group.report, session.resume_check.note_change
+        )
+        self.skipped_steps = SkippedSteps(session)
         self.starter = LoopStarter(
-            coordinator, self.stack, self._position_transfer, self._changes, self._warn
+            session, self.stack, self._position_transfer, self._changes, self._warn
         )
         self._iterators = self.starter.iterators
         self._position = PositionCapture(
-            coordinator, self.stack, self._iterators, self._iterable_saver, self._changes
+            session, self.stack, self._iterators, self._iterable_saver, self._changes
         )
 
     def is_looping_over(self, items: Items) -> bool:
@@ -106,7 +108,7 @@ class Loops:
     @property
     def is_skipped(self) -> bool:
         """Whether this training runs no steps, because a later one had started before a restart."""
-        return self.coordinator.is_training_skipped
+        return self.session.trainings.is_skipped
 
     def start_training(self, items: Items, options: Options) -> None:
         """Look for the saved state of the next training, before its outermost loop starts.
@@ -123,17 +125,17 @@ class Loops:
                 ),
             )
 
-        coordinator = self.coordinator
+        session = self.session
         self._items = items
         self._device = items.device()
         self._warn_about_missing_items()
 
-        self.skipped_steps = SkippedSteps(coordinator)
+        self.skipped_steps = SkippedSteps(session)
         self.starter.discard_resume()
-        saved = coordinator.start_training(items, options)
+        saved = session.start_training(items, options)
         if saved is not None:
-            resume = LoopResume(saved, items, coordinator, options, self._device)
-            coordinator.step_boundaries.training_resumes(has_ended=resume.frames[0].ended)
+            resume = LoopResume(saved, items, session, options, self._device)
+            session.set_unfinished(not resume.frames[0].ended)
             self.starter.start_resume(resume, self.skipped_steps)
 
     def _warn_about_missing_items(self) -> None:
@@ -152,7 +154,7 @@ class Loops:
         """Release the objects of the training, so that the script can free their memory."""
         self._items = Items({})
         self.starter.discard_resume()
-        self.coordinator.end_training()
+        self.session.end_training()
 
     def enter(
         self,
@@ -185,9 +187,9 @@ class Loops:
         self.stack.push(loop)
         try:
             if is_outermost:
-                self.coordinator.set_looping(looping=True)
+                self.session.set_looping(looping=True)
             self._iterators.check_iterable(loop)
-            with self.coordinator.protecting_workers(iterable), order.protecting_workers():
+            with self.session.protecting_workers(iterable), order.protecting_workers():
                 self.starter.open(loop, depth)
             if wrapped is not None:
                 loop.frame.length = wrapped.length  # `enumerate` has no length.
@@ -216,7 +218,7 @@ class Loops:
 
         loop.iteration_start = self._capture_moment() if encloses_loops else None
         loop.inner_loop_ends = []
-        self.coordinator.step_boundaries.iteration_starts(item)
+        self.session.iteration_starts(item)
         if self._guard.replay is not None:
             self._guard.record_batch(item, loop.order.digest.samples(loop.frame.started))
         return item
@@ -238,16 +240,16 @@ class Loops:
             resumable: Whether the script can resume after this step. If not, a save is postponed.
         """
         self._changes.step_completed(self._items)
-        if not self.coordinator.has_step_work and self.stack.loops:
+        if self.session.step_work is None and self.stack.loops:
             innermost = self.stack.loops[-1].iterable
-            self.coordinator.set_step_work(step_work(innermost, self._group.size))
+            self.session.step_work = step_work(innermost, self._group.size)
 
         if len(self.stack.loops) > 1:
             earlier_epochs = self.stack.loops[-2].frame.started - 1
         else:
             # Without an enclosing `state.loop()`, each epoch is a further outermost loop.
-            earlier_epochs = self.coordinator.num_earlier_trainings
-        self.coordinator.step_boundaries.step_completed(
+            earlier_epochs = self.session.trainings.number - 1
+        self.session.step_completed(
             self.drain_and_capture,
             irregular=irregular,
             resumable=resumable and self.can_save(),
@@ -271,7 +273,7 @@ class Loops:
                     "--resume never"
                 ),
             )
-        self.coordinator.step_boundaries.body_starts()
+        self.session.set_unfinished(True)
         if not self.starter.is_resuming:
             self._guard.step_starts()
 
@@ -284,7 +286,7 @@ class Loops:
                 iteration assigns. A restart then prefers the previous snapshot, to repeat it.
         """
         loop.frame.ended = True
-        self.coordinator.loop_ended(self.drain_and_capture, resumable=not needs_last_iteration)
+        self.session.loop_ended(self.drain_and_capture, resumable=not needs_last_iteration)
 
     def hold_end(self, loop: OpenLoop, *, on_all_ranks: bool) -> None:
         """Copy the state with which the script leaves an outermost loop early, as by ``break``.
@@ -296,7 +298,7 @@ class Loops:
         if not self.starter.is_resuming and loop in self.stack.loops:
             self.stack.drop_abandoned(depth=0)
             loop.frame.mark_left_early()
-            self.coordinator.hold_final_state(
+            self.session.hold_final_state(
                 lambda: self.drain_and_capture(collective=False), on_all_ranks=on_all_ranks
             )
 
@@ -317,7 +319,7 @@ class Loops:
         self._unfinished_streams.loop_left(loop)
         self.stack.pop(depth)
         if is_outermost:
-            self.coordinator.set_looping(looping=False)
+            self.session.set_looping(looping=False)
 
     def can_save(self) -> bool:
         """Return whether the current position of the open loops can be saved."""
@@ -327,7 +329,7 @@ class Loops:
 
     def _prepare_order(self, iterable: Any, depth: int, ordinal: int) -> DataOrder:
         """Bring the samplers of a new loop to the start of its epoch, and return their tracker."""
-        context = OrderContext(self._items, self.coordinator, self._warn, self._histories)
+        context = OrderContext(self._items, self.session, self._warn, self._histories)
         enclosing_order = self.stack.loops[-1].order if depth > 0 else None
         order = DataOrder(context, iterable, enclosing_order, ordinal)
         self.starter.prepare_order(order, depth)

@@ -12,8 +12,8 @@ from reknit.worker.state.items import random_state
 from .pipeline_state import Histories
 
 if TYPE_CHECKING:
-    from reknit.worker.state.coordinator import Coordinator
     from reknit.worker.state.items.items import Items
+    from reknit.worker.state.session import Session
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -22,14 +22,14 @@ class OrderContext:
 
     Attributes:
         items: The objects that the script has *declared*, by passing them to ``State()``.
-        coordinator: Communicates with the other ranks, and receives the results of the checks.
+        session: Communicates with the other ranks, and receives the results of the checks.
         warn: Called with an iterable and the reason why it may not resume exactly.
         histories: The initial values of the loaders' RNGs and counters. All loops of a process
             must share one instance, because they may share a sampler.
     """
 
     items: Items
-    coordinator: Coordinator
+    session: Session
     warn: Callable[[object, str], None]
     histories: Histories
 

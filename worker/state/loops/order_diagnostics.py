@@ -74,7 +74,7 @@ class OrderDiagnostics:
         Call this before ``Histories.claim``, which removes the unclaimed values that it examines.
         """
         for path in start.carryover.wrongly_restored:
-            self._context.coordinator.report_difference(
+            self._context.session.resume_check.report_difference(
                 f"State restored {self._name}{without_type(path)} to its value at the end of the "
                 "previous epoch, but the script changes it between epochs, so one epoch may have "
                 "had a different data order; derive the order from the epoch"
@@ -95,7 +95,7 @@ class OrderDiagnostics:
             # At a new site, the earlier loop was a different `state.loop()` call. Otherwise, this
             # site has switched to a loader that was used before, as with `loaders[epoch % 2]`.
             if start.is_first:
-                self._context.coordinator.group.report_once(_SHARED_LOADER)
+                self._context.session.group.report_once(_SHARED_LOADER)
             else:
                 self._warn(_ONLY_WHILE_IN_USE)
 
@@ -109,9 +109,9 @@ class OrderDiagnostics:
         three batches, ``EQUAL`` covers only the first, and the draws may have changed the rest.
         ``UNKNOWN`` without such a draw reports nothing, so the order does not count as checked.
         """
-        coordinator = self._context.coordinator
+        session = self._context.session
         if outcome is Outcome.DIFFERENT:
-            coordinator.report_difference(
+            session.resume_check.report_difference(
                 f"the data order of the {self._name} is not the one that was consumed before the "
                 "restart, so this epoch may repeat some samples and omit others. Likely cause: "
                 "the data or the batch size has changed, or the order depends on a value that "
@@ -122,11 +122,11 @@ class OrderDiagnostics:
         elif has_wrapped_loaders and digest.has_drawn_since_first_item():
             self._warn(_DREW_WHILE_SKIPPING)
         elif outcome is Outcome.EQUAL and self._pipeline.has_dataset:
-            coordinator.note_data_order_checked()
+            session.resume_check.note_data_order_checked()
 
     def report_short_epoch(self, count: int, total: int) -> None:
         """Report that an epoch after the restart had only ``count`` of its ``total`` batches."""
-        self._context.coordinator.report_difference(
+        self._context.session.resume_check.report_difference(
             f"the {self._name} yielded only {count} of its {total} batches in an epoch after "
             "the restart. Likely cause: its saved position is ahead of training, or omits "
             "buffered samples"

@@ -10,9 +10,9 @@ import torch
 from reknit._compat import torch_internals
 from reknit._utils import msgpack_codec
 from reknit.worker.state.checks.changes import ScriptChanges
-from reknit.worker.state.coordinator import Coordinator
 from reknit.worker.state.items import random_state
 from reknit.worker.state.items.items import Items
+from reknit.worker.state.session import Session
 
 from .frames import LoopPosition
 from .iterable_saver import IterableSaver
@@ -27,14 +27,14 @@ class PositionCapture:
     """Reads the position from the objects that track the loops. ``LoopResume`` restores it.
 
     Attributes:
-        coordinator: Provides the history of the batch size, and the order of DDP's buckets.
+        session: Provides the history of the batch size, and the order of DDP's buckets.
         stack: The open loops.
         iterators: Tracks the *idle* loaders, whose persistent workers no open loop uses.
         iterable_saver: Saves the ``state_dict()`` of the innermost loop's iterable.
         changes: Records the script, so that a resume can report how it has changed.
     """
 
-    coordinator: Coordinator
+    session: Session
     stack: LoopStack
     iterators: LoopIterators
     iterable_saver: IterableSaver
@@ -83,7 +83,7 @@ class PositionCapture:
         # Only these two calls communicate. DDP's pending rebuild changes the order in which it adds
         # gradients, so it must precede the reading of that order below.
         if collective:
-            self.coordinator.bucket_orders.rebuild_buckets()
+            self.session.bucket_orders.rebuild_buckets()
         saved_iterable = self.iterable_saver.save(items.values, collective=collective)
 
         # `LoopValues` documents these keys, which are part of the checkpoint format.
@@ -96,9 +96,9 @@ class PositionCapture:
             "iterations": [loop.iteration_start for loop in loops[:-1]],
             "siblings": self.stack.sibling_ends(),
             "script": self.changes.record(items),
-            "batches": self.coordinator.batches.state_dict(),
+            "batches": self.session.batches.state_dict(),
             "skips": skipped_steps.state_dict(),
-            "buckets": self.coordinator.bucket_orders.read(),
+            "buckets": self.session.bucket_orders.read(),
             **saved_iterable,
         }
         return msgpack_codec.encode(position), values

@@ -20,8 +20,8 @@ from typing import TYPE_CHECKING, Any
 from torch import nn
 
 from reknit._utils.errors import UsageError
-from reknit.worker.state import restorable_sizes
-from reknit.worker.state.measurements import ResizeWindow
+from reknit.worker.state import resizing
+from reknit.worker.state.schedule import ResizeWindow
 
 from . import resizability, skipping
 from .iterable_saver import check_equal_on_all_ranks
@@ -29,7 +29,7 @@ from .resizability import TransferMethod
 from .saved_values import SavedIterable
 
 if TYPE_CHECKING:
-    from reknit.worker.state.coordinator import Coordinator
+    from reknit.worker.state.session import Session
     from reknit.worker.state.snapshots.saved import SavedState
 
     from .frames import Frame, OpenLoop
@@ -63,19 +63,19 @@ class PositionTransfer:
     3. Only for the innermost loop: :meth:`position_to_load`.
 
     Args:
-        coordinator: Provides the ranks, and restricts the job to one world size.
+        session: Provides the ranks, and restricts the job to one world size.
         loops: A live view of the open loops, outermost first.
         warn: Called with an iterable and the reason why it may not resume exactly.
     """
 
     def __init__(
         self,
-        coordinator: Coordinator,
+        session: Session,
         loops: Sequence[OpenLoop],
         warn: Callable[[object, str], None],
     ) -> None:
-        self._group = coordinator.group
-        self._epoch_restriction = coordinator.epoch_restriction
+        self._group = session.group
+        self._epoch_restriction = session.epoch_restriction
         self._loops = loops
         self._warn = warn
 
@@ -106,7 +106,7 @@ class PositionTransfer:
         if is_inside_batch and not loop.accepts_estimate:
             # Only this saved position is unusable at the new batch size. `_epoch_restriction` would
             # also defer later resizes until the epoch ends, which this loop does not need.
-            restorable_sizes.require(saved.world_size, _INSIDE_WRAPPED_BATCH, self._group)
+            resizing.require_size(saved.world_size, _INSIDE_WRAPPED_BATCH, self._group)
         if is_inside_batch or loop.wrapped.may_reorder:
             self._warn(loop.iterable, _ESTIMATED_POSITION_WARNING)
 

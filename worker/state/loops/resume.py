@@ -13,14 +13,14 @@ from reknit._compat.torch_features import RNG_TRACKER
 from reknit._utils import msgpack_codec
 from reknit._utils.errors import StateError
 from reknit.checkpoint.description import LOOP_STATE_KEY
-from reknit.worker.state import prepared_schedulers
+from reknit.worker.state import resizing
 from reknit.worker.state.checks.restore_check import check_restored
-from reknit.worker.state.coordinator import Coordinator
 from reknit.worker.state.items import random_state
 from reknit.worker.state.items.items import Items
 from reknit.worker.state.items.random_state import RandomState
 from reknit.worker.state.items.restore import Restorer
 from reknit.worker.state.options import Options
+from reknit.worker.state.session import Session
 from reknit.worker.state.snapshots.saved import SavedState
 from reknit.worker.state.tensors import dtensors
 from reknit.worker.state.tensors.load_history import LoadHistory
@@ -59,7 +59,7 @@ class LoopResume:
     Args:
         saved: The snapshot or checkpoint. The caller closes it after :meth:`restore_all`.
         items: The items of the ``State``.
-        coordinator: The coordinator of this rank.
+        session: The session of this rank.
         options: The options of the ``State``, which a Trainer may change during the resume.
         device: The accelerator whose generator is restored.
 
@@ -72,13 +72,13 @@ class LoopResume:
         self,
         saved: SavedState,
         items: Items,
-        coordinator: Coordinator,
+        session: Session,
         options: Options,
         device: torch.device | None,
     ) -> None:
         self.saved = saved
         self.items = items
-        self._coordinator = coordinator
+        self._session = session
         self.options = options
         self._device = device
         # All restores share this record, so that a later one does not read unchanged tensors again.
@@ -156,8 +156,8 @@ class LoopResume:
         Returns:
             The names of the restored items that no loop iterates over.
         """
-        coordinator = self._coordinator
-        group = coordinator.group
+        session = self._session
+        group = session.group
         innermost = loops[-1]
         names = self._names_to_restore(innermost)
         not_iterated = self._item_names()
@@ -172,13 +172,13 @@ class LoopResume:
         )
         restorer.restore_generators(names)  # Reading an item back may have drawn from them.
         self.restore_random(self._position.random)
-        coordinator.optimizer_steps.restored(
+        session.optimizer_steps.restored(
             self.items, inside_accumulation=self.saved.header.inside_accumulation
         )
 
-        if self.saved.resized and not coordinator.is_training_skipped:
+        if self.saved.resized and not session.trainings.is_skipped:
             has_same_batch_size = innermost.frame.has_batch_size_of(self.frames[-1])
-            prepared_schedulers.resize(
+            resizing.resize_schedulers(
                 self.items, self.saved, group, has_same_batch_size=has_same_batch_size
             )
         return not_iterated
@@ -228,7 +228,7 @@ class LoopResume:
         This must precede the restore of the items, whose gradients may be views of the buckets.
         An ``early`` call handles only the models that have such views.
         """
-        self._coordinator.bucket_orders.restore(self.values.get("buckets", {}), early=early)
+        self._session.bucket_orders.restore(self.values.get("buckets", {}), early=early)
 
     def _return_to(self, moment: Moment | None) -> None:
         if moment is None:
@@ -255,7 +255,7 @@ class LoopResume:
             return
 
         if problem := RNG_TRACKER.problem():
-            self._coordinator.group.report(
+            self._session.group.report(
                 f"warning: {RNG_TRACKER.name} failed ({problem}), so {RNG_TRACKER.without_it}"
             )
         else:
@@ -266,7 +266,7 @@ class LoopResume:
 
         This is collective.
         """
-        group = self._coordinator.group
+        group = self._session.group
         if group.size <= self.saved.world_size:
             return
         digests = random_state.digests(random_state.capture(self._device), self._position.random)

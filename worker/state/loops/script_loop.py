@@ -52,7 +52,7 @@ class ScriptLoop:
         self._loops = loops
         self._stack = loops.stack
         self._starter = loops.starter
-        self._coordinator = loops.coordinator
+        self._session = loops.session
 
     def run(
         self, iterable: Iterable[Any], *, replay: bool = False, resizable: Resizable = False
@@ -62,7 +62,7 @@ class ScriptLoop:
         is_outermost = depth == 0
         ordinal = self._stack.next_ordinal
         if ordinal > 0:
-            self._coordinator.group.report_once(_CONSECUTIVE_INNER_LOOPS)
+            self._session.group.report_once(_CONSECUTIVE_INNER_LOOPS)
         if self._starter.skip_if_finished(depth, ordinal):
             return
 
@@ -158,11 +158,9 @@ class ScriptLoop:
         Returns:
             What ``SkippedSteps`` knows about earlier iterations at this place in the script.
         """
-        coordinator = self._coordinator
+        session = self._session
         if not self._starter.is_resuming:
-            coordinator.batches.loop_starts(
-                coordinator.step, is_inside_epoch=loop.frame.is_inside_epoch
-            )
+            session.batches.loop_starts(session.step, is_inside_epoch=loop.frame.is_inside_epoch)
         skip_history = self._loops.skipped_steps.enter_loop(
             [outer.frame.ordinal for outer in self._stack.loops]
         )
@@ -177,17 +175,13 @@ class ScriptLoop:
 
         ``has_run_steps`` is whether this ``state.loop()`` call ran steps in an earlier epoch.
         """
-        coordinator = self._coordinator
+        session = self._session
         if not self._starter.is_resuming:
-            coordinator.epoch_boundaries.offer_resize(
-                self._loops.drain_and_capture, resumable=self._loops.can_save()
-            )
+            session.offer_resize(self._loops.drain_and_capture, resumable=self._loops.can_save())
         if has_run_steps:
             # A save may have waited for an accumulation that ended with the previous epoch.
             resumable = self._can_resume_before_first_item(loop)
-            coordinator.epoch_boundaries.inner_loop_starts(
-                self._loops.drain_and_capture, resumable=resumable
-            )
+            session.inner_loop_starts(self._loops.drain_and_capture, resumable=resumable)
 
     def _complete_step_iteration(
         self, loop: OpenLoop, *, is_irregular: bool, skips_step: bool
@@ -195,8 +189,8 @@ class ScriptLoop:
         """Count an iteration that had no inner loop as a step."""
         frame = loop.frame
         samples = frame.samples_per_step if frame.is_redistributable else None
-        self._coordinator.batches.iteration_completed(
-            self._coordinator.step + 1,
+        self._session.batches.iteration_completed(
+            self._session.step + 1,
             samples,
             is_last=loop.is_last_iteration,
             is_skipped=skips_step,

@@ -13,7 +13,7 @@ from torch.utils.data import DataLoader
 from reknit._utils.errors import UsageError
 from reknit.events import StepRanges
 from reknit.worker.state.checks.verdict import Condition
-from reknit.worker.state.coordinator import Coordinator
+from reknit.worker.state.session import Session
 
 
 class Iterations(TypedDict):
@@ -79,14 +79,16 @@ class SkippedSteps:
     iteration, and to :meth:`step_ends` after each step, including a skipped one.
     """
 
-    def __init__(self, coordinator: Coordinator) -> None:
-        self._coordinator = coordinator
+    def __init__(self, session: Session) -> None:
+        self._session = session
         self._loops: dict[str, Iterations] = {}
         self._last_skipped: int | None = None  # The latest step that this process has skipped.
 
     def state_dict(self) -> SavedSkips:
         """Return what a resume needs in order to skip the same iterations."""
-        return SavedSkips(ranges=str(self._coordinator.skipped_steps), loops=self._loops)
+        return SavedSkips(
+            ranges=str(self._session.attached.history.skipped_steps), loops=self._loops
+        )
 
     def resume(self, saved: SavedSkips | None) -> None:
         """Continue from a saved state, and record whether the ranges have changed since then.
@@ -95,8 +97,8 @@ class SkippedSteps:
         """
         if saved is not None:
             self._loops = saved["loops"]
-            if saved["ranges"] != str(self._coordinator.skipped_steps):
-                self._coordinator.note_change(Condition.SKIPPED_STEPS)
+            if saved["ranges"] != str(self._session.attached.history.skipped_steps):
+                self._session.resume_check.note_change(Condition.SKIPPED_STEPS)
 
     def enter_loop(self, ordinals: Sequence[int]) -> Iterations:
         """Return the record of a starting loop, and mark the loop around it as having an inner one.
@@ -109,7 +111,9 @@ class SkippedSteps:
             UsageError: If the enclosing loop has already skipped an iteration as a step.
         """
         if enclosing := ordinals[:-1]:
-            record_inner_loop(self._iterations(enclosing), self._coordinator.skipped_steps)
+            record_inner_loop(
+                self._iterations(enclosing), self._session.attached.history.skipped_steps
+            )
         return self._iterations(ordinals)
 
     def covers_rest(self, remaining: int | None) -> bool:
@@ -119,7 +123,7 @@ class SkippedSteps:
     def warn_if_none_runs(self, remaining: int | None) -> None:
         """Warn if all ``remaining`` steps of a resumed loop are to be skipped."""
         if self._covers(self._step, remaining):
-            self._coordinator.group.report(
+            self._session.group.report(
                 "warning: all remaining steps of the resumed loop are skipped, so the variables "
                 "that its body assigns are not set; if later code needs them, initialize them "
                 "before the loop, or use --rollback-to"
@@ -133,7 +137,7 @@ class SkippedSteps:
         """
         if not self._is_skip_requested:
             return False
-        group = self._coordinator.group
+        group = self._session.group
         # The ranks may have different types of iterables, but must skip the same iterations.
         is_step = group.is_true_on_all(yields_steps(iterations, iterable))
         if not is_step:
@@ -141,7 +145,8 @@ class SkippedSteps:
         if self._last_skipped != self._step - 1:
             group.report(
                 f"skipping from step {self._step}, which is iteration {number} of the loop over a "
-                f"{type(iterable).__name__} (--skip-steps {self._coordinator.skipped_steps})"
+                f"{type(iterable).__name__} "
+                f"(--skip-steps {self._session.attached.history.skipped_steps})"
             )
         if iterations["skipped_step"] is None:
             iterations["skipped_step"] = self._step
@@ -152,7 +157,7 @@ class SkippedSteps:
         """Record that an iteration had no inner loop, and warn if it should have been skipped."""
         iterations["has_steps"] = True
         if self._is_skip_requested and self._last_skipped != self._step:
-            self._coordinator.group.report(
+            self._session.group.report(
                 f"warning: step {self._step} was not skipped, because state.loop() could not "
                 "distinguish it from an epoch before it ran; to omit this step, use `continue` "
                 "in the script"
@@ -178,14 +183,14 @@ class SkippedSteps:
         """Return whether ``count`` steps from ``start`` are skipped. ``None`` means unknown."""
         if count is None or count <= 0:
             return False
-        ranges = self._coordinator.skipped_steps.ranges
+        ranges = self._session.attached.history.skipped_steps.ranges
         return any(first <= start and start + count - 1 <= last for first, last in ranges)
 
     @property
     def _step(self) -> int:
         """The number of the step that is starting or running. Steps count from 1."""
-        return self._coordinator.step + 1
+        return self._session.step + 1
 
     @property
     def _is_skip_requested(self) -> bool:
-        return self._step in self._coordinator.skipped_steps
+        return self._step in self._session.attached.history.skipped_steps

@@ -13,8 +13,8 @@ from typing import Any
 
 from torch.utils.data import DataLoader
 
-from reknit.worker.state.coordinator import Coordinator
 from reknit.worker.state.items.random_state import RandomState
+from reknit.worker.state.session import Session
 
 from . import accelerate_loaders, skipping
 from .accelerate_loaders import AccelerateIterator
@@ -46,19 +46,19 @@ class SourceOpener:
     batches are replayed through the wrapper.
 
     Args:
-        coordinator: The coordinator of this rank.
+        session: The session of this rank.
         warn: Called with an iterable and the reason why it may not resume exactly.
         restore_random: Restores the global generators, if a resume is still in progress.
     """
 
     def __init__(
         self,
-        coordinator: Coordinator,
+        session: Session,
         warn: Callable[[object, str], None],
         restore_random: Callable[[RandomState], None],
     ) -> None:
-        self._coordinator = coordinator
-        self._group = coordinator.group
+        self._session = session
+        self._group = session.group
         self._warn = warn
         self._restore_random = restore_random
         self._worker_loaders = WorkerLoaders({}, warn)
@@ -104,7 +104,7 @@ class SourceOpener:
             # A source that skips nothing must yield its first batch, for example for a replay.
             # The saved state would move it past that batch.
             state = saved_iterator if skipped else SavedIterator()
-            with self._coordinator.protecting_workers(source):
+            with self._session.protecting_workers(source):
                 iterator, loop.loader_iterator = self._open_source(loop, source, state, skipped)
             return iterator
 
@@ -120,7 +120,7 @@ class SourceOpener:
 
     def _open_dispatched(self, loop: OpenLoop, inner_loader: Any) -> Iterator[Any]:
         """Start the loader from which rank 0 reads the batches of all ranks."""
-        with self._coordinator.protecting_workers(inner_loader):
+        with self._session.protecting_workers(inner_loader):
             return loop.order.digest.observe_items(iter(inner_loader))
 
     def _open_source(

@@ -68,23 +68,23 @@ class TrainerLoops:
         self._batches: OpenLoop | None = None  # Set from `open_batches` until `end_epoch`.
         self._is_closed = False  # Distinguishes a closed training from one that has not started.
 
-        coordinator = loops.coordinator
+        session = loops.session
         self.is_resized = loops.starter.is_resized
         self.is_skipped = loops.is_skipped
-        self.is_first = coordinator.num_earlier_trainings == 0
-        self.follows_rollback = coordinator.follows_rollback
-        self.run = coordinator.context.run
-        self.training_name = f"{coordinator.context.job}-{coordinator.num_earlier_trainings + 1}"
-        self.report: Callable[[str], None] = coordinator.group.report
-        self.report_difference = coordinator.report_difference
-        self.is_true_on_all = coordinator.group.is_true_on_all
+        self.is_first = session.trainings.number == 1
+        self.follows_rollback = session.follows_rollback
+        self.run = session.context.run
+        self.training_name = f"{session.context.job}-{session.trainings.number}"
+        self.report: Callable[[str], None] = session.group.report
+        self.report_difference = session.resume_check.report_difference
+        self.is_true_on_all = session.group.is_true_on_all
 
         # `start_step` rejects `--skip-steps`, so a report of a numerical fault must not suggest it.
-        coordinator.guard.disable_skip_advice()
+        session.guard.disable_skip_advice()
 
     def warn(self, reason: str) -> None:
         """Print a reason why a resume may not be exact, once and on rank 0."""
-        self._loops.coordinator.group.report_once(
+        self._loops.session.group.report_once(
             f"warning: the Trainer may not resume exactly: {reason}"
         )
 
@@ -139,7 +139,7 @@ class TrainerLoops:
         One rank suffices. The snapshot follows this step if it is ``irregular``, and otherwise
         within about a second.
         """
-        self._loops.coordinator.mark_trainer_save()
+        self._loops.session.mark_trainer_save()
 
     def open_batches(
         self,
@@ -189,7 +189,7 @@ class TrainerLoops:
         """
         assert self._batches is not None
         # A step has the same global batch at every world size.
-        self._loops.coordinator.set_step_work(1.0)
+        self._loops.session.step_work = 1.0
         self._loops.complete_step(irregular=irregular, resumable=True)
 
     def start_step(self) -> None:
@@ -241,7 +241,7 @@ class TrainerLoops:
             self.start(counters=())
         assert self._epochs is not None
         self._end_last_epoch(has_uncounted_step=has_uncounted_step)
-        self._loops.coordinator.finish_saving()
+        self._loops.session.finish_saving()
         # This copies the state, which is saved only if another training starts.
         self._loops.hold_end(self._epochs, on_all_ranks=True)
         self.close()

@@ -18,8 +18,8 @@ from reknit.events import UsableSizes
 from reknit.worker.integrations.lightning.resizing import BatchSettings
 from reknit.worker.process import usable_sizes
 from reknit.worker.state import accumulation
-from reknit.worker.state.batch_planner import BatchPlanner
 from reknit.worker.state.group import Group
+from reknit.worker.state.resizing import BatchPlanner
 
 pytestmark = pytest.mark.slow  # Importing Lightning takes several seconds.
 
@@ -40,9 +40,7 @@ class Training:
         options = {"strategy": "ddp", "accumulate_grad_batches": 2, **options}
         self.trainer = self.package.Trainer(accelerator="cpu", devices=1, logger=False, **options)
         self.trainer.strategy.connect(self.module)
-        handle: Any = SimpleNamespace(
-            batch_planner=BatchPlanner(Group(), lambda _: None), resizable=resizable
-        )
+        handle: Any = SimpleNamespace(batch_planner=BatchPlanner(Group()), resizable=resizable)
         settings = BatchSettings(self.trainer, handle, None)
         settings.adapt_to(self.loader)
         return settings
@@ -136,9 +134,7 @@ def test_accumulation_of_one_prevents_growth_unless_declared(training: Training)
 
 def test_validation_interval_is_restored_if_the_loader_fails(training: Training) -> None:
     training.prepare(val_check_interval=4)
-    handle: Any = SimpleNamespace(
-        batch_planner=BatchPlanner(Group(), lambda _: None), resizable=False
-    )
+    handle: Any = SimpleNamespace(batch_planner=BatchPlanner(Group()), resizable=False)
     settings = BatchSettings(training.trainer, handle, declared_world_size=2)
     with suppress(OSError), settings.creating_loader():
         settings.adapt_to(training.loader)

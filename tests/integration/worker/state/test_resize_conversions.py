@@ -19,7 +19,7 @@ from reknit.worker.state.group import Group
 from reknit.worker.state.items.items import Items
 from reknit.worker.state.items.optimizer_steps import OptimizerSteps
 from reknit.worker.state.loops.wrapped_loaders import WrappedLoader, find
-from reknit.worker.state.prepared_schedulers import convert
+from reknit.worker.state.resizing import convert
 
 SAMPLES: Any = range(100)
 
@@ -67,13 +67,14 @@ def test_unknown_wrapper_may_reorder_batches() -> None:
 
 
 @pytest.mark.parametrize("form", ["restarted index", "restored index", "running counter"])
-def test_missed_last_update_is_reported_only_when_index_restarts(
-    form: str, capfd: pytest.CaptureFixture[str]
-) -> None:
+def test_missed_last_update_is_reported_only_when_index_restarts(form: str) -> None:
     """The first of four epochs resumes after 4 of its 10 batches."""
     weight = torch.zeros(1, requires_grad=True)
     optimizer = torch.optim.SGD([weight], 1.0)
-    watcher = BatchWatcher(Items({"optimizer": optimizer}), OptimizerSteps(), Group())
+    differences: list[str] = []
+    watcher = BatchWatcher(
+        Items({"optimizer": optimizer}), OptimizerSteps(), Group(), differences.append
+    )
     step = 4
     for start in (4, 0, 0, 0):
         watcher.loop_starts(step, is_inside_epoch=bool(start))
@@ -89,9 +90,7 @@ def test_missed_last_update_is_reported_only_when_index_restarts(
                 optimizer.step()
                 optimizer.zero_grad()
             watcher.iteration_completed(step, 4, is_last=position == 10, is_skipped=False)
-    assert ("did not in a resumed epoch" in "".join(capfd.readouterr())) == (
-        form == "restarted index"
-    )
+    assert ("did not in a resumed epoch" in "".join(differences)) == (form == "restarted index")
 
 
 def linear_decay(total: int, steps: int) -> Any:

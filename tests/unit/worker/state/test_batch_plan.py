@@ -5,8 +5,13 @@ from __future__ import annotations
 import pytest
 
 from reknit._utils.errors import UsageError
-from reknit.worker.state.batch_plan import BatchPlan, Constraints, accumulation_steps, usable_sizes
-from reknit.worker.state.global_batch import GlobalBatch
+from reknit.worker.state.batch_plan import (
+    BatchPlan,
+    Constraints,
+    GlobalBatch,
+    accumulation_steps,
+    usable_sizes,
+)
 
 PLAN = BatchPlan(world_size=2, micro_batch_size=4, accumulation_steps=4)
 

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from reknit.worker.state.deferred_sigterm import DeferredSigterm
+from reknit.worker.state.stopping import DeferredSigterm
 
 
 @pytest.mark.parametrize("is_urgent", [False, True])

@@ -9,8 +9,8 @@ from collections.abc import Callable
 import pytest
 
 from reknit._utils.errors import UsageError
-from reknit.worker.state.batch_meter import BatchMeter, ChangedBatch, ShortUpdate, Update
-from reknit.worker.state.global_batch import GlobalBatch
+from reknit.worker.state.batch_plan import GlobalBatch
+from reknit.worker.state.batch_watcher import BatchMeter, ChangedBatch, ShortUpdate, Update
 
 
 def test_only_data_parallel_ranks_divide_batch() -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from reknit.worker.state.training_labels import TrainingLabels
+from reknit.worker.state.trainings import TrainingLabels
 
 
 def started(**values: object) -> TrainingLabels:

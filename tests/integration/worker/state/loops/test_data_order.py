@@ -27,7 +27,6 @@ from torch.utils.data import (
 from tqdm import tqdm
 
 from reknit._utils.errors import StateError
-from reknit.worker.state.deferred_sigterm import DeferredSigterm
 from reknit.worker.state.group import Group
 from reknit.worker.state.items import random_state
 from reknit.worker.state.items.items import Items
@@ -36,6 +35,7 @@ from reknit.worker.state.loops.data_order import DataOrder
 from reknit.worker.state.loops.order_context import OrderContext
 from reknit.worker.state.loops.pipeline import IntegerVariable, Pipeline
 from reknit.worker.state.loops.pipeline_state import Histories
+from reknit.worker.state.stopping import DeferredSigterm
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
 
@@ -44,7 +44,7 @@ SAMPLES: Any = range(24)
 
 class Attempt:
     """Runs the epochs of one process as `Loops` does, and records what would be reported to the
-    coordinator.
+    session.
     """
 
     allows_dataset_change = False
@@ -58,9 +58,10 @@ class Attempt:
         self.warnings: list[str] = []
         self.is_checked = False
         self.saved = copy.deepcopy(saved or {})
-        coordinator: Any = self
+        session: Any = self
+        self.resume_check = self
         self._context = OrderContext(
-            Items({}), coordinator, lambda _, text: self.warnings.append(text), Histories()
+            Items({}), session, lambda _, text: self.warnings.append(text), Histories()
         )
         self.start_training()
         if saved:

@@ -14,8 +14,7 @@ from reknit._utils.errors import UsageError
 from reknit.worker.state.items import random_state
 from reknit.worker.state.loops.frames import Frame
 from reknit.worker.state.loops.resizability import TransferMethod, choose_transfer, convert_count
-from reknit.worker.state.measurements import Measurements, ResizeWindow
-from reknit.worker.state.schedule import allows_deferred_resize
+from reknit.worker.state.schedule import Measurements, ResizeWindow
 
 
 def transfer(iterable: object, resizable: Any = False, **facts: bool) -> TransferMethod:
@@ -76,8 +75,8 @@ def test_deferred_resize_waits_for_a_transferable_state(obstacle: dict[str, floa
     boundary = dataclasses.replace(
         Measurements(), resize_window=ResizeWindow.NOW, resize_deferred=1
     )
-    assert allows_deferred_resize(boundary)
-    assert not allows_deferred_resize(dataclasses.replace(boundary, **obstacle))
+    assert boundary.allows_deferred_resize
+    assert not dataclasses.replace(boundary, **obstacle).allows_deferred_resize
 
 
 def test_continued_stream_is_still_inside_its_epoch_after_a_resume() -> None:

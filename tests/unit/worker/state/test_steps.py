@@ -10,8 +10,8 @@ import torch.distributed as dist
 
 from reknit._compat import torch_internals
 from reknit.worker.process.collective_errors import invalidates_results
-from reknit.worker.state.schedule import StepTimer
-from reknit.worker.state.tensors.device_queue import DeviceQueue
+from reknit.worker.process.metrics import recorder
+from reknit.worker.state.steps import Steps
 
 
 class Device:
@@ -23,8 +23,8 @@ class Device:
         self.error_during_wait = "SUCCESS"
         self._error = "SUCCESS"
         self.completed: list[int] = []
-        self.queue = DeviceQueue(self.completed.append)
-        self.queue.use(torch.device("meta"))
+        self.steps = Steps(self.completed.append)
+        self.steps.use(torch.device("meta"))
 
     def query(self) -> bool:
         return self.finished == self.launched
@@ -48,12 +48,13 @@ class Device:
     def launch(self, steps: int) -> None:
         for _ in range(steps):
             self.launched += 1
-            self.queue.add(self.launched)
+            self.steps.advance()
 
 
 @pytest.fixture
 def device(monkeypatch: pytest.MonkeyPatch) -> Device:
     device = Device()
+    monkeypatch.setattr(recorder, "step", recorder.step)
     monkeypatch.setattr(torch.accelerator, "current_stream", lambda _: device)
     monkeypatch.setattr(torch_internals, "accelerator_backends", lambda: [("0", device)])
     return device
@@ -65,7 +66,7 @@ def test_steps_are_counted_when_the_device_has_finished_them(device: Device) -> 
     device.finished = 2
     device.launch(1)
     assert device.completed == [1, 2]
-    device.queue.wait(remaining=1)
+    device.steps.wait(remaining=1)
     assert device.completed == [1, 2, 3, 4]
     assert device.finished == 4
 
@@ -74,7 +75,7 @@ def test_steps_that_an_abort_has_released_are_not_counted(device: Device) -> Non
     device.launch(2)
     device.error_during_wait = "TIMEOUT"
     with pytest.raises(dist.DistBackendError):
-        device.queue.wait()
+        device.steps.wait()
     assert not device.completed
 
 
@@ -84,21 +85,24 @@ def test_timeout_is_harmless_only_if_the_watchdog_never_aborts(error: str) -> No
     assert invalidates_results(error, watchdog_only_logs=True) == (error == "COMM_ERROR")
 
 
-def test_step_time_ignores_steps_that_were_only_launched() -> None:
-    timer = StepTimer(start_step=0, start_time=0.0)
-    assert timer.measure(2.0, completed=1) == 2.0
-    timer.restart(2.0, launched=1, completed=1)
-    assert timer.measure(2.01, completed=1) == 2.0
-    timer.restart(2.01, launched=2, completed=1)
-    assert timer.measure(5.0, completed=2) == 3.0
-    timer.restart(5.0, launched=3, completed=2)
-    assert timer.measure(5.01, completed=3) == 3.0  # Step 3 started before this measurement.
+def test_step_time_ignores_steps_that_were_only_launched(device: Device) -> None:
+    def measure(now: float, *, launch: int, incomplete: int) -> float:
+        device.launch(launch)
+        device.steps.wait(remaining=incomplete)
+        seconds = device.steps.seconds_per_step(now)
+        device.steps.restart_timer(now)
+        return seconds
+
+    assert measure(2.0, launch=1, incomplete=0) == 2.0
+    assert measure(2.01, launch=1, incomplete=1) == 2.0
+    assert measure(5.0, launch=1, incomplete=1) == 3.0
+    assert measure(5.01, launch=0, incomplete=0) == 3.0  # Step 3 started before this measurement.
 
 
 def test_failure_after_the_last_step_is_found_on_the_current_stream(device: Device) -> None:
     device.error_during_wait = "TIMEOUT"
     with pytest.raises(dist.DistBackendError):
-        device.queue.wait_for_current_stream()
+        device.steps.wait_for_current_stream()
 
 
 def test_allocator_needs_no_statistics(device: Device, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -106,5 +110,5 @@ def test_allocator_needs_no_statistics(device: Device, monkeypatch: pytest.Monke
         raise RuntimeError("CUDAPluggableAllocator does not yet support getDeviceStats")
 
     monkeypatch.setattr(torch.cuda, "memory_reserved", memory_reserved)
-    device.queue.use(torch.device("cuda", 1))
-    assert device.queue.device == torch.device("cuda", 1)
+    device.steps.use(torch.device("cuda", 1))
+    assert device.steps.device == torch.device("cuda", 1)

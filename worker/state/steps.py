@@ -1,0 +1,142 @@
+"""Counts and times the steps of a rank, whose host may run ahead of its accelerator."""
+
+from __future__ import annotations
+
+import collections
+from collections.abc import Callable
+
+import torch
+
+from reknit._compat import torch_internals
+from reknit.worker.process.collective_errors import check_process_groups
+from reknit.worker.process.metrics import recorder
+from reknit.worker.process.step_counter import StepCounter
+from reknit.worker.process.streams import current_stream
+
+
+class Steps:
+    """Follows each step from its launch on the host to its completion on the device.
+
+    A step is *launched* when its Python code has run. It is *completed* when its kernels have run
+    too, and no collective has failed. Without an accelerator, the two coincide.
+
+    No thread watches the device. The methods that advance, poll or wait call ``on_completed`` with
+    each completed step, and raise ``DistBackendError`` after a failed collective.
+    """
+
+    def __init__(self, on_completed: Callable[[int], None]) -> None:
+        self.launched = 0
+        self.counter = StepCounter()  # The agent reads the rank's progress from here.
+        self.device: torch.device | None = None
+        self._on_completed = on_completed
+        # The event that follows the kernels of each incomplete step, oldest first.
+        self._events: collections.deque[torch.Event] = collections.deque()
+        self.reset_timer(0.0)
+
+    @property
+    def completed(self) -> int:
+        """The number of steps that the device is known to have completed."""
+        return self.launched - len(self._events)
+
+    def use(self, device: torch.device | None) -> None:
+        """Follow the next steps on ``device``, if there is one and the script uses it."""
+        if device is None or device == self.device:
+            return
+        # Recording an event would create a CUDA context on an unused device.
+        if device.type == "cuda" and torch_internals.reserved_memory(torch.cuda, device.index) == 0:
+            return
+        self.device = device
+
+    def skip_to(self, step: int) -> None:
+        """Pass the steps of a skipped training, without reporting them as progress."""
+        self.launched = step
+        recorder.step = step
+
+    def start_at(self, step: int) -> None:
+        """Continue after a saved step."""
+        self.skip_to(step)
+        self._timed_from_step = step
+        self.counter.store(step)
+
+    def advance(self) -> int:
+        """Count a launched step without waiting for the device, and return its number."""
+        self.launched += 1
+        self.counter.store_launched(self.launched)
+        recorder.step = self.launched
+        recorder.poll()
+        if self.device is None:
+            self._publish()
+            return self.launched
+
+        stream = current_stream(self.device)
+        # Even an idle stream takes a moment to complete a new event, so `poll` would miss the step.
+        is_idle = stream.query()
+        self._events.append(stream.record_event())
+        if is_idle:
+            self._complete(len(self._events))
+        else:
+            self.poll()
+        return self.launched
+
+    def poll(self) -> None:
+        """Complete the steps that the device has finished, without waiting."""
+        count = 0
+        while count < len(self._events) and self._events[count].query():
+            count += 1
+        if count:
+            self._complete(count)
+
+    def wait(self, *, remaining: int = 0) -> None:
+        """Wait until at most ``remaining`` steps are incomplete."""
+        self.poll()
+        count = len(self._events) - remaining
+        if count > 0:
+            self._events[count - 1].synchronize()
+            self._complete(count)
+
+    def wait_for_current_stream(self) -> None:
+        """Complete all steps, and wait for any later work on the current stream.
+
+        Waiting for the whole device could deadlock, because an ``irecv`` may need the next step of
+        another rank.
+        """
+        if self.device is not None:
+            self.wait()
+            current_stream(self.device).synchronize()
+            self.check_collectives()
+
+    def check_collectives(self) -> None:
+        """Raise an error if a collective has failed, since tensors may then have wrong values."""
+        check_process_groups(self.device)
+
+    def _complete(self, count: int) -> None:
+        self.check_collectives()  # An aborted collective also lets its event complete.
+        for _ in range(count):
+            self._events.popleft()
+            self._publish()
+
+    def _publish(self) -> None:
+        self.counter.store(self.completed)
+        self._on_completed(self.completed)
+
+    def reset_timer(self, now: float) -> None:
+        """Discard the estimate of a step's duration."""
+        self._timed_from_step = self.launched
+        self._timed_since = now
+        self._seconds = 0.0
+
+    def seconds_per_step(self, now: float) -> float:
+        """Estimate a step's duration, or return the previous estimate if no step has completed.
+
+        Only steps that were both launched and completed within the measurement count, so the
+        result is never too short.
+        """
+        if self.completed > self._timed_from_step:
+            self._seconds = (now - self._timed_since) / (self.completed - self._timed_from_step)
+        return self._seconds
+
+    def restart_timer(self, now: float) -> None:
+        """Start the next measurement, unless the device still runs the first step of this one."""
+        if self.completed > self._timed_from_step or not self._events:
+            self._timed_from_step = self.launched
+            self._timed_since = now

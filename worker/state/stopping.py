@@ -1,0 +1,307 @@
+"""Holds back a rank's stop signal until the ranks have saved their state.
+
+While a rank is in its loop, an agent that receives SIGTERM does not pass it on:
+
+1. The agent sends ``StopRequested``. The next coordination point shares that with all ranks.
+2. The ranks save (``Session._stop``), and reply with ``ReadyToStop``.
+3. The agent sends the signal, followed by ``SignalSent``.
+
+If no step ends in time, the agents save the previous snapshot themselves (``saver.py``).
+
+Slurm also signals the ranks directly. A handler records that signal, which causes the same save.
+It is then delivered, or replaced by the agent's signal.
+"""
+
+from __future__ import annotations
+
+import atexit
+import ctypes
+import math
+import os
+import select
+import signal
+import socket
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from multiprocessing.sharedctypes import RawValue
+from types import FrameType
+from typing import Any
+
+from torch.utils.data import DataLoader
+
+from reknit.job.run.grace import accumulation_timeout, pending_checkpoint_timeout
+from reknit.worker.process import agent_channel, rank_exit
+
+from .checkpoints.rank_checkpoints import Checkpoints
+
+_POLL_MILLISECONDS = 100
+
+
+class AgentLink:
+    """The agent's requests to a rank, and the rank's side of a stop.
+
+    Messages reach the ranks at different steps, so the ranks must all-reduce an attribute before it
+    decides on a collective. The SIGTERM handler can poll between any two statements, so handling a
+    message must remain a single assignment.
+
+    Attributes:
+        stop: The request to save and stop. It is never cleared.
+        saver: The status of the process with which the agent writes a snapshot to storage.
+        requested_step: The minimum step of the latest checkpoint that a user has requested.
+        is_terminating: Whether the agent has announced a signal that must not be deferred.
+        is_resize_deferred: Whether a resize is waiting for the end of the epoch.
+        has_stopped: Whether the ranks have saved for the agent's stop. If the script handles the
+            signal and continues, nothing more is saved.
+    """
+
+    def __init__(self, agent: socket.socket, checkpoints: Checkpoints, *, grace: float) -> None:
+        self._socket = agent
+        self._checkpoints = checkpoints
+        self._grace = grace
+        self._announced = agent_channel.Looping(looping=False)
+        self.stop: agent_channel.StopRequested | None = None
+        self.saver: agent_channel.SaverStatus | None = None
+        self.requested_step = 0
+        self.is_terminating = False
+        self.is_resize_deferred = False
+        self.is_unfinished: bool | None = None
+        self.has_stopped = False
+        self.sigterm = DeferredSigterm(self._is_signal_urgent)
+
+    @property
+    def is_leaving(self) -> bool:
+        """Whether the stop is requested because this node leaves the job."""
+        return self.stop is not None and self.stop.leaving
+
+    def poll(self) -> None:
+        """Receive the pending messages. Raises ``EOFError`` if the agent has exited."""
+        with suppress(BlockingIOError):
+            while True:
+                message, _ = agent_channel.receive(self._socket, wait=False)
+                match message:
+                    case agent_channel.StopRequested():
+                        self.stop = message
+                    case agent_channel.SaverChanged():
+                        self.saver = message.status
+                    case agent_channel.SaveRequested():
+                        self.requested_step = message.step
+                    case agent_channel.Terminating():
+                        self.is_terminating = True
+                    case agent_channel.ResizeDeferred():
+                        self.is_resize_deferred = message.is_deferred
+                    case agent_channel.EventLogReplaced():
+                        self._checkpoints.event_log = message.event_log
+
+    def _is_signal_urgent(self) -> bool:
+        try:
+            self.poll()
+        except (EOFError, OSError):
+            return True  # A graceful stop needs the agent.
+        return self.is_terminating
+
+    def enter_loop(self) -> None:
+        """Start to hold back stop signals."""
+        self.sigterm.start()
+        self.announce(looping=True)
+
+    def leave_loop(self) -> None:
+        """Stop holding back signals, and pass a deferred one to the agent."""
+        was_pending = self.sigterm.stop()
+        self.announce(looping=False, sigterm_pending=was_pending)
+
+    def announce(self, *, looping: bool, sigterm_pending: bool = False) -> None:
+        """Notify the agent if the way in which this rank handles a stop has changed."""
+        message = agent_channel.Looping(looping, self.sigterm.replaces_default, sigterm_pending)
+        if message != self._announced:
+            self._announced = message
+            # This also runs while a loop unwinds, where an error would hide the script's own.
+            with suppress(OSError):
+                agent_channel.send(self._socket, message)
+
+    def set_unfinished(self, is_unfinished: bool) -> None:
+        """Notify the agent of a change now, because ``os._exit`` would skip an exit handler."""
+        if is_unfinished != self.is_unfinished:
+            self.is_unfinished = is_unfinished
+            agent_channel.send(self._socket, agent_channel.TrainingChanged(is_unfinished))
+
+    def accumulation_timeout(self, now: float) -> float:
+        """Return the seconds for which a stop may wait for an update."""
+        if self.stop is None:
+            return accumulation_timeout(self._grace, None)
+        return accumulation_timeout(self.stop.deadline - now, self.stop.checkpoint_seconds)
+
+    def checkpoint_timeout(self, age: float) -> float:
+        """Return the seconds of the grace period that a checkpoint of this age may still use.
+
+        The result is infinite without a stop request, or if no new checkpoint would fit.
+        """
+        if self.stop is None:
+            return math.inf
+        remaining = self.stop.deadline - time.monotonic()
+        timeout = pending_checkpoint_timeout(remaining, self.stop.checkpoint_seconds, age)
+        return math.inf if timeout is None else timeout
+
+    def allow_resize(self) -> None:
+        """Let a deferred resize proceed, and block until its stop has started."""
+        agent_channel.send(self._socket, agent_channel.ResizeAllowed())
+        poller = select.poll()
+        poller.register(self._socket, select.POLLIN)
+        while self.stop is None and not self.is_terminating:
+            # The signal handler may consume the awaited message, so the wait needs a timeout.
+            poller.poll(_POLL_MILLISECONDS)
+            self.poll()
+
+    def wait_for_signal(self) -> None:
+        """Let the agent send its stop signal. This returns only if the script handles it."""
+        self.sigterm.stop()
+        self.has_stopped = True
+        rank_exit.expect_stop_signal()
+        agent_channel.send(self._socket, agent_channel.ReadyToStop())
+        while True:  # The socket raises an error if the agent exits.
+            message, _ = agent_channel.receive(self._socket)
+            if isinstance(message, agent_channel.SignalSent):
+                return
+
+
+class DeferredSigterm:
+    """Records a SIGTERM in ``is_pending``, and delivers it to the previous handler later.
+
+    The handler runs between any two statements, so neither it nor ``is_urgent`` may block. It can
+    remain reachable after :meth:`stop`, and then passes signals on. Create one instance for each
+    process, because its fork and exit hooks are never removed.
+    """
+
+    def __init__(self, is_urgent: Callable[[], bool]) -> None:
+        self._is_urgent = is_urgent
+        self._owner_pid = os.getpid()
+        # The handler that `start` has replaced: a callable or SIG_DFL, and None before `start`.
+        self._previous: Any = None
+        # Whether that handler is running. See `_handle`.
+        self._is_in_previous = False
+        # This flag is in shared memory, because the worker processes of loaders read it.
+        self._deferring = RawValue(ctypes.c_bool, False)
+        self.is_pending = False
+        os.register_at_fork(after_in_child=self._uninstall)
+        # At exit, multiprocessing sends SIGTERM to the loaders' workers and waits for them. It
+        # would wait forever if they still ignored the signal.
+        atexit.register(self.stop)
+
+    @property
+    def replaces_default(self) -> bool:
+        """Whether SIGTERM would end this process immediately if it were not deferred."""
+        return self._is_installed() and self._previous == signal.SIG_DFL
+
+    def start(self) -> None:
+        """Start to defer SIGTERM.
+
+        This does nothing outside the main thread, or if the signal is ignored or has a native
+        handler.
+        """
+        current = signal.getsignal(signal.SIGTERM)
+        if current in (None, signal.SIG_IGN) or not _in_main_thread():
+            return
+        self._deferring.value = True
+        if not self._is_installed():
+            self._previous = current
+            signal.signal(signal.SIGTERM, self._handle)
+
+    def stop(self) -> bool:
+        """Stop deferring SIGTERM, and return whether a signal was pending.
+
+        The caller must then raise that signal itself, because :meth:`deliver` no longer does.
+        """
+        # A forked child inherits the exit hook, and must not clear the flag for its parent.
+        if os.getpid() == self._owner_pid:
+            self._deferring.value = False
+        self._uninstall()
+        was_pending = self.is_pending
+        self.is_pending = False
+        return was_pending
+
+    def deliver(self, frame: FrameType | None = None) -> None:
+        """Deliver a pending SIGTERM to the previous handler.
+
+        The default handler ends the process. If the script's handler returns, later signals are
+        deferred again.
+        """
+        if not self.is_pending:
+            return
+        self.is_pending = False
+        if callable(self._previous):
+            self._call_previous(signal.SIGTERM, frame)
+        else:
+            self.stop()
+            signal.raise_signal(signal.SIGTERM)
+
+    @contextmanager
+    def protecting_workers(self, loader: object) -> Iterator[None]:
+        """Make the ``DataLoader`` workers that start in this context ignore a deferred SIGTERM.
+
+        The loader would otherwise raise an exception in the rank before it has saved.
+        """
+        # Accelerate's wrappers override `__class__` to pass `isinstance`, so check the real type.
+        # Other wrappers inherit from DataLoader without calling its constructor.
+        if not issubclass(type(loader), DataLoader) or not hasattr(loader, "worker_init_fn"):
+            yield
+            return
+        assert isinstance(loader, DataLoader)  # For the type checker.
+        original = loader.worker_init_fn
+        loader.worker_init_fn = _WorkerInit(original, self._deferring)
+        try:
+            yield
+        finally:
+            loader.worker_init_fn = original
+
+    def _is_installed(self) -> bool:
+        return signal.getsignal(signal.SIGTERM) == self._handle
+
+    def _uninstall(self) -> None:
+        if self._is_installed() and _in_main_thread():
+            signal.signal(signal.SIGTERM, self._previous)
+
+    def _call_previous(self, number: int, frame: FrameType | None) -> None:
+        self._is_in_previous = True
+        try:
+            self._previous(number, frame)
+        finally:
+            self._is_in_previous = False
+
+    def _handle(self, number: int, frame: FrameType | None) -> None:
+        # A script may install a handler after `start`, and chain it to the handler that it
+        # replaces, which is this method. A second `start` makes the script's handler `_previous`,
+        # so the two handlers would call each other forever.
+        if self._is_in_previous:
+            return
+        # Without a second `start`, the script's handler has received the signal and has called this
+        # method. It is too late to defer the signal, so only continue the chain.
+        if not self._is_installed():
+            if callable(self._previous):
+                self._call_previous(number, frame)
+            return
+        self.is_pending = True
+        if not self._deferring.value or self._is_urgent():
+            self.deliver(frame)
+
+
+class _WorkerInit:
+    """Replaces torch's SIGTERM handler in a worker, and calls the script's ``worker_init_fn``."""
+
+    def __init__(self, original: Callable[[int], None] | None, deferring: ctypes.c_bool) -> None:
+        self._original = original
+        self._deferring = deferring
+
+    def __call__(self, worker: int) -> None:
+        if self._deferring.value:
+            signal.signal(signal.SIGTERM, self._handle)
+        if self._original is not None:
+            self._original(worker)
+
+    def _handle(self, *_: object) -> None:
+        if not self._deferring.value:
+            os._exit(0)  # torch's handler does the same if the signal comes from the rank.
+
+
+def _in_main_thread() -> bool:
+    return threading.current_thread() is threading.main_thread()
