@@ -7,6 +7,6 @@ See docs/how-to/lightning.md.
 
 from __future__ import annotations
 
-from reknit.worker.integrations.lightning.api import attach
+from reknit.worker.integrations.lightning.fit import attach
 
 __all__ = ["attach"]

@@ -24,8 +24,8 @@ from reknit.worker.process import agent_channel
 # `train_attached` for it.
 _FRAMEWORKS = {
     "transformers.trainer": ("Trainer.train", ".transformers.attachment"),
-    "lightning.pytorch.trainer.trainer": ("Trainer.fit", ".lightning.api"),
-    "pytorch_lightning.trainer.trainer": ("Trainer.fit", ".lightning.api"),
+    "lightning.pytorch.trainer.trainer": ("Trainer.fit", ".lightning.fit"),
+    "pytorch_lightning.trainer.trainer": ("Trainer.fit", ".lightning.fit"),
 }
 # A script's setup may step an optimizer in order to allocate its state.
 _STEPS_BEFORE_WARNING = 3

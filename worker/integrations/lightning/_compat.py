@@ -1,50 +1,45 @@
 """Private APIs of Lightning that reknit uses, and a probe for them.
 
-Importing this module does not import Lightning.
-
-Lightning's loops have no public interface, so this module also names the methods of theirs that
-reknit wraps.
+Lightning has two packages, so its classes are looked up by name in the package of a given Trainer.
+Importing this module imports neither of them.
 """
 
 from __future__ import annotations
 
 import builtins
 import dataclasses
+import functools
 import importlib
 import numbers
-import operator
-from collections.abc import Mapping
-from typing import Any, NamedTuple
+from collections.abc import Callable, Iterable, Mapping
+from operator import attrgetter
+from typing import Any
 
 import torch
 
 from reknit._utils.errors import UsageError
 
-_PACKAGES = ("lightning.pytorch", "pytorch_lightning")
-_RESULTS = "trainer.connectors.logger_connector.result"
-
-# The path from the `Trainer` to each private method that reknit wraps.
-METHODS = {
-    "load_checkpoint": "_checkpoint_connector.resume_start",
-    "register_signal_handlers": "_signal_connector.register_signal_handlers",
-    "setup_data": "fit_loop.setup_data",
-    "start_training": "fit_loop.on_run_start",
-    "start_epoch": "fit_loop.on_advance_start",
-    "start_batches": "fit_loop.epoch_loop.on_run_start",
-    "run_batch": "fit_loop.epoch_loop.advance",
-    "end_training": "fit_loop.on_run_end",
+# Each wrapper in `Fit`, and the path from the Trainer to the method that it wraps.
+WRAPPED_METHODS = {
+    "_setup_environment": "strategy.setup_environment",
+    "_load_checkpoint": "_checkpoint_connector.resume_start",
+    "_setup": "strategy.setup",
+    "_setup_optimizers": "strategy.setup_optimizers",
+    "_register_signal_handlers": "_signal_connector.register_signal_handlers",
+    "_setup_data": "fit_loop.setup_data",
+    "_start_training": "fit_loop.on_run_start",
+    "_start_epoch": "fit_loop.on_advance_start",
+    "_start_batches": "fit_loop.epoch_loop.on_run_start",
+    "_run_batch": "fit_loop.epoch_loop.advance",
+    "_training_step": "strategy.training_step",
+    "_save_checkpoint": "save_checkpoint",
+    "_end_training": "fit_loop.on_run_end",
 }
+LINK_METHOD = "_link_checkpoint"  # It implements `ModelCheckpoint(save_last="link")`.
 
-# The paths of all loops that run during `fit`.
-_LOOPS = (
-    "fit_loop",
-    "fit_loop.epoch_loop",
-    "fit_loop.epoch_loop.val_loop",
-    "fit_loop.epoch_loop.automatic_optimization",
-    "fit_loop.epoch_loop.manual_optimization",
-)
-# The state that Lightning's own checkpoints omit. See `read_attributes`.
-_ATTRIBUTES = (
+# The state that Lightning's own checkpoints omit.
+HAS_VALIDATED = "fit_loop.epoch_loop.val_loop._has_run"
+TRAINER_ATTRIBUTES = (
     "_logger_connector._callback_metrics",
     "_logger_connector._logged_metrics",
     "_logger_connector._progress_bar_metrics",
@@ -52,82 +47,64 @@ _ATTRIBUTES = (
     "_logger_connector._first_loop_iter",
     "fit_loop._last_train_dl_reload_epoch",
     "fit_loop.epoch_loop.val_loop._last_val_dl_reload_epoch",
-    "fit_loop.epoch_loop.val_loop._has_run",
-)
-# The remaining paths that this module uses, which are listed only for `probe`.
-_OTHER_NAMES = (
-    "fit_loop._combined_loader",
-    "fit_loop.epoch_loop._results",
-    "fit_loop.epoch_loop.val_loop._combined_loader",
-    "fit_loop.epoch_loop.val_loop.setup_data",
-    "fit_loop.epoch_loop.batch_progress.current.ready",
-    "fit_loop.epoch_loop.batch_progress.total.ready",
+    HAS_VALIDATED,
 )
 _CHECKPOINT_ATTRIBUTES = (
+    "dirpath",
     "current_score",
     "_last_global_step_saved",
     "_last_checkpoint_saved",
 )
-# The method of `ModelCheckpoint` that implements `save_last="link"`.
-LINK_METHOD = "_link_checkpoint"
-# Lightning 2.5.0 lacks these attributes.
-_NEWER_CHECKPOINT_ATTRIBUTES = ("_defer_save_until_validation",)
 _RESULT_ATTRIBUTES = ("has_reset", "_forward_cache", "_computed", "_update_count")
-# Two keys of `fit_loop.state_dict()`.
-_EPOCHS = "epoch_progress"
-_BATCHES = "epoch_loop.batch_progress"
+_RESULT_MODULE = "trainer.connectors.logger_connector.result"
 
-
-class MeshShape(NamedTuple):
-    """The sizes of a ``ModelParallelStrategy``. ``None`` stands for ``"auto"``."""
-
-    data_parallel: int | None = None
-    tensor_parallel: int | None = None
-
-
-def package_of(trainer: object) -> Any:
-    """Return the package that defines the class of a ``Trainer``.
-
-    Raises:
-        UsageError: If the argument is not a ``Trainer`` of Lightning.
-    """
-    modules = {kind.__module__ for kind in type(trainer).__mro__}
-    for name in _PACKAGES:
-        if f"{name}.trainer.trainer" in modules:
-            return importlib.import_module(name)
-    raise UsageError(
-        f"reknit.lightning.attach expects a Trainer of Lightning, not a {type(trainer).__name__}",
-        hint="write reknit.lightning.attach(trainer) before trainer.fit(...)",
-    )
-
-
-def computed_metrics(trainer: Any) -> dict[str, Any]:
-    """Return the metrics that Lightning has computed.
-
-    ``trainer.callback_metrics`` may synchronize to compute more.
-    """
-    return dict(trainer._logger_connector._callback_metrics)
+# These functions take a Trainer.
+started_batches = attrgetter("fit_loop.epoch_loop.batch_progress.current.ready")  # In this epoch.
+total_started_batches = attrgetter("fit_loop.epoch_loop.batch_progress.total.ready")
+training_loaders = attrgetter("fit_loop._combined_loader.flattened")  # With the injected samplers.
+# The public `trainer.callback_metrics` may synchronize to compute more.
+computed_metrics = attrgetter("_logger_connector._callback_metrics")
+_results = attrgetter("fit_loop.epoch_loop._results")
+_methods_that_end_a_restart = attrgetter(
+    "fit_loop.on_iteration_done",
+    "fit_loop.epoch_loop.on_iteration_done",
+    "fit_loop.epoch_loop.val_loop.on_iteration_done",
+    "fit_loop.epoch_loop.automatic_optimization.on_iteration_done",
+    "fit_loop.epoch_loop.manual_optimization.on_iteration_done",
+)
 
 
 def probe(trainer: Any) -> None:
-    """Check the private names without changing the ``Trainer``.
-
-    Raises:
-        UsageError: If a name is missing, or does not have the expected meaning.
-    """
+    """Raise ``UsageError`` if a private name is missing or has another meaning. Change nothing."""
     package = package_of(trainer)
     try:
         # The results are not needed. Each call raises an error if a private name has changed.
-        operator.attrgetter(*METHODS.values(), *_ATTRIBUTES, *_OTHER_NAMES)(trainer)
-        for loop in _LOOPS:
-            operator.attrgetter(f"{loop}.on_iteration_done")(trainer)
-        operator.attrgetter(*_CHECKPOINT_ATTRIBUTES, LINK_METHOD)(
-            package.callbacks.ModelCheckpoint()
-        )
+        attrgetter(
+            *WRAPPED_METHODS.values(),
+            *TRAINER_ATTRIBUTES,
+            "fit_loop._combined_loader",
+            "fit_loop.epoch_loop.val_loop._combined_loader",
+            "fit_loop.epoch_loop.val_loop.setup_data",
+        )(trainer)
+        attrgetter(*_CHECKPOINT_ATTRIBUTES, LINK_METHOD)(package.callbacks.ModelCheckpoint())
+        for read in (started_batches, total_started_batches, _results, _methods_that_end_a_restart):
+            read(trainer)
         spawns_processes(trainer)
-        scale_batches(before_epoch(read_counters(trainer)), numerator=1, denominator=1)
-        _probe_mesh(package)
-        _probe_validation_interval(trainer)
+        scale_batches(before_epoch(read_counters(trainer)), 1, 1)
+
+        strategy = package.strategies.ModelParallelStrategy(
+            data_parallel_size=2, tensor_parallel_size=3
+        )
+        if mesh_shape(strategy) != (2, 3):
+            raise ValueError(
+                "_data_parallel_size and _tensor_parallel_size do not describe the mesh"
+            )
+        # Lightning 2.5 has no private attribute, so its absence is an error only for a duration.
+        counts_batches = isinstance(getattr(trainer, "val_check_interval", None), numbers.Real)
+        if not counts_batches and not validates_by_time(trainer):
+            raise ValueError(
+                "val_check_interval is not a number, and _val_check_time_interval is unset"
+            )
         _probe_results(trainer)
     except (AttributeError, ImportError, LookupError, TypeError, ValueError) as error:
         raise UsageError(
@@ -137,52 +114,68 @@ def probe(trainer: Any) -> None:
         ) from error
 
 
-def _probe_mesh(package: Any) -> None:
-    strategy = package.strategies.ModelParallelStrategy(
-        data_parallel_size=2, tensor_parallel_size=3
-    )
-    if mesh_shape(strategy) != MeshShape(2, 3):
-        raise ValueError("_data_parallel_size and _tensor_parallel_size do not describe the mesh")
-
-
-def _probe_validation_interval(trainer: Any) -> None:
-    # Lightning 2.5 has no private attribute, so its absence is an error only for a duration.
-    counts_batches = isinstance(getattr(trainer, "val_check_interval", None), numbers.Real)
-    if not counts_batches and not validates_by_time(trainer):
-        raise ValueError(
-            "val_check_interval is not a number, and _val_check_time_interval is unset"
-        )
-
-
 def _probe_results(trainer: Any) -> None:
     """Check that a logged mean survives being saved and loaded."""
-    collection_class = _module(trainer, _RESULTS)._ResultCollection
-    original = collection_class(training=True)
+    results = submodule(trainer, _RESULT_MODULE)._ResultCollection(training=True)
     options = {"sync_dist_fn": trainer.strategy.reduce, "batch_size": 1}
-    original.log("training_step", "loss", torch.tensor(1.0), **options)
-
-    restored = collection_class(training=True)
-    for key, result in original.items():
-        restored[key] = _load_result(trainer, _read_result(result, {}))
-    restored.log("training_step", "loss", torch.tensor(3.0), **options)
-    mean = restored["training_step.loss"].compute().item()
+    key = "training_step.loss"
+    for value in (1.0, 3.0):
+        results.log("training_step", "loss", torch.tensor(value), **options)
+        results[key] = _load_result(trainer, _read_result(results[key], None))
+    mean = results[key].compute().item()
     if mean != 2.0:
         raise ValueError(f"the restored mean of self.log is {mean} instead of 2")
 
 
-def _module(trainer: Any, name: str) -> Any:
+# Classes and attributes by name
+
+
+def package_of(trainer: object) -> Any:
+    """Return the package that defines a Trainer, and raise ``UsageError`` for any other object."""
+    modules = {kind.__module__ for kind in type(trainer).__mro__}
+    for name in ("lightning.pytorch", "pytorch_lightning"):
+        if f"{name}.trainer.trainer" in modules:
+            return importlib.import_module(name)
+    raise UsageError(
+        f"reknit.lightning.attach expects a Trainer of Lightning, not a {type(trainer).__name__}",
+        hint="write reknit.lightning.attach(trainer) before trainer.fit(...)",
+    )
+
+
+def submodule(trainer: Any, name: str) -> Any:
     return importlib.import_module(f"{package_of(trainer).__name__}.{name}")
 
 
-def owner_and_name(trainer: Any, path: str) -> tuple[Any, str]:
+def has_strategy(trainer: Any, *class_names: str) -> bool:
+    return isinstance(trainer.strategy, attrgetter(*class_names)(package_of(trainer).strategies))
+
+
+def callbacks(trainer: Any, *class_names: str) -> list[Any]:
+    kinds = attrgetter(*class_names)(package_of(trainer).callbacks)
+    return [callback for callback in trainer.callbacks if isinstance(callback, kinds)]
+
+
+def locate(root: Any, path: str) -> tuple[Any, str]:
     """Return the owner and the name of the last attribute of a dotted path."""
-    owner, _, name = path.rpartition(".")
-    return operator.attrgetter(owner)(trainer), name
+    *owners, name = path.split(".")
+    return functools.reduce(getattr, owners, root), name
+
+
+def read_attributes(root: Any, paths: Iterable[str]) -> dict[str, Any]:
+    return {path: attrgetter(path)(root) for path in paths}
+
+
+def load_attributes(root: Any, saved: Mapping[str, Any]) -> None:
+    for path, value in saved.items():
+        setattr(*locate(root, path), value)
+
+
+# Settings
 
 
 def spawns_processes(trainer: Any) -> bool:
     """Return whether the strategy trains in child processes, as ``ddp_spawn`` does."""
-    launchers = _module(trainer, "strategies.launchers")
+    launchers = submodule(trainer, "strategies.launchers")
     return isinstance(trainer.strategy.launcher, launchers._MultiProcessingLauncher)
 
 
@@ -194,36 +187,26 @@ def set_num_nodes(strategy: Any, num_nodes: int, devices: int) -> None:
         strategy.launcher.num_processes = devices
 
 
-def mesh_shape(strategy: Any) -> MeshShape:
-    """Return the shape of the mesh that a ``ModelParallelStrategy`` is going to create."""
-    return MeshShape(
-        data_parallel=_explicit_size(strategy._data_parallel_size),
-        tensor_parallel=_explicit_size(strategy._tensor_parallel_size),
-    )
-
-
-def _explicit_size(size: Any) -> int | None:
-    return None if size == "auto" else size
+def mesh_shape(strategy: Any) -> tuple[int | None, ...]:
+    """Return the sizes of the mesh that a ``ModelParallelStrategy`` is going to create."""
+    sizes = (strategy._data_parallel_size, strategy._tensor_parallel_size)
+    return tuple(None if size == "auto" else size for size in sizes)
 
 
 def set_data_parallel_size(strategy: Any, size: int) -> None:
-    """Change the mesh that a ``ModelParallelStrategy`` is going to create."""
     strategy._data_parallel_size = size
 
 
 def validates_by_time(trainer: Any) -> bool:
-    """Return whether ``val_check_interval`` is a duration."""
     return getattr(trainer, "_val_check_time_interval", None) is not None
+
+
+# Loaders
 
 
 def create_training_loader(trainer: Any) -> None:
     """Create the training loader unless it exists, as ``estimated_stepping_batches`` does."""
     trainer.fit_loop.setup_data()
-
-
-def training_loaders(trainer: Any) -> list[Any]:
-    """Return the training loaders, with the samplers that Lightning has injected."""
-    return _loaders_of(trainer.fit_loop)
 
 
 def set_training_loader(trainer: Any, loader: object) -> None:
@@ -239,41 +222,23 @@ def setup_validation_loaders(trainer: Any) -> list[Any]:
         loop.setup_data()
     finally:
         trainer.training = True
-    return _loaders_of(loop)
+    return [] if loop._combined_loader is None else list(loop._combined_loader.flattened)
 
 
-def _loaders_of(loop: Any) -> list[Any]:
-    if loop._combined_loader is None:
-        return []
-    return list(loop._combined_loader.flattened)
+def leaves_fetching_to_step(fetcher: Any) -> bool:
+    return not hasattr(fetcher, "batches")
 
 
-def has_validated(trainer: Any) -> bool:
-    """Return whether a validation has run."""
-    return bool(trainer.fit_loop.epoch_loop.val_loop._has_run)
+def prefetched_batches(fetcher: Any | None) -> list[Any]:
+    return [batch for batch, _, _ in getattr(fetcher, "batches", ())]
 
 
-def prefetched_batches(fetcher: Any) -> list[Any] | None:
-    """Return the batches that were fetched ahead, or ``None`` if ``training_step`` fetches them."""
-    batches = getattr(fetcher, "batches", None)
-    if batches is None:
-        return None
-    return [batch for batch, _, _ in batches]
+def count_started_as_fetched(trainer: Any, fetcher: Any) -> None:
+    """Let a fetcher that has started in mid-epoch recognize the last batch."""
+    fetcher.fetched += started_batches(trainer)
 
 
-def skip_fetched(fetcher: Any, count: int) -> None:
-    """Count batches as fetched, so that the last batch of the epoch is recognized."""
-    fetcher.fetched += count
-
-
-def started_batches(trainer: Any) -> int:
-    """Return the number of batches of the current epoch that have started."""
-    return int(trainer.fit_loop.epoch_loop.batch_progress.current.ready)
-
-
-def total_started_batches(trainer: Any) -> int:
-    """Return the number of batches of all epochs that have started."""
-    return int(trainer.fit_loop.epoch_loop.batch_progress.total.ready)
+# Counters
 
 
 def read_counters(trainer: Any) -> dict[str, Any]:
@@ -284,54 +249,41 @@ def read_counters(trainer: Any) -> dict[str, Any]:
 def load_counters(trainer: Any, counters: Mapping[str, Any]) -> None:
     """Set the progress of the loops, without entering Lightning's own logic for restarts."""
     trainer.fit_loop.load_state_dict(counters)
-    for loop in _LOOPS:
-        operator.attrgetter(loop)(trainer).on_iteration_done()
+    for end_restart in _methods_that_end_a_restart(trainer):
+        end_restart()
 
 
-def zeroed(counters: Mapping[str, Any]) -> dict[str, Any]:
+def zeroed(counters: Any) -> Any:
     """Return the counters of a ``Trainer`` that has not trained yet."""
-    initial = {}
-    for name, value in counters.items():
-        if isinstance(value, dict):
-            initial[name] = zeroed(value)
-        else:
-            initial[name] = type(value)()  # 0 or False.
-    return initial
+    if isinstance(counters, dict):
+        return {name: zeroed(value) for name, value in counters.items()}
+    return type(counters)()  # 0 or False.
 
 
 def before_epoch(counters: Mapping[str, Any]) -> dict[str, Any]:
     """Return counters from which Lightning starts the current epoch again, including its hooks."""
     epochs = {
         scope: {**counts, "ready": counts["ready"] - 1, "started": counts["started"] - 1}
-        for scope, counts in counters[_EPOCHS].items()
+        for scope, counts in counters["epoch_progress"].items()
     }
-    return {**counters, _EPOCHS: epochs}
+    return {**counters, "epoch_progress": epochs}
 
 
 def scale_batches(counters: Mapping[str, Any], numerator: int, denominator: int) -> dict[str, Any]:
     """Return counters in which the numbers of batches are multiplied by a fraction."""
-    batches = dict(counters[_BATCHES])
+    batches = dict(counters["epoch_loop.batch_progress"])
     for scope in ("current", "total"):
         counts = batches[scope]
         batches[scope] = {name: count * numerator // denominator for name, count in counts.items()}
-    return {**counters, _BATCHES: batches}
+    return {**counters, "epoch_loop.batch_progress": batches}
 
 
-def read_attributes(trainer: Any) -> dict[str, Any]:
-    """Return the state of the loops and the logger connector that Lightning does not save."""
-    return {path: operator.attrgetter(path)(trainer) for path in _ATTRIBUTES}
-
-
-def load_attributes(trainer: Any, saved: Mapping[str, Any]) -> None:
-    """Restore the result of :func:`read_attributes`."""
-    for path in _ATTRIBUTES:
-        owner, name = owner_and_name(trainer, path)
-        setattr(owner, name, saved[path])
+# Callbacks and metrics
 
 
 def read_checkpoint_callback(callback: Any) -> dict[str, Any]:
     """Return the attributes of a ``ModelCheckpoint`` that ``load_state_dict()`` omits."""
-    names = _CHECKPOINT_ATTRIBUTES + _NEWER_CHECKPOINT_ATTRIBUTES
+    names = (*_CHECKPOINT_ATTRIBUTES, "_defer_save_until_validation")  # Lightning 2.5.0 lacks it.
     return {name: getattr(callback, name) for name in names if hasattr(callback, name)}
 
 
@@ -340,59 +292,51 @@ def read_metric(metric: Any) -> dict[str, Any]:
     return {**metric.metric_state, "_update_count": metric._update_count, "_computed": None}
 
 
-def read_results(trainer: Any, metric_names: Mapping[int, str]) -> tuple[dict[str, Any], list[str]]:
-    """Return the values of ``self.log`` in training, and the names of the unsavable ones.
-
-    Args:
-        trainer: The ``Trainer``.
-        metric_names: The name of each metric in the module, by its ID.
-    """
+def read_results(
+    trainer: Any, metrics: Mapping[str, Any], warn: Callable[[str], None]
+) -> dict[str, Any]:
+    """Return the values of ``self.log`` in training, which refer to ``metrics`` by name."""
+    metric_names = {id(metric): name for name, metric in metrics.items()}
     saved = {}
-    omitted = []
-    for key, result in trainer.fit_loop.epoch_loop._results.items():
-        is_restorable = result.is_tensor or id(result.value) in metric_names
-        if is_restorable and result.meta.sync.group is None:
-            saved[key] = _read_result(result, metric_names)
+    for key, result in _results(trainer).items():
+        metric_name = metric_names.get(id(result.value))
+        if (result.is_tensor or metric_name) and result.meta.sync.group is None:
+            saved[key] = _read_result(result, metric_name)
         elif result.meta.on_epoch:  # Other values do not accumulate across steps.
-            omitted.append(result.meta.name)
-    return saved, omitted
+            warn(
+                f"{result.meta.name} is logged with sync_dist_group, or is not a submodule, so its "
+                "epoch value is not saved"
+            )
+    return saved
 
 
 def load_results(trainer: Any, saved: Mapping[str, Any]) -> None:
-    """Restore the values that :func:`read_results` returned."""
-    results = trainer.fit_loop.epoch_loop._results
-    results.clear()
-    results.update({key: _load_result(trainer, result) for key, result in saved.items()})
+    _results(trainer).clear()
+    for key, result in saved.items():
+        _results(trainer)[key] = _load_result(trainer, result)
 
 
-def _read_result(result: Any, metric_names: Mapping[int, str]) -> dict[str, Any]:
-    meta = {
-        field.name: getattr(result.meta, field.name) for field in dataclasses.fields(result.meta)
-    }
+def _read_result(result: Any, metric_name: str | None) -> dict[str, Any]:
+    meta = read_attributes(result.meta, (field.name for field in dataclasses.fields(result.meta)))
     sync = meta.pop("_sync")
     reduction = meta.pop("reduce_fx")
-    is_builtin = reduction in (min, max, sum)
-    metric_name = None if result.is_tensor else metric_names[id(result.value)]
-    attributes = {name: getattr(result, name) for name in _RESULT_ATTRIBUTES}
     return {
         "meta": meta,
-        "reduction": (reduction.__name__, is_builtin),
+        "reduction": (reduction.__name__, reduction in (min, max, sum)),
         "sync": {"_should": sync.should, "rank_zero_only": sync.rank_zero_only},
         "metric": metric_name,
-        "attributes": result.metric_state | attributes,
+        "attributes": result.metric_state | read_attributes(result, _RESULT_ATTRIBUTES),
     }
 
 
 def _load_result(trainer: Any, saved: Mapping[str, Any]) -> Any:
-    module = _module(trainer, _RESULTS)
+    module = submodule(trainer, _RESULT_MODULE)
     name, is_builtin = saved["reduction"]
-    namespace = builtins if is_builtin else torch
-    meta = module._Metadata(**saved["meta"], reduce_fx=getattr(namespace, name))
+    reduction = getattr(builtins if is_builtin else torch, name)
+    meta = module._Metadata(**saved["meta"], reduce_fx=reduction)
     meta.sync = module._Sync(fn=trainer.strategy.reduce, **saved["sync"])
-
-    result = module._ResultMetric(meta, is_tensor=saved["metric"] is None)
-    if saved["metric"] is not None:
+    result = module._ResultMetric(meta, is_tensor=not saved["metric"])
+    if saved["metric"]:
         result.value = trainer.lightning_module.get_submodule(saved["metric"])
-    for attribute, value in saved["attributes"].items():
-        setattr(result, attribute, value)
+    load_attributes(result, saved["attributes"])
     return result

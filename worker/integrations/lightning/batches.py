@@ -12,11 +12,10 @@ from __future__ import annotations
 
 import collections
 import dataclasses
-import functools
 import operator
 import sys
 from collections.abc import Callable, Mapping
-from typing import Any, NamedTuple
+from typing import Any
 
 import torch
 
@@ -24,86 +23,82 @@ from reknit._utils.errors import StateError
 from reknit.checkpoint.formats.non_tensor_codec import Encoder
 from reknit.worker.state.tensors.checksums import checksums
 
-_CONSTRUCTOR_HINT = "use a dict, or a dataclass that holds only tensors and plain values"
 
-
-def pack(batch: Any) -> tuple[Any, ...]:
+def pack(
+    batch: Any, warn: Callable[[str], None] | None = None, enclosing: tuple[int, ...] = ()
+) -> tuple[Any, ...]:
     """Convert containers to ``(module, class name, contents, extras)``, and leaves to ``(leaf,)``.
 
-    The containers are mappings, dataclasses, lists and tuples, including named tuples.
-    A ``defaultdict`` loses its factory, because code is not saved.
-
-    For a dataclass that can be built without its constructor, ``extras`` holds the attributes that
-    are not fields, and the items if the dataclass is also a dict. Otherwise, ``extras`` is None.
+    Only a dataclass that can be built without its constructor has ``extras``. A ``defaultdict``
+    loses its factory, because code is not saved.
     """
-    return _pack(batch, enclosing_ids=frozenset()).value
-
-
-class _Packed(NamedTuple):
-    value: tuple[Any, ...]
-    is_complete: bool  # Whether `value` includes all attributes, at every depth.
-
-
-def _pack(batch: Any, enclosing_ids: frozenset[int]) -> _Packed:
     kind = type(batch)
-    # An attribute may refer back to its batch. It becomes a leaf, which `_can_save` rejects.
-    if not _is_container(kind) or id(batch) in enclosing_ids:
-        return _Packed((batch,), is_complete=True)
-
-    pack_child = functools.partial(_pack, enclosing_ids=enclosing_ids | {id(batch)})
-    children = _map(pack_child, _contents(batch))
-    contents = _map(lambda child: child.value, children)
-    packed_children = children.values() if isinstance(children, dict) else children
-    are_children_complete = all(child.is_complete for child in packed_children)
-
-    attributes = getattr(batch, "__dict__", {})
-    extras = None
-    if dataclasses.is_dataclass(kind):
-        non_fields = {name: value for name, value in attributes.items() if name not in contents}
-        items = dict(batch) if isinstance(batch, dict) else {}
-        packed_extras = pack_child((non_fields, items))
-        are_children_complete = are_children_complete and packed_extras.is_complete
-        # If a child has lost an attribute, this class's constructor may be what assigns it.
-        if are_children_complete and _can_save(packed_extras.value):
-            extras = packed_extras.value
-
-    loses_attributes = bool(attributes) and extras is None
-    is_complete = are_children_complete and not loses_attributes
-    return _Packed((kind.__module__, kind.__qualname__, contents, extras), is_complete)
+    if not _is_container(kind) or id(batch) in enclosing:
+        return (batch,)
+    names = (kind.__module__, kind.__qualname__)
+    if warn:
+        try:
+            _find_class(*names)
+        except StateError as error:
+            warn(f"{error}; {error.hint}")  # An error would end a job that may never resume.
+    contents = _map(lambda child: pack(child, warn, (*enclosing, id(batch))), _contents(batch))
+    # If a child loses an attribute, this class's constructor may be what assigns it.
+    if dataclasses.is_dataclass(kind) and _loses_nothing(batch):
+        return (*names, contents, pack(_extras(batch), warn))
+    return (*names, contents, None)
 
 
 def unpack(packed: tuple[Any, ...]) -> Any:
-    """Reverse :func:`pack`. This imports nothing, and calls only the constructors of containers.
-
-    Raises:
-        StateError: If the class of a container is not defined at the top level of an imported
-            module, or if its constructor is needed but does not reproduce the contents.
-    """
+    """Reverse :func:`pack`. This imports nothing, and calls only the constructors of containers."""
     if len(packed) == 1:
         return packed[0]
-
-    module, name, packed_contents, extras = packed
-    kind = _find_container_class(module, name)
-    contents = _map(unpack, packed_contents)
+    module, name, contents, extras = packed
+    kind = _find_class(module, name)
+    contents = _map(unpack, contents)
     if kind in (dict, list, tuple):
         return kind(contents)
-    if extras is not None:
+    if extras:
         non_fields, items = unpack(extras)
         return _build_without_init(kind, contents | non_fields, items)
     if issubclass(kind, tuple) and hasattr(kind, "_fields"):
         return tuple.__new__(kind, contents)  # A named tuple's `__new__` may convert its arguments.
-    return _build_and_verify(kind, contents)
+
+    failure = f"a batch of type {module}.{name} cannot be restored: its constructor"
+    hint = "use a dict, or a dataclass that holds only tensors and plain values"
+    expected = _fingerprint(contents)
+    try:
+        batch = _build_with_init(kind, contents)
+    except Exception as error:
+        raise StateError(f"{failure} raised {error!r}", hint=hint) from error
+    if _fingerprint(_contents(batch)) != expected:
+        raise StateError(f"{failure} changes the saved values", hint=hint)
+    return batch
 
 
-def check_classes(packed: tuple[Any, ...]) -> None:
-    """Raise ``StateError`` if :func:`unpack` would not find a class. No constructor is called."""
-    if len(packed) == 1:
-        return
-    module, name, contents, extras = packed
-    _find_container_class(module, name)
-    _map(check_classes, contents)
-    if extras is not None:
-        check_classes(extras)
+def _extras(batch: Any) -> list[dict[Any, Any]]:
+    """Return the attributes of a dataclass that are not fields, and its items if it is a dict."""
+    fields = _contents(batch)
+    attributes = getattr(batch, "__dict__", {})
+    non_fields = {name: value for name, value in attributes.items() if name not in fields}
+    return [non_fields, dict(batch) if isinstance(batch, dict) else {}]
+
+
+def _loses_nothing(value: Any, enclosing: tuple[int, ...] = ()) -> bool:
+    """Return whether all attributes can be saved, at every depth."""
+    if id(value) in enclosing:  # An attribute refers back to its batch.
+        return False
+    if not _is_container(type(value)):
+        try:
+            Encoder(lambda _tensor, _path: 0).encode(value, "batch")
+        except StateError:
+            return False
+        return True
+    children: Any = value.items() if isinstance(value, Mapping) else value
+    if dataclasses.is_dataclass(value):
+        children = (_contents(value), _extras(value))
+    elif getattr(value, "__dict__", None):
+        return False
+    return all(_loses_nothing(child, (*enclosing, id(value))) for child in children)
 
 
 def _contents(batch: Any) -> dict[Any, Any] | list[Any]:
@@ -117,14 +112,6 @@ def _map(function: Callable[[Any], Any], contents: dict[Any, Any] | list[Any]) -
     if isinstance(contents, dict):
         return {key: function(value) for key, value in contents.items()}
     return [function(value) for value in contents]
-
-
-def _can_save(packed: tuple[Any, ...]) -> bool:
-    try:
-        Encoder(lambda _tensor, _path: 0).encode(packed, "batch")
-    except StateError:
-        return False
-    return True
 
 
 def _fingerprint(contents: Any) -> str:
@@ -146,23 +133,6 @@ def _build_without_init(kind: type[Any], attributes: dict[str, Any], items: dict
     return batch
 
 
-def _build_and_verify(kind: type[Any], contents: Any) -> Any:
-    """Call the constructor, and check that it has not transformed the contents a second time."""
-    failure = f"a batch of type {kind.__module__}.{kind.__qualname__} cannot be restored"
-    expected = _fingerprint(contents)
-    try:
-        batch = _build_with_init(kind, contents)
-    except Exception as error:
-        raise StateError(
-            f"{failure}: its constructor raised {error!r}", hint=_CONSTRUCTOR_HINT
-        ) from error
-    if _fingerprint(_contents(batch)) != expected:
-        raise StateError(
-            f"{failure}: its constructor changes the saved values", hint=_CONSTRUCTOR_HINT
-        )
-    return batch
-
-
 def _build_with_init(kind: type[Any], values: Any) -> Any:
     """Call the constructor, which must recreate the attributes that were not saved."""
     if kind.__init__ is collections.defaultdict.__init__:
@@ -177,7 +147,7 @@ def _build_with_init(kind: type[Any], values: Any) -> Any:
     return batch
 
 
-def _find_container_class(module: str, name: str) -> type[Any]:
+def _find_class(module: str, name: str) -> type[Any]:
     try:
         kind = operator.attrgetter(name)(sys.modules[module])
     except (AttributeError, KeyError):

@@ -1,76 +1,166 @@
-"""Reports the steps of one ``Trainer.fit`` to ``State``, and resumes it at the saved batch.
-
-Lightning's own logic for restarts is never used. A resumed ``fit`` starts the saved epoch as a new
-one, including its hooks. Directly before the first batch, the whole state is restored, which undoes
-the effects of those hooks.
-"""
+"""``reknit.lightning.attach``, and what happens in each ``Trainer.fit`` after that call."""
 
 from __future__ import annotations
 
 import enum
+import functools
+import itertools
+import os
 import signal
-from collections.abc import Callable, Iterator
+import weakref
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from typing import Any
 
+import wrapt
+from torch.utils.data import DataLoader, DistributedSampler
+
 from reknit._utils.errors import UsageError
+from reknit.worker.integrations.auto_attach import announce
+from reknit.worker.integrations.own_checkpoints import RequestedCheckpoint
 from reknit.worker.integrations.wrapping import wrapped
-from reknit.worker.state.api import TrainerHandle
+from reknit.worker.process.metrics import log_scalars
+from reknit.worker.state.api import State, TrainerHandle
+from reknit.worker.state.group import report
 from reknit.worker.state.items.held_modules import HeldModules
-from reknit.worker.state.loops import skipping
+from reknit.worker.state.loops.resizability import Resizable
+from reknit.worker.state.loops.skipping import has_workers, length
 from reknit.worker.state.loops.trainer_loops import TrainerLoops
 
 from . import _compat
-from .checkpoint_argument import CheckpointArgument
-from .checkpoint_files import CheckpointFiles
-from .cli_config import allow_existing_config_file
-from .csv_logs import CsvLogs
-from .interception import InterceptedLoader, intercepting
-from .metrics import MetricReporter
-from .position_tracker import PositionTracker
-from .resizing import BatchSettings
-from .resume import FitResume, placeholder_iterator
-from .step_reporter import StepReporter
-from .trainer_state import FitPosition, TrainerState
+from .batches import unpack
+from .files import CheckpointFiles, allow_existing_config_file
+from .resizing import BatchSettings, match_world_size, samples_per_batch
+from .trainer_state import TrainerState
+
+_REJECTED_CALLBACKS = {
+    "BatchSizeFinder": "run the Tuner before attach, or in a separate job",
+    "LearningRateFinder": "run the Tuner before attach, or in a separate job",
+    "OnExceptionCheckpoint": "remove it; reknit writes a checkpoint when a job fails",
+    "StochasticWeightAveraging": (
+        "it replaces the schedulers during training; use WeightAveraging instead"
+    ),
+}
+
+_declared_world_sizes: weakref.WeakKeyDictionary[Any, int | None] = weakref.WeakKeyDictionary()
+_replacements: weakref.WeakSet[Any] = weakref.WeakSet()  # What `attach` has assigned to `fit`.
+_fitting: set[Any] = set()  # The Trainers that are in an attached call of `fit`.
+
+
+def attach(
+    trainer: Any, state: State | None = None, *, replay: bool = False, resizable: Resizable = False
+) -> None:
+    """Make each ``trainer.fit()`` survive failures, and resume at the exact batch.
+
+    Under ``reknit run``, the model, the optimizers, the callbacks, the logged metrics and the
+    position in the loader are saved to memory between optimizer steps. Under ``python`` or
+    ``torchrun``, the call changes nothing. The loss and the values of ``self.log`` are passed to
+    :func:`reknit.log`. A saved state takes precedence over ``ckpt_path``. After a resize,
+    ``num_nodes``, ``devices``, ``accumulate_grad_batches`` and the settings that count training
+    batches are converted, so that each optimizer step keeps its samples.
+
+    Args:
+        trainer: A ``Trainer`` of ``lightning.pytorch`` or ``pytorch_lightning``.
+        state: Further items to save, and options such as ``snapshot_every``.
+        replay: Whether a resume loads and discards the consumed batches, as in
+            :meth:`reknit.State.loop`.
+        resizable: How the training loader continues at another world size. See
+            :meth:`reknit.State.loop`.
+
+    Raises:
+        UsageError: If the argument is not a ``Trainer``, or in ring mode. ``fit`` raises it before
+            the first step if a setting is not supported.
+
+    Example::
+
+        trainer = lightning.Trainer(strategy="ddp", max_epochs=10)
+        reknit.lightning.attach(trainer)
+        trainer.fit(model, loader)
+    """
+    _compat.package_of(trainer)  # This rejects any object that is not a Trainer.
+    handle = TrainerHandle(state, "reknit.lightning.attach", resizable=resizable)
+    if not handle.saves:
+        return
+    _prepare(trainer)
+    original = trainer.fit
+    if original in _replacements:  # The script attaches again, perhaps with another State.
+        original = original.__wrapped__
+
+    @functools.wraps(original)
+    def fit(*args: Any, **kwargs: Any) -> None:
+        with Fit(trainer, handle, replay=replay).installed():
+            original(*args, **kwargs)
+
+    _replacements.add(fit)
+    trainer.fit = fit
+
+
+def train_attached(trainer: Any, fit: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    """Call the base class's ``fit`` for ``--attach``, and attach the Trainer if necessary."""
+    if trainer in _fitting or not _can_protect(trainer):
+        return fit(*args, **kwargs)
+    handle = TrainerHandle(None, "--attach")
+    _prepare(trainer)
+    announce(trainer)
+    with Fit(trainer, handle, replay=False).installed():
+        return fit(*args, **kwargs)
+
+
+def _can_protect(trainer: Any) -> bool:
+    is_local = _compat.has_strategy(trainer, "SingleDeviceStrategy")
+    if is_local and int(os.environ.get("WORLD_SIZE", "1")) > 1:
+        # The other ranks may not call `fit`, so they would never join the collectives.
+        report("warning: --attach does not protect a single-device fit in a job with several ranks")
+        return False
+    # The Tuner calls `fit` with these callbacks. A restart repeats its search.
+    finders = _compat.callbacks(trainer, "BatchSizeFinder", "LearningRateFinder")
+    if finders and trainer.is_global_zero:
+        report(f"warning: --attach does not protect a fit with {type(finders[0]).__name__}")
+    return not finders
+
+
+def _prepare(trainer: Any) -> None:
+    """Reject an unsupported version or strategy, and match the Trainer to the world size."""
+    _compat.probe(trainer)
+    has_supported_base = _compat.has_strategy(
+        trainer, "DDPStrategy", "ModelParallelStrategy", "SingleDeviceStrategy"
+    )
+    if not has_supported_base or _compat.has_strategy(trainer, "DeepSpeedStrategy", "XLAStrategy"):
+        raise _unsupported(
+            type(trainer.strategy).__name__,
+            'use strategy="ddp", or ModelParallelStrategy with fully_shard for FSDP2',
+        )
+    if _compat.spawns_processes(trainer):
+        raise _unsupported("a strategy that starts processes", 'use strategy="ddp"')
+    # Only the first call sees the size that the script has declared, because it replaces that size.
+    _declared_world_sizes.setdefault(trainer, match_world_size(trainer))
+
+
+def _unsupported(setting: str, hint: str) -> UsageError:
+    return UsageError(f"reknit.lightning.attach does not support {setting}", hint=hint)
 
 
 class _Phase(enum.Enum):
-    """The progress of a ``fit``, which starts in ``SETTING_UP``.
-
-    run       phase                entered in
-    new       STARTING             _start_loops_once
-              BEFORE_FIRST_EPOCH   _open_loader
-              TRAINING             _start_epoch
-    resumed   RESUMING             _start_loops_once
-              TRAINING             _start_batches, or _start_resumed_training if the fit had ended
-    both      ENDED                _end_training
-    """
-
-    # The loops of `State` do not exist yet.
-    SETTING_UP = enum.auto()
-    # A new run has not opened its loader yet.
-    STARTING = enum.auto()
-    # A new run has opened its loader, which Lightning does before the hooks of the first epoch.
-    BEFORE_FIRST_EPOCH = enum.auto()
-    # Lightning repeats the hooks that precede the saved batch, and gets only empty iterators.
-    RESUMING = enum.auto()
-    # Epochs and batches are reported to `State` as they start.
+    SETTING_UP = enum.auto()  # The loops of `State` do not exist yet.
+    STARTING = enum.auto()  # A new run has not opened its loader yet.
+    BEFORE_FIRST_EPOCH = enum.auto()  # It has, but the hooks of the epoch have not run.
+    RESUMING = enum.auto()  # Instead of these two: the hooks before the saved batch are repeated.
     TRAINING = enum.auto()
-    # `_end_training` has been called.
-    ENDED = enum.auto()
 
 
 class Fit:
-    """Wraps methods of one ``Trainer`` for one call of ``fit``.
+    """Reports the steps of one ``Trainer.fit`` to ``State``, and resumes it at the saved batch.
 
-    Each wrapper receives the original method as its first argument. Lightning calls the wrappers in
-    this order, and ``_Phase`` lists the transitions that they cause::
+    Lightning's own logic for restarts is never used. A resumed fit starts the saved epoch as a new
+    one, including its hooks. Directly before the first batch, the whole state is restored, which
+    undoes the effects of those hooks.
+
+    The methods that take ``original`` wrap those of ``_compat.WRAPPED_METHODS``. They appear in the
+    order in which Lightning calls them::
 
         _setup_environment           Checks whether a saved state exists.
         _load_checkpoint             Withholds ckpt_path if it does.
         _setup                       Declares the items, and restores the callbacks.
-            _setup_optimizers
-        _register_signal_handlers
         _setup_data                  Creates the loader and its first iterator.
         _start_training              Restores the counters of the start of the saved epoch.
         for each epoch:
@@ -79,156 +169,86 @@ class Fit:
             _run_batch, repeatedly   Counts the previous step, which may take a snapshot.
         _end_training                Saves the final state.
 
-    ``FitResume`` does the restores of ``RESUMING``. ``_setup_data`` also runs in each epoch, to
-    reload the loader if necessary, and during the setup if the loader is needed that early. With
-    ``ModelParallelStrategy``, ``_load_checkpoint`` follows ``_setup``.
-
-    Args:
-        trainer: The ``Trainer``.
-        handle: Its ``State``.
-        check: Raises an exception if a setting is not supported. It is called after the ``setup``
-            hooks.
-        declared_world_size: See :class:`BatchSettings`.
-        replay: Whether a resume loads the consumed batches again.
+    ``_setup_data`` also runs in each epoch, to reload the loader if necessary, and during the setup
+    if the loader is needed that early. With ``ModelParallelStrategy``, ``_load_checkpoint`` follows
+    ``_setup``.
     """
 
-    # Set by `_setup_environment`, because it needs the saved plan of the training.
-    _settings: BatchSettings
-    # Set when the phase `SETTING_UP` ends.
     _loops: TrainerLoops
-    # Set when the phase `RESUMING` starts.
-    _resume: FitResume
 
-    def __init__(
-        self,
-        trainer: Any,
-        handle: TrainerHandle,
-        check: Callable[[], None],
-        declared_world_size: int | None,
-        *,
-        replay: bool,
-    ) -> None:
+    def __init__(self, trainer: Any, handle: TrainerHandle, *, replay: bool) -> None:
         self._trainer = trainer
         self._handle = handle
-        self._check_settings = check
         self._replay = replay
-        self._declared_world_size = declared_world_size
-        self._files = CheckpointFiles(trainer)
-        self._logs = CsvLogs(trainer, lambda: self._phase is _Phase.RESUMING)
-        # Predicts the phase `RESUMING` for the wrappers that run before `_loops` exists.
-        self._has_saved_state = False
-        self._steps = StepReporter(trainer)
-        self._tracker = PositionTracker(trainer, self._warn)
-        self._checkpoint_argument = CheckpointArgument(trainer, self._files)
-        self._state = TrainerState(trainer, self._files, self._logs, self._position, self._warn)
-        self._metrics = MetricReporter(trainer)
-        self._stack = ExitStack()
         self._phase = _Phase.SETTING_UP
+        self._stack = ExitStack()
+        self._files = CheckpointFiles(trainer, self._stack)
+        self._state = TrainerState(trainer, self._files, self._warn)
+        self._reported_metrics: dict[str, Any] = {}
+        # A step is counted only when the next one starts, so one is uncounted once this is true.
+        self._has_run_batch = False
+        self._has_saved_in_step = False
 
     @contextmanager
     def installed(self) -> Iterator[None]:
-        """Wrap the methods in this context."""
-        strategy_wrappers: dict[str, Callable[..., Any]] = {
-            "setup": self._setup,
-            "setup_environment": self._setup_environment,
-            "setup_optimizers": self._setup_optimizers,
-            "training_step": self._metrics.training_step,
-        }
-        # By the keys of `_compat.METHODS`.
-        loop_wrappers: dict[str, Callable[..., Any]] = {
-            "load_checkpoint": self._load_checkpoint,
-            "register_signal_handlers": self._register_signal_handlers,
-            "setup_data": self._setup_data,
-            "start_training": self._start_training,
-            "start_epoch": self._start_epoch,
-            "start_batches": self._start_batches,
-            "run_batch": self._run_batch,
-            "end_training": self._end_training,
-        }
+        """Wrap the Trainer's methods in this context."""
+        trainer = self._trainer
         with self._stack as stack:
-            for method, wrapper in strategy_wrappers.items():
-                stack.enter_context(wrapped(self._trainer.strategy, method, wrapper))
-            for name, path in _compat.METHODS.items():
-                owner, method = _compat.owner_and_name(self._trainer, path)
-                stack.enter_context(wrapped(owner, method, loop_wrappers[name]))
-            stack.enter_context(
-                wrapped(self._trainer, "save_checkpoint", self._steps.save_checkpoint)
-            )
-
+            _fitting.add(trainer)
+            stack.callback(_fitting.discard, trainer)
+            for wrapper, path in _compat.WRAPPED_METHODS.items():
+                stack.enter_context(wrapped(*_compat.locate(trainer, path), getattr(self, wrapper)))
             yield
-            self._files.finish()
+            self._files.remove_record()
             if self._phase is not _Phase.SETTING_UP:
                 # Lightning skips its loop if the limits leave nothing to train.
                 self._loops.stop_early()
 
-    def _start_loops_once(self) -> None:
-        """Search for a saved state, and enter the phase ``RESUMING`` if there is one.
-
-        This is collective. It runs in ``_setup``, or earlier if the script makes Lightning open the
-        loader before that.
-        """
-        if self._phase is not _Phase.SETTING_UP:
-            return
-        # Lightning's hooks need not load everything that they save.
-        self._handle.skip_restore_check("trainer")
-        self._loops = self._handle.start(model=self._trainer.strategy.model, trainer=self._state)
-        self._stack.callback(self._loops.close)
-        if self._loops.has_saved_state():
-            self._resume = FitResume(self._trainer, self._state, self._loops)
-            self._phase = _Phase.RESUMING
-        else:
-            self._phase = _Phase.STARTING
+    # The setup
 
     def _setup_environment(self, original: Callable[[], None]) -> None:
         original()
+        trainer = self._trainer
+        # This predicts the phase `RESUMING` for the wrappers that run before the loops exist.
         self._has_saved_state = self._handle.prepare()
-        self._settings = BatchSettings(self._trainer, self._handle, self._declared_world_size)
+        self._settings = BatchSettings(trainer, self._handle, _declared_world_sizes[trainer])
         self._stack.callback(self._settings.restore)
-        self._settings.estimate_accumulation()
-        allow_existing_config_file(self._trainer, has_saved_state=self._has_saved_state)
-
-    def _setup_optimizers(self, original: Callable[[Any], None], trainer: Any) -> None:
-        if self._settings.is_resized and self._has_saved_state:
-            # A scheduler may depend on the accumulation, which in turn depends on the loader's
-            # batch size.
-            _compat.create_training_loader(trainer)
-        original(trainer)
+        allow_existing_config_file(trainer, has_saved_state=self._has_saved_state)
 
     def _load_checkpoint(
         self, original: Callable[..., None], path: Any = None, *args: Any, **kwargs: Any
     ) -> None:
-        self._checkpoint_argument.load(
-            lambda chosen: original(chosen, *args, **kwargs),
-            path,
-            has_saved_state=self._has_saved_state,
+        self._requested = RequestedCheckpoint.from_argument(
+            "ckpt_path", path, is_withheld=self._has_saved_state
         )
-
-    def _declare_held_modules(self) -> None:
-        owners = self._state.owners_of_modules()
-        held = HeldModules(
-            owners,
-            self._handle.declared_items,
-            self._warn,
-            self._loops.report_difference,
-        )
-        self._handle.declare(held_modules=held)
-        self._handle.skip_restore_check("held_modules")  # It reports differences itself.
+        self._state.initial_path = self._requested.path
+        if path and self._has_saved_state:
+            # The withheld checkpoint would have overwritten the counters of an earlier `fit`. Reset
+            # them, or Lightning might consider this `fit` finished and skip its loop.
+            counters = _compat.read_counters(self._trainer)
+            _compat.load_counters(self._trainer, _compat.zeroed(counters))
+            path = None
+        original(path, *args, **kwargs)
 
     def _setup(self, original: Callable[[Any], None], trainer: Any) -> None:
-        """Declare the model and the optimizers, once the strategy has created them."""
-        self._check_settings()
+        # Only now does the Trainer also have the module's callbacks.
+        for name, hint in _REJECTED_CALLBACKS.items():
+            if _compat.callbacks(trainer, name):
+                raise _unsupported(f"the callback {name}", hint)
         original(trainer)
-        optimizers = self._steps.record_optimizers()
-        self._handle.declare(model=trainer.strategy.model, **optimizers)
 
-        self._start_loops_once()
+        self._optimizers = list(trainer.optimizers)
+        optimizers = {
+            f"optimizer_{index}" if index else "optimizer": optimizer
+            for index, optimizer in enumerate(self._optimizers)
+        }
+        self._handle.declare(model=trainer.strategy.model, **optimizers)
+        self._create_loops_once()
         resumes = self._loops.restore_counters(["trainer"])
-        self._files.install(self._stack, resumes=resumes)
+        self._files.track(resumes=resumes)
+        self._state.track_csv_logs(self._stack)
         if resumes:
-            self._logs.install(self._stack, saved=self._state.saved["csv_logs"])
             self._state.load_callbacks()
-        else:
-            self._logs.install(self._stack, saved=())
 
         if trainer.reload_dataloaders_every_n_epochs > 1:
             self._warn(
@@ -241,116 +261,218 @@ class Fit:
                 "buffers"
             )
 
-    def _register_signal_handlers(self, original: Callable[[], None]) -> None:
-        """Keep the previous SIGTERM handler.
+    def _setup_optimizers(self, original: Callable[[Any], None], trainer: Any) -> None:
+        if self._settings.is_resized and self._has_saved_state:
+            # A scheduler may depend on the accumulation, which depends on the loader's batch size.
+            _compat.create_training_loader(trainer)
+        original(trainer)
 
-        Lightning's handler blocks in a collective, and then exits as if training had succeeded.
-        """
+    def _create_loops_once(self) -> None:
+        """Search for a saved state. This is collective."""
+        if self._phase is not _Phase.SETTING_UP:
+            return
+        # Lightning's hooks need not load everything that they save.
+        self._handle.skip_restore_check("trainer")
+        self._loops = self._handle.start(model=self._trainer.strategy.model, trainer=self._state)
+        self._stack.callback(self._loops.close)
+        self._phase = _Phase.RESUMING if self._loops.has_saved_state() else _Phase.STARTING
+
+    def _register_signal_handlers(self, original: Callable[[], None]) -> None:
+        # Lightning's SIGTERM handler blocks in a collective, and then exits as after a success.
         previous = signal.getsignal(signal.SIGTERM)
         original()
         if previous is not None and signal.getsignal(signal.SIGTERM) is not previous:
             signal.signal(signal.SIGTERM, previous)
 
-    def _setup_data(self, original: Callable[[], None]) -> None:
-        """Adapt the batch settings to the training loader, and intercept its first iterator."""
-        loaders: list[Any] = []
+    # The training loader
 
-        def intercept(process: Callable[[Any], Any], loader: Any) -> Any:
-            if loaders:
+    def _setup_data(self, original: Callable[[], None]) -> None:
+        loader = None
+
+        def intercept(process: Callable[[Any], Any], unprocessed: Any) -> Any:
+            nonlocal loader
+            if loader is not None:
                 raise UsageError(
                     "reknit.lightning.attach supports only one training loader",
-                    hint=(
-                        "combine the datasets in one loader, for example with StackDataset or "
-                        "ConcatDataset"
-                    ),
+                    hint="combine the datasets in one loader, for example with StackDataset or "
+                    "ConcatDataset",
                 )
-            loaders.append(process(loader))
-            self._settings.adapt_to(loaders[0])
-            return InterceptedLoader(loaders[0], self._open_loader)
+            loader = process(unprocessed)
+            stack.enter_context(self._settings.adapting_to(loader))
+            return _InterceptedLoader(loader, self._open_loader)
 
-        with (
-            wrapped(self._trainer.strategy, "process_dataloader", intercept),
-            self._settings.creating_loader(),
-        ):
+        with ExitStack() as stack, wrapped(self._trainer.strategy, "process_dataloader", intercept):
             original()
-        if loaders:
-            _compat.set_training_loader(self._trainer, loaders[0])
+        if loader is not None:
+            _compat.set_training_loader(self._trainer, loader)
+
+    @contextmanager
+    def _opening_with(self, open_loader: Callable[[Any], Iterator[Any]]) -> Iterator[None]:
+        """Make ``iter()`` on the training loader call ``open_loader`` in this context."""
+        [loader] = _compat.training_loaders(self._trainer)
+        _compat.set_training_loader(self._trainer, _InterceptedLoader(loader, open_loader))
+        try:
+            yield
+        finally:
+            _compat.set_training_loader(self._trainer, loader)
+
+    def _open_loader(self, loader: Any) -> Iterator[Any]:
+        """Return an iterator for Lightning, or an empty one if a resume is going to replace it."""
+        self._create_loops_once()
+        if self._phase is _Phase.RESUMING:
+            # In the original run, `iter(loader)` drew a seed from the global generator. An empty
+            # DataLoader also draws one, so the following hooks get the same random numbers.
+            draws_seed = isinstance(loader, DataLoader) and loader.generator is None
+            empty: Any = []
+            return iter(DataLoader(empty) if draws_seed else empty)
+        if self._phase is _Phase.STARTING:
+            self._loops.start()
+            self._loops.start_epoch()
+            self._phase = _Phase.BEFORE_FIRST_EPOCH
+        else:
+            self._loops.end_epoch()  # Lightning opens a loader twice after it has reloaded it.
+        return self._open_batches(loader)
+
+    def _open_batches(self, loader: Any) -> Iterator[Any]:
+        self._state.samples_per_batch = samples_per_batch(self._trainer, loader)
+        self._state.sampler_epoch = loader.sampler.epoch if _shuffles_when_opened(loader) else None
+        return self._loops.open_batches(
+            loader, replay=self._replay, fetches_ahead=length(loader) is None
+        )
+
+    # The training
 
     def _start_training(self, original: Callable[[], None]) -> None:
-        """Check ``ckpt_path``, and run the hooks for the start of training."""
-        if self._phase is _Phase.RESUMING:
-            self._start_resumed_training(original)
-            return
-        self._checkpoint_argument.check_new_run()
-        self._files.protect_later(self._stack, self._loops, resumes=False)
+        trainer, state, loops = self._trainer, self._state, self._loops
+        resumes = self._phase is _Phase.RESUMING
+        if resumes:
+            state.initial_path = state.saved["initial_path"]
+            # Other nodes may lack the files that rank 0 writes, and would report a false conflict.
+            # If rank 0 raises, the agents stop all other ranks.
+            if self._requested.path and trainer.is_global_zero:
+                is_latest = self._files.is_latest(self._requested.path)
+                self._requested.check_resume(
+                    state.initial_path, is_latest=is_latest, report=loops.report
+                )
+            state.rewind_counters()
+        else:
+            self._requested.check_new_run()
         self._settings.start_training()
-        original()
-        self._declare_held_modules()
+        self._files.protect_later(loops, resumes=resumes)
 
-    def _start_resumed_training(self, original: Callable[[], None]) -> None:
-        position = self._resume.position
-        self._checkpoint_argument.check_resume(position["initial_path"], self._loops.report)
-        self._settings.start_training()
-        self._resume.rewind_counters()
-        self._files.protect_later(self._stack, self._loops, resumes=True)
         original()
-        self._declare_held_modules()
-        self._loops.start()
-        if position["has_ended"]:
-            self._resume.restore_ended_fit()
+
+        held_modules = HeldModules(
+            state.owners_of_modules(),
+            self._handle.declared_items,
+            loops.warn,
+            loops.report_difference,
+        )
+        self._handle.declare(held_modules=held_modules)
+        self._handle.skip_restore_check("held_modules")  # It reports differences itself.
+        if not resumes:
+            return
+        loops.start()
+        if state.saved["has_ended"]:
+            state.load_all(state.saved["counters"])
             self._phase = _Phase.TRAINING
+            if trainer.should_stop and not loops.is_skipped:
+                loops.report(
+                    "no further step runs, because the saved run had ended with trainer.should_stop"
+                )
 
     def _start_epoch(self, original: Callable[[], None]) -> None:
-        """Report the start of an epoch to ``State``, and then run the hooks of that epoch."""
-        loops = self._loops
         if self._phase is _Phase.BEFORE_FIRST_EPOCH:
             # `_open_loader` has started this epoch already, but its hooks run only now.
-            loops.mark_epoch_start()
+            self._loops.mark_epoch_start()
             self._phase = _Phase.TRAINING
         else:
-            loops.end_epoch()
-            loops.start_epoch()
-        if self._phase is _Phase.RESUMING:  # This phase lasts until `_start_batches`.
-            self._resume.restore_objects()
+            self._loops.end_epoch()
+            self._loops.start_epoch()
+        if self._phase is _Phase.RESUMING:
+            self._state.load_objects()
         original()
 
     def _start_batches(self, original: Callable[[Any], None], fetcher: Any) -> None:
-        """Open the loader for an epoch. On a resume, continue at the saved batch."""
-        if _compat.prefetched_batches(fetcher) is None:
-            raise UsageError(
-                "reknit.lightning.attach does not support a training_step that takes "
-                "dataloader_iter",
-                hint="let training_step take a batch",
+        trainer = self._trainer
+        if _compat.leaves_fetching_to_step(fetcher):
+            raise _unsupported(
+                "a training_step that takes dataloader_iter", "let training_step take a batch"
             )
         self._settings.check_accumulation()
-
         # Lightning keeps the iterator of `_setup_data` only for the first epoch of this `fit`, and
         # only if that is epoch 0 or continues from `ckpt_path`.
-        is_first_epoch = not self._tracker.has_started_batches
-        reuses_iterator = is_first_epoch and (
-            self._trainer.current_epoch == 0 or self._trainer.ckpt_path is not None
+        reuses_iterator = self._state.fetcher is None and (
+            trainer.current_epoch == 0 or trainer.ckpt_path is not None
         )
-        self._tracker.record_fetcher(fetcher)
-        [loader] = _compat.training_loaders(self._trainer)
-        with intercepting(self._trainer, loader, self._open_loader):
+        self._state.fetcher = fetcher
+        with self._opening_with(self._open_loader):
             original(fetcher)
         if self._phase is _Phase.RESUMING:
-            self._resume.continue_epoch(loader, fetcher, self._open_batches)
-            self._phase = _Phase.TRAINING
+            self._continue_at_saved_batch(fetcher)
         elif reuses_iterator and not _compat.prefetched_batches(fetcher):
             # Hooks have run since `_setup_data` created the iterator. They may have drawn from the
             # generators that the sampler is about to use.
             self._loops.mark_first_batch()
 
+    def _continue_at_saved_batch(self, fetcher: Any) -> None:
+        trainer, saved = self._trainer, self._state.saved
+        [loader] = _compat.training_loaders(trainer)
+        counters = self._state.converted_counters(samples_per_batch(trainer, loader))
+        if _shuffles_when_opened(loader) and saved["sampler_epoch"] is not None:
+            # After loading its own checkpoint, Lightning starts the workers before it sets the
+            # sampler's epoch.
+            loader.sampler.set_epoch(saved["sampler_epoch"])
+        if saved["attributes"][_compat.HAS_VALIDATED]:
+            for validation_loader in _compat.setup_validation_loaders(trainer):
+                if getattr(validation_loader, "persistent_workers", False):
+                    iter(validation_loader)  # Only its first iterator draws a global seed.
+
+        # A prefetched batch belongs to this rank's share at the saved world size.
+        prefetched = () if self._loops.is_resized else saved["prefetched_batches"]
+        rest = itertools.chain(map(unpack, prefetched), self._open_batches(loader))
+        with self._opening_with(lambda _: rest):
+            iter(fetcher)
+        self._state.load_all(counters)
+        # `iter` has reset the fetcher's count, which the restored counters now correct.
+        _compat.count_started_as_fetched(trainer, fetcher)
+        self._phase = _Phase.TRAINING
+
     def _run_batch(self, original: Callable[[Any], None], fetcher: Any) -> None:
         """Count the previous step, whose validation and saves are now complete, and run a batch."""
-        self._metrics.report_new()
+        trainer, loops = self._trainer, self._loops
+        self._report_metrics()
         self._settings.check_accumulation()
         self._settings.schedule_validation()
+        if self._files.inherited:
+            self._files.release(before_step=trainer.global_step)
 
-        self._files.release_later(before_step=self._trainer.global_step)
-        self._steps.start_batch(self._loops)
+        started = _compat.started_batches(trainer)
+        if self._has_run_batch and started % trainer.accumulate_grad_batches == 0:
+            if trainer.optimizers != self._optimizers:
+                raise _unsupported(
+                    "replacing the optimizers during training",
+                    "create all optimizers in configure_optimizers, or call fit once for each "
+                    "stage",
+                )
+            if self._has_saved_in_step:
+                loops.mark_save()
+            # The end of an epoch, with its hooks and validation, makes a step unusually long.
+            loops.step_completed(irregular=started == 0 or self._has_saved_in_step)
+            self._has_saved_in_step = False
+        self._has_run_batch = True
+        loops.start_step()
         original(fetcher)
+
+    def _training_step(self, original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        output = original(*args, **kwargs)
+        if "loss" not in self._reported_metrics:  # The module may log its own.
+            log_scalars({"loss": output.get("loss") if isinstance(output, Mapping) else output})
+        return output
+
+    def _save_checkpoint(self, original: Callable[..., None], *args: Any, **kwargs: Any) -> None:
+        original(*args, **kwargs)
+        self._has_saved_in_step = True  # All ranks agree, because the call is collective.
 
     def _end_training(self, original: Callable[[], None]) -> None:
         """Count the last step and write the final checkpoint, before ``on_train_end`` runs."""
@@ -359,39 +481,39 @@ class Fit:
                 "the saved state is beyond max_epochs or max_steps",
                 hint="raise the limit, or start a new run with --resume never",
             )
-        self._phase = _Phase.ENDED
-        self._metrics.report_new()
+        self._state.fetcher = None
+        self._report_metrics()
         self._files.end_training()
-        self._steps.finish(self._loops)
+        if self._trainer.should_stop and self._has_run_batch:
+            # A callback may have stopped for a time limit, and expect to continue later.
+            self._loops.stop_early(has_uncounted_step=True)
+        else:
+            self._loops.finish(has_uncounted_step=self._has_run_batch)
         original()
 
-    def _open_loader(self, loader: Any) -> Iterator[Any]:
-        """Return an iterator for Lightning, or an empty one if a resume is going to replace it."""
-        self._start_loops_once()
-        loops = self._loops
-        if self._phase is _Phase.RESUMING:
-            return placeholder_iterator(loader)
-
-        if self._phase is _Phase.STARTING:
-            loops.start()
-            loops.start_epoch()
-            self._phase = _Phase.BEFORE_FIRST_EPOCH
-        else:
-            # Lightning opens a loader twice after it has reloaded it, so the loop over the previous
-            # iterator may still be open.
-            loops.end_epoch()
-        return self._open_batches(loader)
-
-    def _open_batches(self, loader: Any) -> Iterator[Any]:
-        self._tracker.record_loader(loader)
-        return self._loops.open_batches(
-            loader, replay=self._replay, fetches_ahead=skipping.length(loader) is None
-        )
-
-    def _position(self) -> FitPosition:
-        return self._tracker.position(
-            self._checkpoint_argument.initial_path, has_ended=self._phase is _Phase.ENDED
-        )
+    def _report_metrics(self) -> None:
+        """Report each value once, so that an evaluation is not attributed to later steps."""
+        before = self._reported_metrics
+        now = self._reported_metrics = dict(_compat.computed_metrics(self._trainer))
+        if self._has_run_batch:  # Earlier values come from the sanity check or a restored state.
+            # Lightning stores a new tensor whenever it computes a metric. Comparing identities
+            # therefore also finds a repeated value, and does not wait for the device.
+            log_scalars({key: value for key, value in now.items() if value is not before.get(key)})
 
     def _warn(self, reason: str) -> None:
         self._loops.warn(reason)
+
+
+class _InterceptedLoader(wrapt.ObjectProxy):  # type: ignore[type-arg]
+    """Stands for a loader while Lightning creates its iterator."""
+
+    def __init__(self, loader: Any, open_loader: Callable[[Any], Iterator[Any]]) -> None:
+        super().__init__(loader)
+        self._self_open = open_loader  # wrapt keeps attributes with this prefix on the proxy.
+
+    def __iter__(self) -> Iterator[Any]:
+        return self._self_open(self.__wrapped__)
+
+
+def _shuffles_when_opened(loader: Any) -> bool:
+    return has_workers(loader) and isinstance(loader.sampler, DistributedSampler)

@@ -3,143 +3,157 @@
 from __future__ import annotations
 
 import copy
+import functools
 import importlib
+import json
 from collections.abc import Callable, Mapping
-from typing import Any, NamedTuple, TypedDict
+from contextlib import ExitStack
+from typing import Any
 
+import numpy as np
+
+from reknit._utils.errors import NEW_RUN_HINT, UsageError
+from reknit.worker.integrations.wrapping import wrapped
 from reknit.worker.state.items.held_modules import name_by_class
+from reknit.worker.state.items.random_state import preserved
 
 from . import _compat
-from .checkpoint_files import CheckpointFiles
-from .csv_logs import CsvLogs
-
-
-class FitPosition(TypedDict):
-    """The part of a saved position that Lightning's own counters do not describe."""
-
-    # Whether the state was saved outside the epochs, so that no loader must be resumed.
-    has_ended: bool
-    # The epoch with which the `DistributedSampler` of a loader with workers has shuffled.
-    sampler_epoch: int | None
-    # Lightning's own checkpoint from which the run started, if any.
-    initial_path: str | None
-    # The batches that Lightning has fetched ahead, converted by `batches.pack`.
-    prefetched_batches: list[tuple[Any, ...]]
-    # The samples in one batch of all ranks, or 0 if the loader has not been opened.
-    samples_per_batch: int
-    # The value of `accumulate_grad_batches`.
-    accumulation: int
-    # Whether a validation has run, and has thereby started any persistent workers.
-    has_validated: bool
-
-
-class _CheckpointHooks(NamedTuple):
-    """A callback or module that overrides ``on_load_checkpoint``."""
-
-    owner: Any
-    arguments: tuple[Any, ...]  # The arguments of its hooks that precede the checkpoint.
+from .batches import pack
+from .files import CheckpointFiles
 
 
 class TrainerState:
     """The item ``trainer`` of the ``State``.
 
-    Its parts must be restored at different points of ``fit``, so ``load_state_dict()`` only keeps
-    them in ``saved``. ``Fit`` then calls :meth:`load_callbacks` before ``on_fit_start``,
-    :meth:`load_objects` before the hooks of the saved epoch, and :meth:`load_all` before its next
-    batch. Each stage repeats the earlier ones, which undoes the effects of the hooks between them.
-    These methods do not restore the entries "position" and "csv_logs", which the caller reads from
-    ``saved``.
-
-    Args:
-        trainer: The ``Trainer``.
-        files: Its checkpoint files.
-        logs: Its CSV logs.
-        position: Returns the position in the loader.
-        warn: Called with the reason why the resume may not be exact.
+    Its parts must be restored at different points of a fit, so ``load_state_dict()`` only keeps
+    them in ``saved``. ``Fit`` then calls the methods that follow it, in their order.
     """
 
-    def __init__(
-        self,
-        trainer: Any,
-        files: CheckpointFiles,
-        logs: CsvLogs,
-        position: Callable[[], FitPosition],
-        warn: Callable[[str], None],
-    ) -> None:
+    def __init__(self, trainer: Any, files: CheckpointFiles, warn: Callable[[str], None]) -> None:
         self._trainer = trainer
         self._files = files
-        self._position = position
         self._warn = warn
-        self._logs = logs
         self._package = _compat.package_of(trainer)
-        self._saved: dict[str, Any] | None = None
+        self._csv_logs: list[bytearray] = []  # Encoded once, so that a snapshot only copies bytes.
+        self.saved: dict[str, Any] = {}  # Empty unless a resume is in progress.
 
-    @property
-    def saved(self) -> dict[str, Any]:
-        """The loaded result of :meth:`state_dict`. It exists only while a resume is in progress."""
-        assert self._saved is not None
-        return self._saved
+        # `Fit` keeps these up to date.
+        self.initial_path: str | None = None  # Lightning's checkpoint from which the run started.
+        self.fetcher: Any = None  # Lightning's data fetcher, from the first batch to the last.
+        self.samples_per_batch = 0  # Of all ranks, or 0 if the loader has not been opened.
+        self.sampler_epoch: int | None = None  # With which a loader with workers has shuffled.
 
     def state_dict(self) -> dict[str, Any]:
         """Return the current state, which refers to live tensors."""
         trainer = self._trainer
         metrics = self._refresh_metrics()
-        metric_names = {id(metric): name for name, metric in metrics.items()}
-        results, omitted = _compat.read_results(trainer, metric_names)
-        for name in omitted:
-            self._warn(
-                f"{name} is logged with sync_dist_group, or is not a submodule, so its epoch "
-                "value is not saved"
-            )
-
+        prefetched = _compat.prefetched_batches(self.fetcher)
         state = {
-            "position": self._position(),
+            "has_ended": self.fetcher is None,  # Also a fit without batches resumes no loader.
+            "initial_path": self.initial_path,
+            "sampler_epoch": self.sampler_epoch,
+            "prefetched_batches": [pack(batch, self._warn) for batch in prefetched],
+            "samples_per_batch": self.samples_per_batch,
+            "accumulation": trainer.accumulate_grad_batches,
             "counters": _compat.read_counters(trainer),
-            "attributes": _compat.read_attributes(trainer),
+            "attributes": _compat.read_attributes(trainer, _compat.TRAINER_ATTRIBUTES),
             "should_stop": bool(trainer.should_stop),
-            "results": results,
+            "results": _compat.read_results(trainer, metrics, self._warn),
             "metrics": {name: _compat.read_metric(metric) for name, metric in metrics.items()},
-            "files": self._files.read(),
-            "csv_logs": self._logs.read(),
-            "callbacks": self._callback_states(),
+            "files": self._files.state_dict(),
+            "csv_logs": [np.frombuffer(log.copy(), np.uint8) for log in self._csv_logs],
+            "callbacks": {
+                callback.state_key: callback_state
+                for callback in trainer.callbacks
+                if (callback_state := callback.state_dict())
+            },
             "lr_schedulers": [
                 config.scheduler.state_dict() for config in trainer.lr_scheduler_configs
             ],
             "precision": trainer.precision_plugin.state_dict(),
-            "datamodule": {},
+            "datamodule": {} if trainer.datamodule is None else trainer.datamodule.state_dict(),
         }
-        if trainer.datamodule is not None:
-            state["datamodule"] = trainer.datamodule.state_dict()
         return state | {"hooks": self._call_save_hooks(state)}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Keep a state for the other ``load`` methods."""
-        self._saved = state
+        """Keep a state for the following methods."""
+        self.saved = state
+
+    def track_csv_logs(self, stack: ExitStack) -> None:
+        """Write the saved rows of each ``CSVLogger``, and record new ones until ``stack`` closes.
+
+        The logger buffers rows in memory, and deletes its file when a new process first uses it,
+        possibly before ``fit``.
+        """
+
+        def record(writer: Any, log: bytearray, original: Any, *args: Any, **kwargs: Any) -> None:
+            if not self._repeats_hooks:  # Their rows are among the saved ones.
+                original(*args, **kwargs)
+                log.extend(json.dumps(writer.metrics[-1], default=str).encode() + b"\n")
+
+        self._repeats_hooks = bool(self.saved)
+        saved_logs = iter(self.saved.get("csv_logs", ()))
+        for logger in self._trainer.loggers:
+            # A subclass may keep its file, and would then have each row twice.
+            if self._trainer.is_global_zero and type(logger) is self._package.loggers.CSVLogger:
+                log = bytearray(next(saved_logs, b""))
+                self._csv_logs.append(log)
+                writer = logger.experiment
+                writer.metrics.extend(map(json.loads, log.splitlines()))
+                writer.save()
+                stack.enter_context(
+                    wrapped(writer, "log_metrics", functools.partial(record, writer, log))
+                )
 
     def load_callbacks(self) -> None:
         """Restore the callbacks, which Lightning's own resume does before ``on_fit_start``."""
-        self._files.load(self.saved["files"])
+        self._files.load_state_dict(self.saved["files"])
         for callback in self._trainer.callbacks:
             if state := self.saved["callbacks"].get(callback.state_key):
                 callback.load_state_dict(state)
 
+    def rewind_counters(self) -> None:
+        """Set Lightning's counters to the start of the saved epoch, or to the end of training."""
+        counters = self.saved["counters"]
+        if not self.saved["has_ended"]:
+            counters = _compat.before_epoch(counters)
+        _compat.load_counters(self._trainer, counters)
+
     def load_objects(self) -> None:
-        """Call each ``load_state_dict()`` and ``on_load_checkpoint()``, after the model's."""
-        trainer = self._trainer
+        """Call each ``on_load_checkpoint()`` and ``load_state_dict()``, after the model's."""
+        trainer, saved = self._trainer, self.saved
+        device = trainer.strategy.root_device
+        # The script's code must not advance the restored generators.
+        with preserved(None if device.type == "cpu" else device):
+            self._call_load_hooks()
+            self.load_callbacks()
+            configs = trainer.lr_scheduler_configs
+            for config, state in zip(configs, saved["lr_schedulers"], strict=True):
+                config.scheduler.load_state_dict(state)
+            if saved["precision"]:
+                trainer.precision_plugin.load_state_dict(saved["precision"])
+            if saved["datamodule"]:
+                trainer.datamodule.load_state_dict(saved["datamodule"])
+
+    def converted_counters(self, samples_per_batch: int) -> Any:
+        """Return the saved counters in batches of this size, which must keep the global batch."""
         saved = self.saved
-        self._call_load_hooks()
-        self.load_callbacks()
-        for config, state in zip(trainer.lr_scheduler_configs, saved["lr_schedulers"], strict=True):
-            config.scheduler.load_state_dict(state)
-        if saved["precision"]:
-            trainer.precision_plugin.load_state_dict(saved["precision"])
-        if saved["datamodule"]:
-            trainer.datamodule.load_state_dict(saved["datamodule"])
+        previous = saved["samples_per_batch"]
+        if previous in (0, samples_per_batch):
+            return saved["counters"]
+        before = previous * saved["accumulation"]
+        now = samples_per_batch * self._trainer.accumulate_grad_batches
+        if now != before:
+            raise UsageError(
+                f"the global batch size would change from {before} to {now} samples",
+                hint=f"restore the previous batch size and accumulation, or {NEW_RUN_HINT}; no "
+                "state was lost",
+            )
+        return _compat.scale_batches(saved["counters"], previous, samples_per_batch)
 
     def load_all(self, counters: Mapping[str, Any]) -> None:
         """Restore the whole state with the given counters, and release the saved copy."""
-        trainer = self._trainer
-        saved = self.saved
+        trainer, saved = self._trainer, self.saved
         _compat.load_counters(trainer, counters)
         self.load_objects()
         _compat.load_attributes(trainer, saved["attributes"])
@@ -150,66 +164,48 @@ class TrainerState:
             for attribute, value in copy.deepcopy(saved["metrics"].get(name, {})).items():
                 setattr(metric, attribute, value)
         _compat.load_results(trainer, saved["results"])
-        self._saved = None
+        self.saved = {}
+        self._repeats_hooks = False
 
     def owners_of_modules(self) -> dict[str, Any]:
-        """Return the objects to search for unsaved modules, such as a callback's EMA model.
-
-        A callback that overrides ``state_dict`` or ``on_load_checkpoint`` saves its own modules.
-        """
-        trainer = self._trainer
-        with_hooks = {id(owner) for owner, _ in self._objects_with_hooks()}
-        stateless = (
+        """Return the objects to search for unsaved modules, such as a callback's EMA model."""
+        trainer, base = self._trainer, self._package.Callback
+        stateless = (  # Any other callback saves its own modules.
             callback
             for callback in trainer.callbacks
-            if id(callback) not in with_hooks
-            and type(callback).state_dict is self._package.Callback.state_dict
+            if type(callback).state_dict is base.state_dict and not _has_load_hook(callback, base)
         )
         return {"trainer": trainer, "module": trainer.lightning_module, **name_by_class(stateless)}
-
-    def _callback_states(self) -> dict[str, Any]:
-        states = {}
-        for callback in self._trainer.callbacks:
-            if state := callback.state_dict():
-                states[callback.state_key] = state
-        return states
 
     def _refresh_metrics(self) -> dict[str, Any]:
         """Bring the members of each ``MetricCollection`` up to date, and return all metrics."""
         torchmetrics = importlib.import_module("torchmetrics")  # Lightning depends on it.
-        modules = dict(self._trainer.lightning_module.named_modules())
-        for module in modules.values():
+        metrics = {}
+        for name, module in self._trainer.lightning_module.named_modules():
             if isinstance(module, torchmetrics.MetricCollection):
-                # A collection updates only one metric of a group until it is read.
-                module.values(copy_state=False)
-        return {
-            name: module
-            for name, module in modules.items()
-            if isinstance(module, torchmetrics.Metric)
-        }
+                module.values(copy_state=False)  # Until it is read, it updates one of each group.
+            if isinstance(module, torchmetrics.Metric):
+                metrics[name] = module
+        return metrics
 
-    def _objects_with_hooks(self) -> list[_CheckpointHooks]:
-        """Return the callbacks and the module, if they load from a checkpoint.
+    def _hooks(self, name: str) -> list[Callable[[dict[str, Any]], None]]:
+        """Return a checkpoint hook of each object that overrides ``on_load_checkpoint``.
 
-        An object that only overrides ``on_save_checkpoint`` has nothing to restore, and its hook
-        may write files.
+        Any other object has nothing to restore, and its ``on_save_checkpoint`` may write files.
         """
         trainer = self._trainer
         module = trainer.lightning_module
-        objects = [
-            _CheckpointHooks(callback, arguments=(trainer, module))
+        hooks: list[Callable[[dict[str, Any]], None]] = [
+            functools.partial(getattr(callback, name), trainer, module)
             for callback in trainer.callbacks
-            if _overrides_load_hook(callback, self._package.Callback)
+            if _has_load_hook(callback, self._package.Callback)
         ]
-        if _overrides_load_hook(module, self._package.LightningModule):
-            objects.append(_CheckpointHooks(module, arguments=()))
-        return objects
+        if _has_load_hook(module, self._package.LightningModule):
+            hooks.append(getattr(module, name))
+        return hooks
 
-    def _checkpoint(self, state: Mapping[str, Any]) -> dict[str, Any]:
-        """Return the standard entries of a checkpoint.
-
-        Unlike in ``Trainer.save_checkpoint``, no tensor is copied.
-        """
+    def _standard_checkpoint(self, state: Mapping[str, Any]) -> dict[str, Any]:
+        """Return the entries of ``Trainer.save_checkpoint``, without copying any tensor."""
         trainer = self._trainer
         return {
             "epoch": trainer.current_epoch,
@@ -224,17 +220,15 @@ class TrainerState:
 
     def _call_save_hooks(self, state: Mapping[str, Any]) -> dict[str, Any]:
         """Return the entries that ``on_save_checkpoint`` adds, and the weights that it replaces."""
-        objects = self._objects_with_hooks()
-        if not objects:
+        hooks = self._hooks("on_save_checkpoint")
+        if not hooks:
             return {}
-
-        standard = self._checkpoint(state)
-        weights = dict(standard["state_dict"])
-        checkpoint = dict(standard)
-        for owner, arguments in objects:
-            owner.on_save_checkpoint(*arguments, checkpoint)
-
-        added = {key: value for key, value in checkpoint.items() if key not in standard}
+        checkpoint = self._standard_checkpoint(state)
+        standard_keys = set(checkpoint)
+        weights = dict(checkpoint["state_dict"])
+        for hook in hooks:
+            hook(checkpoint)
+        added = {key: value for key, value in checkpoint.items() if key not in standard_keys}
         added["state_dict"] = {
             key: tensor
             for key, tensor in checkpoint.get("state_dict", {}).items()
@@ -243,16 +237,13 @@ class TrainerState:
         return added
 
     def _call_load_hooks(self) -> None:
-        added = self.saved["hooks"]
-        if not added:
-            return
-
-        standard = self._checkpoint(self.saved)
-        checkpoint = standard | added
-        checkpoint["state_dict"] = standard["state_dict"] | added["state_dict"]
-        for owner, arguments in self._objects_with_hooks():
-            owner.on_load_checkpoint(*arguments, checkpoint)
+        if added := self.saved["hooks"]:
+            standard = self._standard_checkpoint(self.saved)
+            checkpoint = standard | added
+            checkpoint["state_dict"] = standard["state_dict"] | added["state_dict"]
+            for hook in self._hooks("on_load_checkpoint"):
+                hook(checkpoint)
 
 
-def _overrides_load_hook(owner: Any, base: Any) -> bool:
+def _has_load_hook(owner: Any, base: Any) -> bool:
     return getattr(owner.on_load_checkpoint, "__func__", None) is not base.on_load_checkpoint

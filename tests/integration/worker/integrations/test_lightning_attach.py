@@ -8,6 +8,7 @@ import collections
 import dataclasses
 import importlib
 import os
+from contextlib import ExitStack
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -18,9 +19,11 @@ from torch.utils.data import DataLoader, RandomSampler
 
 import reknit.lightning
 from reknit._utils.errors import StateError, UsageError
-from reknit.worker.integrations.lightning import _compat, api, batches
-from reknit.worker.integrations.lightning.checkpoint_files import CheckpointFiles
+from reknit.worker.integrations.lightning import _compat, batches, fit
+from reknit.worker.integrations.lightning.files import CheckpointFiles
+from reknit.worker.state.group import Group
 from reknit.worker.state.loops.pipeline import Pipeline
+from reknit.worker.state.resizing import BatchPlanner
 
 pytestmark = pytest.mark.slow  # Importing Lightning takes several seconds.
 
@@ -108,15 +111,33 @@ def test_attach_rejects_another_object() -> None:
         reknit.lightning.attach(torch.nn.Identity())
 
 
+@pytest.fixture
+def in_job(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Let `attach` act as under `reknit run`, up to the point where a fit declares its items."""
+    planner = BatchPlanner(Group())
+    handle = SimpleNamespace(saves=True, prepare=lambda: False, batch_planner=planner)
+    monkeypatch.setattr(fit, "TrainerHandle", lambda *_, **__: handle)
+
+
+@pytest.mark.usefixtures("in_job")
 def test_unsupported_settings_are_rejected(package: Any) -> None:
     with pytest.raises(UsageError, match="starts processes"):
-        api._check_strategy(
-            package.Trainer(accelerator="cpu", devices=2, strategy="ddp_spawn"), package
-        )
+        reknit.lightning.attach(package.Trainer(accelerator="cpu", devices=2, strategy="ddp_spawn"))
+    averaging = package.callbacks.StochasticWeightAveraging(0.1)
+    trainer = package.Trainer(accelerator="cpu", logger=False, callbacks=[averaging])
+    reknit.lightning.attach(trainer)
+    demos = importlib.import_module(f"{package.__name__}.demos.boring_classes")
     with pytest.raises(UsageError, match="StochasticWeightAveraging"):
-        api._check_callbacks(
-            package.Trainer(callbacks=[package.callbacks.StochasticWeightAveraging(0.1)]), package
-        )
+        trainer.fit(demos.BoringModel())
+
+
+@pytest.mark.usefixtures("in_job")
+def test_second_attach_replaces_the_first(package: Any) -> None:
+    trainer = package.Trainer(accelerator="cpu")
+    original = trainer.fit
+    reknit.lightning.attach(trainer)
+    reknit.lightning.attach(trainer)
+    assert trainer.fit.__wrapped__ == original
 
 
 def test_only_the_last_and_the_newest_checkpoint_are_the_latest(
@@ -128,7 +149,8 @@ def test_only_the_last_and_the_newest_checkpoint_are_the_latest(
         (tmp_path / name).touch()
         os.utime(name, (time, time))
     files = CheckpointFiles(
-        package.Trainer(accelerator="cpu", callbacks=[package.callbacks.ModelCheckpoint("own")])
+        package.Trainer(accelerator="cpu", callbacks=[package.callbacks.ModelCheckpoint("own")]),
+        ExitStack(),
     )
     assert [name for name in (*names, "own/deleted.ckpt") if files.is_latest(name)] == [
         "own/new.ckpt",
@@ -141,7 +163,9 @@ def test_checkpoint_of_a_slurm_requeue_is_the_latest(package: Any, tmp_path: Pat
     for time, name in enumerate(names):
         (tmp_path / name).touch()
         os.utime(name, (time, time))
-    files = CheckpointFiles(package.Trainer(accelerator="cpu", enable_checkpointing=False))
+    files = CheckpointFiles(
+        package.Trainer(accelerator="cpu", enable_checkpointing=False), ExitStack()
+    )
     assert list(filter(files.is_latest, names)) == ["hpc_ckpt_2.ckpt"]
 
 
@@ -160,6 +184,7 @@ def test_unpack_calls_only_the_constructors_of_containers() -> None:
 @pytest.mark.parametrize(
     ("num_nodes", "devices", "declared"), [(2, 2, 4), (1, 4, None), (1, 1, None), (3, 2, None)]
 )
+@pytest.mark.usefixtures("in_job")
 def test_layout_follows_the_job(
     package: Any,
     monkeypatch: pytest.MonkeyPatch,
@@ -181,10 +206,9 @@ def test_layout_follows_the_job(
     trainer = package.Trainer(
         accelerator="cpu", strategy="ddp", num_nodes=num_nodes, devices=devices
     )
-    monkeypatch.setattr(api, "TrainerHandle", lambda *_, **__: SimpleNamespace(saves=True))
     for _ in range(2):  # A script may attach before each call of `fit`.
-        api.attach(trainer)
-        assert api._declared_world_sizes[trainer] == declared
+        reknit.lightning.attach(trainer)
+        assert fit._declared_world_sizes[trainer] == declared
     assert (
         trainer.strategy.launcher.launch(lambda: trainer.distributed_sampler_kwargs["num_replicas"])
         == 6

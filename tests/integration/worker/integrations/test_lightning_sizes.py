@@ -42,8 +42,8 @@ class Training:
         self.trainer.strategy.connect(self.module)
         handle: Any = SimpleNamespace(batch_planner=BatchPlanner(Group()), resizable=resizable)
         settings = BatchSettings(self.trainer, handle, None)
-        settings.adapt_to(self.loader)
-        return settings
+        with settings.adapting_to(self.loader):
+            return settings
 
     def record(self, _source: str, usable: UsableSizes, **_: int) -> None:
         self.usable = usable
@@ -77,8 +77,8 @@ def test_assigned_accumulation_fixes_size_for_later_loaders(training: Training) 
     assert training.usable.sizes == (1, 2)
     training.trainer.accumulate_grad_batches = 4
     settings.check_accumulation()
-    settings.adapt_to(training.loader)
-    training.assert_fixed("changes accumulate_grad_batches")
+    with settings.adapting_to(training.loader):
+        training.assert_fixed("changes accumulate_grad_batches")
 
 
 def test_manual_optimization_fixes_size(training: Training) -> None:
@@ -136,8 +136,7 @@ def test_validation_interval_is_restored_if_the_loader_fails(training: Training)
     training.prepare(val_check_interval=4)
     handle: Any = SimpleNamespace(batch_planner=BatchPlanner(Group()), resizable=False)
     settings = BatchSettings(training.trainer, handle, declared_world_size=2)
-    with suppress(OSError), settings.creating_loader():
-        settings.adapt_to(training.loader)
+    with suppress(OSError), settings.adapting_to(training.loader):
         assert training.trainer.val_check_interval == 1
         raise OSError
     assert training.trainer.val_check_interval == 4

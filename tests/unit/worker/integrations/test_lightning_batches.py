@@ -126,6 +126,7 @@ def test_local_class_is_reported_before_a_resume() -> None:
     class Local:
         label: int
 
-    batches.check_classes(batches.pack({"inputs": [Tree([])]}))
-    with pytest.raises(StateError, match="Local cannot be restored"):
-        batches.check_classes(batches.pack({"inputs": [Local(1)]}))
+    warnings: list[str] = []
+    batches.pack({"inputs": [Tree([]), Local(1)]}, warnings.append)
+    [warning] = warnings
+    assert "Local cannot be restored" in warning
