@@ -9,9 +9,10 @@ from __future__ import annotations
 
 from typing import NoReturn
 
-from reknit.worker.integrations.horovod import elastic
-from reknit.worker.integrations.horovod.collectives import (
+from reknit.worker.integrations import horovod_elastic as elastic
+from reknit.worker.integrations.horovod import (
     Compression,
+    DistributedOptimizer,
     ReduceOp,
     allgather,
     allgather_object,
@@ -23,9 +24,6 @@ from reknit.worker.integrations.horovod.collectives import (
     broadcast_object,
     broadcast_optimizer_state,
     broadcast_parameters,
-)
-from reknit.worker.integrations.horovod.optimizer import DistributedOptimizer
-from reknit.worker.integrations.horovod.process_group import (
     gloo_built,
     init,
     is_initialized,

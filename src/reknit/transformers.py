@@ -3,6 +3,6 @@
 See docs/how-to/transformers.md.
 """
 
-from reknit.worker.integrations.transformers.attachment import attach
+from reknit.worker.integrations.transformers.training import attach
 
 __all__ = ["attach"]

@@ -1,1 +1,10 @@
-"""Integrations with Accelerate's launcher, Horovod, Lightning and transformers."""
+"""Integrations with other training frameworks.
+
+- `transformers` and `lightning` attach a Trainer to ``State``. Each offers ``attach`` to scripts,
+  and ``train_attached`` to ``--attach``. `trainers` has what they share.
+- `horovod` and `horovod_elastic` implement Horovod's API.
+- `accelerate_config` is a program that reads a configuration of ``accelerate launch``.
+
+A *saved state* is a snapshot or checkpoint of reknit. A *Trainer's checkpoint* is one that the
+framework writes itself.
+"""

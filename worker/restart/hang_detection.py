@@ -8,9 +8,10 @@ import os
 import socket
 import sys
 from collections.abc import Callable
-from typing import Any, NoReturn, TypeVar
+from typing import NoReturn, TypeVar
 
 from reknit._compat import flight_recorder, torch_internals
+from reknit._compat.flight_recorder import Counters
 from reknit._compat.torch_features import HANG_DETECTION
 from reknit._utils.errors import UsageError
 from reknit.events import RankError
@@ -32,8 +33,8 @@ class FlightRecorder:
     """Reads torch's flight recorder once a process group exists, and reports if that fails.
 
     The flight recorder is torch's log of recent collectives. The rank's reporting thread reads
-    :meth:`counters` several times per second, and passes the result to the methods that interpret
-    it. It calls the much slower :meth:`pending` only if the counters have stopped changing.
+    :meth:`counters` several times per second. It calls the much slower :meth:`pending` only if the
+    counters have stopped changing.
 
     The recorder is a private API of torch, so the first failed read disables this object. From then
     on, the methods that read the recorder return ``None`` or an empty result.
@@ -54,19 +55,9 @@ class FlightRecorder:
         self._group_ids: list[int] = []
         self._groups_read_at = -math.inf
 
-    def counters(self) -> list[dict[str, Any]]:
+    def counters(self) -> list[Counters]:
         """Return counters that change whenever a collective starts or completes."""
         return self._read_or_disable(self._checked_counters) or []
-
-    def count(self, counters: list[dict[str, Any]]) -> int | None:
-        """Return the number of started collectives, or None if the recorder has not seen any."""
-        if not counters:
-            return None
-        return self._read_or_disable(lambda: flight_recorder.count_collectives(counters))
-
-    def progress(self, counters: list[dict[str, Any]]) -> object:
-        """Return a value that remains the same while the rank is stalled."""
-        return self._read_or_disable(lambda: flight_recorder.collective_progress(counters))
 
     def pending(self) -> list[flight_recorder.PendingCollective]:
         """Return the incomplete operations, starting with the oldest collective."""
@@ -100,16 +91,6 @@ class FlightRecorder:
                 return group.ranks
         return None
 
-    def may_be_pending(self, counters: list[dict[str, Any]]) -> bool:
-        """Return whether :meth:`pending`, which is much slower, may find a collective."""
-        return bool(
-            self._read_or_disable(lambda: flight_recorder.may_have_pending_collective(counters))
-        )
-
-    def running(self, counters: list[dict[str, Any]]) -> list[tuple[int, int, int]]:
-        """Return a value that identifies the incomplete collectives of each process group."""
-        return self._read_or_disable(lambda: flight_recorder.running_collectives(counters)) or []
-
     def _update_groups(self, now: float) -> None:
         """Read the groups again, and warn once about each backend that is not recorded.
 
@@ -134,7 +115,7 @@ class FlightRecorder:
                 warning = f"{HANG_DETECTION.name} does not cover all process groups ({reason})"
                 agent_channel.send(self._agent, agent_channel.FeatureDisabled(warning))
 
-    def _checked_counters(self) -> list[dict[str, Any]]:
+    def _checked_counters(self) -> list[Counters]:
         """Return the counters, and verify the recorder's format until it has a collective."""
         counters = flight_recorder.collective_counters()
         if self._status is _RecorderStatus.UNVERIFIED:

@@ -70,7 +70,7 @@ def _main(mode: str) -> None:
     import torch  # noqa: PLC0415 - The agent imports this module.
 
     by_gpu = [
-        sorted(torch_internals.numa_cpus(mode, gpu)) for gpu in range(torch.cuda.device_count())
+        sorted(torch_internals.numa_query(mode, gpu)()) for gpu in range(torch.cuda.device_count())
     ]
     if not by_gpu:
         sys.exit("no CUDA device is visible")

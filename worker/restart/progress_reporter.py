@@ -18,6 +18,7 @@ from types import FrameType
 from typing import Any
 
 from reknit._compat import stdlib_internals
+from reknit._compat.flight_recorder import Counters, running_collectives
 from reknit._utils.periodic import until_next_period
 from reknit.events import Stall
 from reknit.worker.process import agent_channel, metrics
@@ -174,7 +175,7 @@ class ProgressReporter:
 
     def _sample(self, now: float) -> None:
         counters = self._recorder.counters() if process_group_exists() else []
-        self._sampler.add(now, counters, self._recorder.running(counters))
+        self._sampler.add(now, counters, running_collectives(counters))
 
     def _report(self, now: float) -> None:
         """Observe the stack and the collectives, and send a report if one is due."""
@@ -198,7 +199,7 @@ class ProgressReporter:
         self._stack = _format(frames)
         self._has_collectives = bool(counters)
         if counters:
-            self._sampler.add_stack(now, self._stack, self._recorder.running(counters))
+            self._sampler.add_stack(now, self._stack, running_collectives(counters))
 
         is_still = not active and self._stack == previous_stack
         blocked = is_still and self._is_blocked_while_stopping(counters)
@@ -207,14 +208,15 @@ class ProgressReporter:
         self._startup.observe(now, active=active and initialized)
 
     def _send_report(
-        self, now: float, counters: list[dict[str, Any]], stall: Stall | None, *, blocked: bool
+        self, now: float, counters: list[Counters], stall: Stall | None, *, blocked: bool
     ) -> None:
         waits = self._sampler.waits if counters else None
+        count = sum(max(0, group.enqueued) for group in counters) if counters else None
         self._last_report = agent_channel.Progress(
             stack=self._stack,
             stall=stall,
             blocked=blocked,
-            collective_count=self._recorder.count(counters),
+            collective_count=count,
             metrics=metrics.recorder.latest(),
             waits=waits,
             short_stall=self._stalls.short_stall(now, counters),
@@ -233,7 +235,7 @@ class ProgressReporter:
         has_stall_ended = self._last_report.stall is not None
         return has_stall_ended or now >= self._next_report_at
 
-    def _is_blocked_while_stopping(self, counters: list[dict[str, Any]]) -> bool:
+    def _is_blocked_while_stopping(self, counters: list[Counters]) -> bool:
         # Looking up the pending collectives is too slow for a healthy job. It is done only if a
         # message is unread, because the agent sends one before a stop signal.
         return agent_channel.has_message(self._agent) and self._stalls.waits_in_collective(counters)

@@ -366,7 +366,7 @@ def _run_script(
         seed_generators(from_env(WORKER, WorkerContext))
     if start.attach:
         # Only these ranks should pay for the import of wrapt.
-        from reknit.worker.integrations.auto_attach import AutoAttach  # noqa: PLC0415
+        from reknit.worker.integrations.trainers import AutoAttach  # noqa: PLC0415
 
         AutoAttach().install()
     if recording is not None:

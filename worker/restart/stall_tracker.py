@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import time
 from types import FrameType
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from reknit._compat import flight_recorder, torch_internals
+from reknit._compat.flight_recorder import Counters
 from reknit.events import Stall
 
 from .hang_detection import FlightRecorder
@@ -25,7 +26,7 @@ class _Activity(NamedTuple):
 
     initializing: bool  # The main thread is in `init_process_group`.
     initialized: bool  # The default process group exists.
-    progress: object  # See `FlightRecorder.progress`.
+    progress: object  # See `Counters.progress`.
 
 
 class StallTracker:
@@ -56,14 +57,14 @@ class StallTracker:
         self,
         now: float,
         frames: list[FrameType],
-        counters: list[dict[str, Any]],
+        counters: list[Counters],
         *,
         initializing: bool,
         initialized: bool,
     ) -> bool:
         """Record the main thread's stack and the counters, and return whether the rank advanced."""
         self._has_started_to_connect |= initializing or initialized
-        activity = _Activity(initializing, initialized, self._recorder.progress(counters))
+        activity = _Activity(initializing, initialized, [group.progress for group in counters])
         active = activity != self._activity
         if active:
             self._activity = activity
@@ -101,7 +102,7 @@ class StallTracker:
             return _unrecorded_wait(self._call, now - self._called_at)
         return Stall(seconds=seconds, starting=not self._has_started_to_connect)
 
-    def short_stall(self, now: float, counters: list[dict[str, Any]]) -> Stall | None:
+    def short_stall(self, now: float, counters: list[Counters]) -> Stall | None:
         """Describe a stall that may still be too short for :meth:`stall` to report.
 
         A rank with a shorter timeout may fail before this rank reports a stall, and the diagnosis
@@ -116,7 +117,7 @@ class StallTracker:
             return None
         if self._latest.initializing:
             return Stall(seconds=seconds, collective="init_process_group", open_ended=True)
-        if self._call is not None or self._recorder.may_be_pending(counters):
+        if self._call is not None or any(group.is_busy for group in counters):
             return Stall(seconds=seconds, collective="a collective", open_ended=True)
         return Stall(seconds=seconds)
 
@@ -140,13 +141,13 @@ class StallTracker:
             open_ended=oldest.is_p2p,
         )
 
-    def waits_in_collective(self, counters: list[dict[str, Any]]) -> bool:
+    def waits_in_collective(self, counters: list[Counters]) -> bool:
         """Return whether the rank waits in a collective. This may read the recorder's entries."""
         if self._latest.initializing:
             return True
         if self._call is not None and self._call.is_collective:
             return self._recorder.sees_all_collectives
-        if not self._recorder.may_be_pending(counters):
+        if not any(group.is_busy for group in counters):
             return False
         return any(not operation.is_p2p for operation in self._pending_collectives())
 

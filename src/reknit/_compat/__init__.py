@@ -1,1 +1,6 @@
-"""The private APIs of torch and of the standard library that reknit uses, and their probes."""
+"""The private APIs of torch and of the standard library that reknit uses.
+
+`torch_internals` and `flight_recorder` wrap those of torch, and `torch_features` probes them in the
+installed version. `stdlib_internals` wraps those of Python. Importing these modules does not import
+torch, and a function that indexes ``sys.modules`` requires that its caller has imported it.
+"""

@@ -1,128 +1,51 @@
 """Reads torch's flight recorder, which keeps the latest collectives of a process.
 
-The API is private, and these functions raise if its format has changed. ``torch_features.py``
-probes it. Importing this module does not import torch.
+The functions that read it raise an exception if its private format has changed.
 """
 
 # ruff: noqa: SLF001
 
 from __future__ import annotations
 
-import dataclasses
 import json
 import os
 import sys
-from collections.abc import Sequence
-from typing import Any
+from collections.abc import Iterator, Sequence
+from typing import Any, NamedTuple
 
 _DUMP_FUNCTION = "_dump_fr_trace_json"
 _NCCL_DUMP_FUNCTION = "_dump_nccl_trace_json"
-_DEFAULT_BUFFER_SIZE = 2000
+_DEFAULT_BUFFER_SIZE = "2000"
 # The first takes precedence.
 _BUFFER_SIZE_VARIABLES = ("TORCH_FR_BUFFER_SIZE", "TORCH_NCCL_TRACE_BUFFER_SIZE")
 
 
-def enable_flight_recorder() -> None:
-    """Switch the flight recorder on, unless the user has configured it.
+class Counters(NamedTuple):
+    """The sequence numbers of a process group's latest collectives, or -1 if none is recorded."""
 
-    Call this before creating a process group.
+    enqueued: int
+    started: int  # Only NCCL records this, and only with TORCH_NCCL_ENABLE_TIMING=1.
+    completed: int  # With TORCH_NCCL_BLOCKING_WAIT, there is no watchdog that records this.
+    is_nccl: bool
 
-    Recent versions of torch enable it by default, but torch 2.9 records nothing. Only native
-    code sees the variable, so ``os.environ`` remains the same as with torchrun.
-    """
-    if not any(name in os.environ for name in _BUFFER_SIZE_VARIABLES):
-        os.putenv(_BUFFER_SIZE_VARIABLES[0], str(_DEFAULT_BUFFER_SIZE))
+    @property
+    def is_busy(self) -> bool:
+        """Whether the latest collective has not completed."""
+        return self.enqueued != self.completed
 
+    @property
+    def progress(self) -> tuple[int, int]:
+        """A value that changes whenever the collectives make progress.
 
-def check_flight_recorder(backends: str) -> None:
-    """Check that the flight recorder records the collectives of an existing process group.
-
-    Args:
-        backends: The backends of the group, as ``torch.distributed.get_backend_config`` returns
-            them.
-
-    Raises:
-        RuntimeError: If the flight recorder is missing or switched off, or does not know the group.
-    """
-    variable = next((name for name in _BUFFER_SIZE_VARIABLES if name in os.environ), None)
-    if variable is not None and int(os.environ[variable]) <= 0:
-        raise RuntimeError(
-            f"{variable}={os.environ[variable]} switches off torch's flight recorder"
-        )
-    # NCCL registers a group only when it creates a communicator, which may be much later.
-    is_nccl = "nccl" in backends and sys.modules["torch.distributed"].is_nccl_available()
-    function = _NCCL_DUMP_FUNCTION if is_nccl else _DUMP_FUNCTION
-    if not hasattr(sys.modules["torch"]._C._distributed_c10d, function):
-        raise RuntimeError(f"torch has no function {function} to read its flight recorder")
-    if not is_nccl and not any(dump["pg_config"] for dump in _dumps(entries=False)):
-        raise RuntimeError(
-            f"torch's flight recorder does not record this process group ({backends})"
-        )
+        NCCL is asynchronous, so a script can keep enqueuing collectives behind one that hangs. If 4
+        has completed and 5 hangs, enqueuing 6 and 7 is not progress, and the value remains (5, 4).
+        """
+        if self.is_nccl and self.completed >= 0:
+            return min(self.enqueued, self.completed + 1), self.completed
+        return self.enqueued, self.completed
 
 
-def collective_counters() -> list[dict[str, Any]]:
-    """Return the flight recorder's counters, which change when a collective starts or completes.
-
-    This call takes only microseconds. Each process group has the sequence numbers of its last
-    enqueued, started and completed collective. A counter that torch has not recorded is -1.
-    """
-    dumps = _dumps(entries=False)
-    return [
-        counters | {"is_nccl": dump["is_nccl"]}
-        for dump in dumps
-        for counters in dump["pg_status"].values()
-    ]
-
-
-def collective_progress(counters: Sequence[dict[str, Any]]) -> list[tuple[int, int]]:
-    """Return a value that changes whenever a rank's collectives make progress.
-
-    NCCL is asynchronous, so a script can keep enqueuing collectives behind one that hangs. If 4 has
-    completed and 5 hangs, enqueuing 6 and 7 is not progress, and the result remains (5, 4).
-    """
-    progress = []
-    for group in counters:
-        enqueued = int(group["last_enqueued_collective"])
-        completed = int(group["last_completed_collective"])
-        # With TORCH_NCCL_BLOCKING_WAIT, there is no watchdog that counts the completed collectives.
-        if group["is_nccl"] and completed >= 0:
-            enqueued = min(enqueued, completed + 1)
-        progress.append((enqueued, completed))
-    return progress
-
-
-def count_collectives(counters: Sequence[dict[str, Any]]) -> int:
-    """Return the number of collectives that have been started in all process groups."""
-    return sum(max(0, int(group["last_enqueued_collective"])) for group in counters)
-
-
-def may_have_pending_collective(counters: Sequence[dict[str, Any]]) -> bool:
-    """Return whether the latest collective of some process group has not completed."""
-    return any(
-        group["last_enqueued_collective"] != group["last_completed_collective"]
-        for group in counters
-    )
-
-
-def running_collectives(counters: Sequence[dict[str, Any]]) -> list[tuple[int, int, int]]:
-    """Return the index, latest collective and latest completed one of each busy process group.
-
-    With ``TORCH_NCCL_ENABLE_TIMING=1``, NCCL also records which collective the GPU has started. A
-    collective that is still queued behind other kernels then does not count. Otherwise, that
-    counter remains -1.
-    """
-    running = []
-    for index, group in enumerate(counters):
-        started = int(group["last_started_collective"])
-        completed = int(group["last_completed_collective"])
-        latest = started if started >= 0 else int(group["last_enqueued_collective"])
-        if latest != completed:
-            running.append((index, latest, completed))
-    return running
-
-
-@dataclasses.dataclass(frozen=True, slots=True)
-class PendingCollective:
+class PendingCollective(NamedTuple):
     """An incomplete operation in the flight recorder."""
 
     description: str
@@ -134,28 +57,72 @@ class PendingCollective:
     timeout: float
 
 
+def enable_flight_recorder() -> None:
+    """Switch the recorder on before the first process group, unless the user has configured it.
+
+    torch 2.9 records nothing by default. Only native code sees the variable, so ``os.environ``
+    remains the same as with torchrun.
+    """
+    if _buffer_size_variable() is None:
+        os.putenv(_BUFFER_SIZE_VARIABLES[0], _DEFAULT_BUFFER_SIZE)
+
+
+def _buffer_size_variable() -> str | None:
+    return next((name for name in _BUFFER_SIZE_VARIABLES if name in os.environ), None)
+
+
+def check_flight_recorder(backends: str) -> None:
+    """Raise ``RuntimeError`` unless an existing group with this backend config is recorded."""
+    variable = _buffer_size_variable()
+    if variable and int(os.environ[variable]) <= 0:
+        raise RuntimeError(
+            f"{variable}={os.environ[variable]} switches off torch's flight recorder"
+        )
+    # NCCL registers a group only when it creates a communicator, which may be much later.
+    is_nccl = "nccl" in backends and sys.modules["torch.distributed"].is_nccl_available()
+    function = _NCCL_DUMP_FUNCTION if is_nccl else _DUMP_FUNCTION
+    if not hasattr(sys.modules["torch"]._C._distributed_c10d, function):
+        raise RuntimeError(f"torch has no function {function} to read its flight recorder")
+    if not is_nccl and not any(dump["pg_config"] for dump, _ in _dumps(entries=False)):
+        raise RuntimeError(
+            f"torch's flight recorder does not record this process group ({backends})"
+        )
+
+
+def collective_counters() -> list[Counters]:
+    """Return the counters of each process group. This takes only microseconds."""
+    return [group for _, groups in _dumps(entries=False) for group in groups.values()]
+
+
+def running_collectives(counters: Sequence[Counters]) -> list[tuple[int, int, int]]:
+    """Return the index, latest collective and latest completed one of each busy process group.
+
+    If starts are recorded, a collective that is still queued behind other kernels does not count.
+    """
+    running = []
+    for index, (enqueued, started, completed, _) in enumerate(counters):
+        latest = started if started >= 0 else enqueued
+        if latest != completed:
+            running.append((index, latest, completed))
+    return running
+
+
 def pending_collectives() -> list[PendingCollective]:
     """Return the incomplete collectives, oldest first, and then NCCL's pending sends and recvs.
 
-    This call reads all entries of PyTorch's flight recorder, which is too slow to do in every step.
+    This reads all entries, which is too slow to do in every step.
     """
     pending = []
-    for dump in _dumps(entries=True):
-        busy_groups = {
-            name
-            for name, group in dump["pg_status"].items()
-            if may_have_pending_collective([group])
-        }
+    for dump, groups in _dumps(entries=True):
         for entry in dump.get("entries", ()):
-            # All entries are parsed, so that a change of their format is noticed before there is a
-            # hang.
+            # All entries are parsed, so that a changed format is noticed before there is a hang.
             collective = _parse_entry(entry)
-            is_finished = entry["retired"] or entry["state"] == "completed"
-            # torch never marks the sends and recvs of a batch as finished ("retired"). Such an
-            # entry therefore counts only if NCCL's counters confirm that its group is still busy.
-            is_busy_nccl_group = dump["is_nccl"] and str(entry["pg_id"]) in busy_groups
-            is_reliable = not collective.is_p2p or is_busy_nccl_group
-            if is_reliable and not is_finished:
+            group = groups.get(str(entry["pg_id"]))
+            if entry["retired"] or entry["state"] == "completed":
+                continue
+            # torch never retires the sends and recvs of a batch, so they count only if NCCL's
+            # counters confirm that their group is still busy.
+            if not collective.is_p2p or (group and group.is_nccl and group.is_busy):
                 pending.append(collective)
     return sorted(pending, key=lambda collective: (collective.is_p2p, collective.created_at))
 
@@ -180,18 +147,20 @@ def _parse_entry(entry: dict[str, Any]) -> PendingCollective:
     )
 
 
-def _dumps(*, entries: bool) -> list[dict[str, Any]]:
-    """Return torch's JSON dump of each recorder (generic and NCCL), with `is_nccl` added.
-
-    `pg_config` describes the process groups, and `pg_status` holds their counters by group ID. The
-    individual operations are listed under `entries` only if that argument is true.
-    """
+def _dumps(*, entries: bool) -> Iterator[tuple[dict[str, Any], dict[str, Counters]]]:
+    """Yield the dump of each recorder (generic and NCCL), and its counters by group ID."""
     c10d = sys.modules["torch"]._C._distributed_c10d
     only_active = False
-    dumps = []
     for name in (_DUMP_FUNCTION, _NCCL_DUMP_FUNCTION):
-        if hasattr(c10d, name):
-            dump = json.loads(getattr(c10d, name)(entries, only_active))
-            dump["is_nccl"] = name == _NCCL_DUMP_FUNCTION
-            dumps.append(dump)
-    return dumps
+        if read := getattr(c10d, name, None):
+            dump = json.loads(read(entries, only_active))
+            counters = {
+                group: Counters(
+                    int(status["last_enqueued_collective"]),
+                    int(status["last_started_collective"]),
+                    int(status["last_completed_collective"]),
+                    is_nccl=name == _NCCL_DUMP_FUNCTION,
+                )
+                for group, status in dump["pg_status"].items()
+            }
+            yield dump, counters

@@ -23,10 +23,8 @@ from multiprocessing import forkserver, process, reduction, resource_tracker, ut
 from types import FrameType
 from typing import Any
 
+# The private class of a main process, captured when the forkserver imports this module.
 _MAIN_PROCESS: type = type(multiprocessing.current_process())
-"""The private `multiprocessing` class of a main process, captured when the forkserver imports this
-module.
-"""
 
 
 # --- multiprocessing ---
@@ -38,18 +36,12 @@ def temp_dir() -> str:
 
 
 def set_temp_dir(path: str | None) -> None:
-    """Set the temporary directory of ``multiprocessing`` for this process and its descendants.
-
-    With None, each process creates its own directory on demand.
-    """
+    """Set that directory, also for descendants. With None, each process creates its own."""
     process.current_process()._config["tempdir"] = path
 
 
 def reset_current_process() -> None:
-    """Make ``multiprocessing`` treat this process as a main process.
-
-    It keeps its temporary directory.
-    """
+    """Make ``multiprocessing`` treat this process as a main process, but keep its directory."""
     main = _MAIN_PROCESS()
     main._config["tempdir"] = process.current_process()._config.get("tempdir")
     process._current_process = main
@@ -92,10 +84,7 @@ def forkserver_pid() -> int | None:
 
 
 def forkserver_key() -> bytes:
-    """Return the authentication key that the forkserver requires since Python 3.14.
-
-    It is empty in earlier versions.
-    """
+    """Return the forkserver's authentication key, which is empty before Python 3.14."""
     return getattr(forkserver._forkserver, "_forkserver_authkey", None) or b""
 
 

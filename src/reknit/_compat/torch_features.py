@@ -2,21 +2,17 @@
 
 reknit accepts every new release of torch. Instead of comparing version numbers, it calls the
 functions of ``torch_internals`` on small inputs and checks the results, so that a change in torch
-affects only the feature that needs the API. Importing this module does not import torch.
-``reknit doctor`` runs it as a program.
+affects only the feature that needs the API. ``reknit doctor`` runs this module as a program.
 
 To use a new private API, wrap it in ``torch_internals``, write a probe that calls the wrapper, and
-add a `Feature` to `FEATURES`. Code that has a fallback checks `Feature.problem`, and code that has
-no fallback calls `Feature.require`.
+create a `Feature`. Code with a fallback checks `Feature.problem`, and other code `Feature.require`.
 """
 
 # ruff: noqa: PLC0415
 
 from __future__ import annotations
 
-import dataclasses
 import datetime
-import importlib
 import inspect
 import json
 import sys
@@ -24,11 +20,13 @@ import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from pkgutil import resolve_name
 from typing import Any
 
 from reknit._utils.errors import UsageError
 
-from . import flight_recorder, torch_internals
+from . import flight_recorder
+from . import torch_internals as internals
 
 HINT = (
     "correct the setting if one is named; otherwise upgrade reknit, or install an earlier "
@@ -36,20 +34,20 @@ HINT = (
 )
 _TIMEOUT = datetime.timedelta(seconds=45)
 
+FEATURES: list[Feature] = []
 
-@dataclasses.dataclass(frozen=True, slots=True)
+
 class Feature:
-    """A feature of reknit that needs private APIs of torch."""
+    """A feature of reknit that needs private APIs of torch. It adds itself to `FEATURES`."""
 
-    name: str
-    without_it: str  # What happens if the probe fails.
-    probe: Callable[[], None]  # Raises an exception if an API is missing or behaves differently.
+    def __init__(self, name: str, without_it: str, probe: Callable[[], None]) -> None:
+        self.name = name
+        self.without_it = without_it  # What happens if the probe fails.
+        self.probe = probe  # Raises an exception if an API is missing or behaves differently.
+        FEATURES.append(self)
 
     def problem(self) -> str:
-        """Run the probe.
-
-        Return why the feature is unavailable, or an empty string if it is available.
-        """
+        """Return why the feature is unavailable, or an empty string if it is available."""
         try:
             self.probe()
         except Exception as error:  # noqa: BLE001 - A changed API can raise anything.
@@ -57,11 +55,7 @@ class Feature:
         return ""
 
     def require(self) -> None:
-        """Run the probe, and raise if it fails. Use this if the caller has no fallback.
-
-        Raises:
-            UsageError: If the feature is unavailable.
-        """
+        """Raise ``UsageError`` if the feature is unavailable."""
         if problem := self.problem():
             version = sys.modules["torch"].__version__
             raise UsageError(
@@ -69,13 +63,13 @@ class Feature:
             )
 
 
-def _expect(api: str, actual: object, expected: object) -> None:
+def _expect(api: str, actual: object, expected: object = True) -> None:
     if actual != expected:
         raise RuntimeError(f"{api} gave {actual!r} instead of {expected!r}")
 
 
 # These probes also run in the process of a script, so they must not draw random numbers or
-# initialize a device.
+# initialize a device. If an API needs a GPU, `resolve_name` checks only that it exists.
 
 
 def _probe_ring_mode() -> None:
@@ -83,72 +77,65 @@ def _probe_ring_mode() -> None:
 
     with torch.inference_mode(False), torch.enable_grad(), torch.device("cpu"):
         tensor = torch.zeros(1, dtype=torch.float32)
-        version = torch_internals.tensor_version(tensor)
-        torch_internals.copy_all([tensor], [tensor + 1])
-        _expect("_foreach_copy_", tensor.tolist(), [1])
-        _expect(
-            "the version counter", torch_internals.tensor_version(tensor.zero_()) > version, True
-        )
+        version = internals.tensor_version(tensor)
+        internals.copy_all([tensor], [tensor + 1])
+        _expect("_foreach_copy_", tensor.item(), 1)
+        _expect("the version counter", internals.tensor_version(tensor.zero_()) > version)
         loss = torch.nn.functional.mse_loss(torch.nn.Parameter(tensor), tensor, reduction="sum")
         # ATen encodes the reduction "sum" as 2.
-        _expect("the saved reduction of a loss", torch_internals.loss_reduction(loss.grad_fn), 2)
-
+        _expect("the saved reduction of a loss", internals.loss_reduction(loss.grad_fn), 2)
         layer = torch.nn.BatchNorm1d(1)
-    layer.register_buffer("cache", None, persistent=False)
-    _expect(
-        "Module._parameters", torch_internals.own_parameters(layer)["weight"] is layer.weight, True
-    )
-    _expect("Module._buffers", torch_internals.own_buffers(layer)["cache"], None)
-    _expect(
-        "Module._modules", torch_internals.own_modules(torch.nn.Sequential(layer)), {"0": layer}
-    )
-    _expect("the persistence of a buffer", torch_internals.is_persistent(layer, "cache"), False)
-    _expect("the base class of normalization layers", torch_internals.is_norm_layer(layer), True)
-    _expect(
-        "the metadata of a state dict",
-        list(torch_internals.state_dict_metadata(layer.state_dict())),
-        [""],
-    )
 
-    _expect("tree_map", torch_internals.tree_map(str, {"a": [1]}), {"a": ["1"]})
-    _expect("ExceptionWrapper", hasattr(torch_internals.exception_wrapper(), "reraise"), True)
-    _expect("the iterator of a DataLoader", torch_internals.can_stop_loader_processes(), True)
-    info = object()
-    with torch_internals.worker_info(info):
-        _expect("get_worker_info", torch.utils.data.get_worker_info(), info)
+    layer.register_buffer("cache", None, persistent=False)
+    _expect("Module._parameters", internals.own_parameters(layer)["weight"] is layer.weight)
+    _expect("Module._buffers", internals.own_buffers(layer)["cache"], None)
+    _expect("Module._modules", internals.own_modules(torch.nn.Sequential(layer)), {"0": layer})
+    _expect("the persistence of a buffer", internals.is_persistent(layer, "cache"), False)
+    _expect("the base class of normalization layers", internals.is_norm_layer(layer))
+    _expect("state_dict's metadata", list(internals.state_dict_metadata(layer.state_dict())), [""])
+    _expect("tree_map", internals.tree_map(str, {"a": [1]}), {"a": ["1"]})
+
+    _expect("ExceptionWrapper", hasattr(internals.exception_wrapper(), "reraise"))
+    resolve_name("torch.utils.data.dataloader:_MultiProcessingDataLoaderIter._shutdown_workers")
+    _expect("DataLoader._iterator", internals.persistent_iterator(_loader()), None)
+    with internals.worker_info("info"):
+        _expect("get_worker_info", torch.utils.data.get_worker_info(), "info")
+
+
+def _loader(**options: Any) -> Any:
+    return resolve_name("torch.utils.data:DataLoader")([], **options)
 
 
 def _probe_loader_iterator() -> None:
-    _expect(
-        "the iterator of persistent workers", torch_internals.can_set_persistent_iterator(), True
-    )
+    loader = _loader(num_workers=1, persistent_workers=True)
+    _expect("DataLoader._iterator", internals.persistent_iterator(loader), None)
+    batches: list[int] = []
+    internals.set_persistent_iterator(loader, iter(batches), lambda: batches.append(7), None)
+    _expect("the iterator of persistent workers", next(iter(loader), None), 7)
 
 
 def _probe_iterator_sampler() -> None:
     import torch
 
-    # With its own generator, the loader does not draw a seed from the script's.
-    dataset = torch.utils.data.TensorDataset(torch.zeros(1, device="cpu"))
-    loader = torch.utils.data.DataLoader(dataset, generator=torch.Generator())
+    loader = _loader(generator=torch.Generator())  # It draws its seed from this generator.
     with torch.device("cpu"):
         iterator = iter(loader)
-    _expect(
-        "the sampler of a loader's iterator",
-        torch_internals.unstarted_index_sampler(iterator),
-        loader.batch_sampler,
-    )
-    _expect("whether a loader's iterator has workers", torch_internals.has_workers(iterator), False)
+    _expect("a loader's sampler", internals.unstarted_index_sampler(iterator), loader.batch_sampler)
+    _expect("whether a loader's iterator has workers", internals.has_workers(iterator), False)
 
 
 def _probe_rng_tracker() -> None:
-    _expect("the RNG tracker of DTensor", torch_internals.can_create_rng_tracker(), True)
+    resolve_name("torch.distributed.tensor._random:_rng_tracker")
+    tracker = resolve_name("torch.distributed.tensor._random:OffsetBasedRNGTracker")
+    _expect("the RNG tracker of DTensor", "run_state_sync" in inspect.signature(tracker).parameters)
 
 
-def _probe_nccl_transport() -> None:
+def _probe_nccl(*names: str) -> None:
     import torch.distributed as dist
 
-    if dist.is_nccl_available():  # Only a GPU could show how these APIs behave.
-        _expect("the list of missing NCCL APIs", torch_internals.missing_nccl_apis(), [])
+    if dist.is_nccl_available():
+        for name in names:
+            resolve_name(f"torch.distributed:ProcessGroupNCCL.{name}")
 
 
 # These probes create process groups or import large modules, so they need a process of their own. A
@@ -157,7 +144,7 @@ def _probe_nccl_transport() -> None:
 
 def _hash_store() -> Any:
     # torch's annotations do not export this class.
-    return importlib.import_module("torch.distributed").HashStore()
+    return resolve_name("torch.distributed:HashStore")()
 
 
 @contextmanager
@@ -173,7 +160,7 @@ def _single_rank_group() -> Iterator[None]:
 
 def _probe_group_timeout() -> None:
     with _single_rank_group():
-        _expect("the timeout of a process group", torch_internals.default_group_timeout(), _TIMEOUT)
+        _expect("the timeout of a process group", internals.default_group_timeout(), _TIMEOUT)
 
 
 def _probe_collective_errors() -> None:
@@ -181,13 +168,10 @@ def _probe_collective_errors() -> None:
 
     with _single_rank_group():
         dist.new_group()
-        errors = {
-            name: torch_internals.backend_error(backend)
-            for name, backend in torch_internals.accelerator_backends()
-        }
-        _expect("the errors of two process groups", list(errors.values()), [None, None])
-    if dist.is_nccl_available():
-        _expect("the error state of NCCL", torch_internals.can_read_nccl_errors(), True)
+        backends = dict(internals.accelerator_backends())
+        errors = list(map(internals.backend_error, backends.values()))
+        _expect("the errors of two process groups", errors, [None, None])
+    _probe_nccl("get_error", "_comm_ptr")
 
 
 def _probe_rejecting_collectives() -> None:
@@ -197,7 +181,7 @@ def _probe_rejecting_collectives() -> None:
     group: Any = dist.ProcessGroup(_hash_store(), 0, 1)
     message = None
     try:
-        with torch_internals.rejecting_collectives("rejected"):
+        with internals.rejecting_collectives("rejected"):
             group.allreduce([torch.ones(1)])
     except RuntimeError as error:
         message = str(error)
@@ -212,31 +196,22 @@ def _probe_hang_detection() -> None:
     flight_recorder.enable_flight_recorder()
     store = _hash_store()
     with ThreadPoolExecutor(2) as threads:
-        groups: list[Any] = list(
-            threads.map(lambda rank: dist.ProcessGroupGloo(store, rank, 2, _TIMEOUT), range(2))
+        groups: Any = threads.map(
+            lambda rank: dist.ProcessGroupGloo(store, rank, 2, _TIMEOUT), (0, 1)
         )
     early, late = groups
     flight_recorder.check_flight_recorder("gloo")
-
     before = flight_recorder.collective_counters()
+
     work = early.allreduce([torch.ones(1)])
     try:
-        _expect(
-            "a change of the flight recorder's counters",
-            flight_recorder.collective_counters() != before,
-            True,
-        )
-        is_pending = flight_recorder.may_have_pending_collective(
-            flight_recorder.collective_counters()
-        )
-        _expect("the flight recorder's counters during a collective", is_pending, True)
-        running = flight_recorder.running_collectives(flight_recorder.collective_counters())
-        _expect("the flight recorder's running collectives", bool(running), True)
-        pending = [
-            (collective.description.partition(" ")[0], collective.shapes)
-            for collective in flight_recorder.pending_collectives()
-        ]
-        _expect("the flight recorder", pending, [("all_reduce", "with shapes [[1]]")])
+        counters = flight_recorder.collective_counters()
+        _expect("a change of the flight recorder's counters", counters != before)
+        _expect("the counters during a collective", any(group.is_busy for group in counters))
+        _expect("the running collectives", bool(flight_recorder.running_collectives(counters)))
+        (pending,) = flight_recorder.pending_collectives()
+        _expect("the pending collective", pending.description.split()[0], "all_reduce")
+        _expect("the pending collective", pending.shapes, "with shapes [[1]]")
     finally:
         late.allreduce([torch.ones(1)]).wait()
         work.wait()
@@ -245,7 +220,7 @@ def _probe_hang_detection() -> None:
     while flight_recorder.pending_collectives() and time.monotonic() < deadline:
         time.sleep(0.01)  # gloo updates the entry after it has completed the work.
     _expect("the flight recorder after a collective", flight_recorder.pending_collectives(), [])
-    torch_internals.process_group_settings()
+    internals.process_group_settings()
 
 
 def _probe_unreduced_gradients() -> None:
@@ -260,9 +235,7 @@ def _probe_unreduced_gradients() -> None:
             sharded.set_requires_gradient_sync(sync)
             layer(torch.ones(1, 1)).sum().backward()
             _expect(
-                "the unreduced gradients of FSDP2",
-                torch_internals.has_unreduced_gradients(layer),
-                not sync,
+                "FSDP2's unreduced gradients", internals.has_unreduced_gradients(layer), not sync
             )
 
 
@@ -274,26 +247,22 @@ def _probe_bucket_order() -> None:
     """
     import torch
 
-    _expect("recognizing a view", torch_internals.is_view(torch.ones(1).view(1, 1)), True)
+    _expect("recognizing a view", internals.is_view(torch.ones(1).view(1, 1)))
     with _single_rank_group():
         for static_graph, order in ((False, ""), (True, "0, 1")):
             model = torch.nn.parallel.DistributedDataParallel(
                 torch.nn.Linear(1, 1), static_graph=static_graph
             )
-            torch_internals.bucket_configuration(model)
-            _expect("the initial bucket order", torch_internals.bucket_order(model), "")
+            internals.bucket_configuration(model)
+            _expect("the initial bucket order", internals.bucket_order(model), "")
             if order:
-                _expect(
-                    "setting the bucket order", torch_internals.set_bucket_order(model, order), True
-                )
+                _expect("setting the bucket order", internals.set_bucket_order(model, order))
             model(torch.ones(1, 1)).sum().backward()
             _expect(
-                "the first pass of a static graph",
-                torch_internals.has_traced_static_graph(model),
-                static_graph,
+                "tracing a static graph", internals.has_traced_static_graph(model), static_graph
             )
-            _expect("rebuilding the buckets", torch_internals.rebuild_buckets(model), not order)
-            _expect("the rebuilt bucket order", torch_internals.bucket_order(model), order or "1 0")
+            _expect("rebuilding the buckets", internals.rebuild_buckets(model), not order)
+            _expect("the rebuilt bucket order", internals.bucket_order(model), order or "1 0")
 
 
 def _probe_wrapper_names() -> None:
@@ -301,19 +270,23 @@ def _probe_wrapper_names() -> None:
 
     layer = torch.nn.Linear(1, 1)
     compiled: Any = torch.compile(layer, backend="eager")
-    _expect("the module inside torch.compile", torch_internals.uncompiled(compiled), layer)
-    _expect(
-        "the list of prefixes",
-        torch_internals.installed_wrapper_prefixes(),
-        torch_internals.WRAPPER_PREFIXES,
+    _expect("the module inside torch.compile", internals.uncompiled(compiled), layer)
+    prefixes = (
+        next(compiled.named_parameters())[0].removesuffix("weight"),
+        resolve_name("torch.distributed.fsdp._common_utils:FSDP_PREFIX"),
+        resolve_name(
+            "torch.distributed.algorithms._checkpoint.checkpoint_wrapper:_CHECKPOINT_PREFIX"
+        ),
     )
+    _expect("the list of prefixes", prefixes, internals.WRAPPER_PREFIXES)
 
 
 def _probe_numa_binding() -> None:
-    query = torch_internals.numa_query("node", 0)  # Only a GPU could show what it returns.
+    query = internals.numa_query("node", 0)  # Only a GPU could show what it returns.
     inspect.signature(query.func).bind(**query.keywords)
 
 
+# This is first, because torch configures its flight recorder with the first process group.
 HANG_DETECTION = Feature(
     "hang detection in restart mode",
     "only torch's own timeout ends a hang, stragglers are not detected, "
@@ -354,37 +327,27 @@ RNG_TRACKER = Feature(
 )
 RING_MODE = Feature("ring mode", "reknit.join() raises an error", _probe_ring_mode)
 NCCL_TRANSPORT = Feature(
-    "the NCCL transport of ring mode", "--transport nccl is an error", _probe_nccl_transport
+    "the NCCL transport of ring mode",
+    "--transport nccl is an error",
+    lambda: _probe_nccl("_start_coalescing", "_end_coalescing", "Options._timeout"),
 )
-FEATURES = (
-    # This is first, because torch configures its flight recorder with the first process group.
-    HANG_DETECTION,
-    GROUP_TIMEOUT,
-    COLLECTIVE_ERRORS,
-    BUCKET_ORDER,
-    LOADER_ITERATOR,
-    ITERATOR_SAMPLER,
-    RNG_TRACKER,
-    RING_MODE,
-    NCCL_TRANSPORT,
-    Feature(
-        "removing wrapper prefixes from weight names",
-        "exported names may keep a prefix",
-        _probe_wrapper_names,
-    ),
-    Feature(
-        "detecting an unfinished accumulation of FSDP2",
-        "each step of reknit.State must be a complete accumulation",
-        _probe_unreduced_gradients,
-    ),
-    Feature(
-        "copying the state without collectives",
-        "a training that follows a `break` may be unable to resume",
-        _probe_rejecting_collectives,
-    ),
-    Feature("binding ranks to NUMA nodes", "--numa-binding is an error", _probe_numa_binding),
+Feature(
+    "removing wrapper prefixes from weight names",
+    "exported names may keep a prefix",
+    _probe_wrapper_names,
 )
+Feature(
+    "detecting an unfinished accumulation of FSDP2",
+    "each step of reknit.State must be a complete accumulation",
+    _probe_unreduced_gradients,
+)
+Feature(
+    "copying the state without collectives",
+    "a training that follows a `break` may be unable to resume",
+    _probe_rejecting_collectives,
+)
+Feature("binding ranks to NUMA nodes", "--numa-binding is an error", _probe_numa_binding)
 
 if __name__ == "__main__":
-    importlib.import_module("torch")  # If this fails, no single feature is at fault.
+    resolve_name("torch")  # If this fails, no single feature is at fault.
     print(json.dumps({feature.name: feature.problem() for feature in FEATURES}))  # noqa: T201

@@ -1,14 +1,9 @@
-"""Private APIs of torch that reknit uses. Importing this module does not import torch.
-
-``torch_features.py`` probes them in the installed version, and lists which feature needs each of
-them. A function that indexes ``sys.modules`` requires that its caller has imported torch.
-"""
+"""Private APIs of torch. `torch_features` lists which feature needs each of them."""
 
 # ruff: noqa: SLF001
 
 from __future__ import annotations
 
-import dataclasses
 import datetime
 import functools
 import importlib
@@ -19,7 +14,7 @@ import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from types import FrameType
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 if TYPE_CHECKING:
     import torch
@@ -91,31 +86,24 @@ def has_unreduced_gradients(module: torch.nn.Module) -> bool:
     They remain after a backward pass with ``set_requires_gradient_sync(False)`` or
     ``set_requires_all_reduce(False)``.
     """
-    for group in _fsdp_parameter_groups(module):
-        if group._partial_reduce_output is not None:
-            return True
-        if any(_has_unsharded_gradient(parameter) for parameter in group.fsdp_params):
-            return True
-    return False
-
-
-def _fsdp_parameter_groups(module: torch.nn.Module) -> list[Any]:
     sharded_class: Any = getattr(sys.modules.get("torch.distributed.fsdp"), "FSDPModule", ())
     groups = []
     for child in module.modules():
         if isinstance(child, sharded_class):
             state = child._get_fsdp_state()
             if hasattr(state, "_fsdp_param_groups"):
-                groups.extend(state._fsdp_param_groups)
+                groups += state._fsdp_param_groups
             else:  # Earlier versions of torch have at most one group for each module.
                 groups.append(state._fsdp_param_group)
-    return [group for group in groups if group is not None]
 
-
-def _has_unsharded_gradient(parameter: Any) -> bool:
-    if parameter.unsharded_accumulated_grad is not None:
-        return True
-    return hasattr(parameter, "_unsharded_param") and parameter._unsharded_param.grad is not None
+    gradients = []
+    for group in filter(None, groups):
+        gradients.append(group._partial_reduce_output)
+        for parameter in group.fsdp_params:
+            gradients.append(parameter.unsharded_accumulated_grad)
+            if hasattr(parameter, "_unsharded_param"):
+                gradients.append(parameter._unsharded_param.grad)
+    return any(gradient is not None for gradient in gradients)
 
 
 def is_persistent(module: torch.nn.Module, buffer: str) -> bool:
@@ -131,22 +119,6 @@ def is_norm_layer(module: torch.nn.Module) -> bool:
 def uncompiled(module: torch.nn.Module) -> Any:
     """Return the module that ``torch.compile`` has wrapped, or the module itself."""
     return getattr(module, "_orig_mod", module)
-
-
-def installed_wrapper_prefixes() -> tuple[str, ...]:
-    """Return what ``WRAPPER_PREFIXES`` should be for the installed version.
-
-    This imports large parts of torch.
-    """
-    torch = sys.modules["torch"]
-    compiled = torch.compile(torch.nn.Linear(1, 1, bias=False), backend="eager")
-    return (
-        next(compiled.named_parameters())[0].removesuffix("weight"),
-        importlib.import_module("torch.distributed.fsdp._common_utils").FSDP_PREFIX,
-        importlib.import_module(
-            "torch.distributed.algorithms._checkpoint.checkpoint_wrapper"
-        )._CHECKPOINT_PREFIX,
-    )
 
 
 def state_dict_metadata(state: Any) -> Any:
@@ -181,10 +153,7 @@ def has_traced_static_graph(model: Any) -> bool:
 
 
 def rebuild_buckets(model: Any) -> bool:
-    """Rebuild the buckets if the next forward pass would, and return whether it happened.
-
-    This is collective.
-    """
+    """Collectively rebuild the buckets if the next forward pass would, and return if it did."""
     rebuilt: bool = model.reducer._rebuild_buckets()
     model._has_rebuilt_buckets |= rebuilt
     return rebuilt
@@ -204,10 +173,7 @@ def bucket_order(model: Any) -> str:
 
 
 def is_view(tensor: Any) -> bool:
-    """Return whether a tensor is a view.
-
-    A gradient that is stored in a DDP bucket is a view. A new gradient from autograd is not.
-    """
+    """Return whether a tensor is a view, as a gradient in one of DDP's buckets is."""
     return getattr(tensor, "_base", None) is not None
 
 
@@ -311,25 +277,6 @@ def set_persistent_iterator(
     loader._iterator = _PersistentIterator(iterator, next_epoch, owner)
 
 
-def can_set_persistent_iterator() -> bool:
-    """Return whether a ``DataLoader`` uses the iterator from ``set_persistent_iterator``."""
-    loader = importlib.import_module("torch.utils.data").DataLoader(
-        [], num_workers=1, persistent_workers=True
-    )
-    if persistent_iterator(loader) is not None:
-        return False
-    epochs: list[int] = []
-    set_persistent_iterator(loader, iter([7]), lambda: epochs.append(1), None)
-    return next(iter(loader), None) == 7 and epochs == [1]
-
-
-def can_stop_loader_processes() -> bool:
-    """Return whether the attributes that ``stop_loader_processes`` uses exist."""
-    module = importlib.import_module("torch.utils.data.dataloader")
-    iterator = module._MultiProcessingDataLoaderIter
-    return hasattr(iterator, "_shutdown_workers") and hasattr(module.DataLoader([]), "_iterator")
-
-
 @contextmanager
 def worker_info(info: Any) -> Iterator[None]:
     """Make ``get_worker_info`` return `info` inside the context."""
@@ -363,10 +310,7 @@ def accelerator_use() -> tuple[object, ...]:
 
 
 def reserved_memory(device_module: Any, index: int) -> int | None:
-    """Return the bytes that a device's allocator holds, or None if it has no statistics.
-
-    For example, a pluggable allocator has none.
-    """
+    """Return the bytes that a device's allocator holds, or None, as for a pluggable allocator."""
     try:
         return int(device_module.memory_reserved(index))
     except (AttributeError, RuntimeError):
@@ -397,8 +341,7 @@ _OPEN_ENDED_CALLS = (
 )
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class DistributedCall:
+class DistributedCall(NamedTuple):
     """A function of ``torch.distributed`` that waits for other ranks."""
 
     name: str
@@ -421,8 +364,7 @@ def distributed_call(frames: Sequence[FrameType]) -> DistributedCall | None:
     return None
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class GroupSettings:
+class GroupSettings(NamedTuple):
     """The settings of a process group to which this rank belongs."""
 
     name: str
@@ -444,32 +386,22 @@ def process_group_settings() -> list[GroupSettings]:
     for group, ranks in _ranks_by_group().items():
         if not isinstance(group, dist.ProcessGroup) or not group._device_types:
             continue
-        backends = [_backend(group, device) for device in group._device_types]
-        observable = [
-            backend for backend in backends if type(backend).__name__ in _OBSERVABLE_BACKENDS
-        ]
-        unobservable = [backend for backend in backends if backend not in observable]
+        timeouts = []
+        unobservable = []
+        for device in group._device_types:
+            backend = _backend(group, device)
+            kind = type(backend).__name__
+            if kind not in _OBSERVABLE_BACKENDS:
+                unobservable.append(kind)
+            elif timeout := _timeout(backend):
+                timeouts.append(timeout.total_seconds())
+        is_default = group is dist.group.WORLD
         settings.append(
             GroupSettings(
-                name=group.group_name,
-                is_default=group is dist.group.WORLD,
-                ranks=tuple(ranks),
-                timeouts=tuple(timeout.total_seconds() for timeout in _timeouts(observable)),
-                unobservable_backends=tuple(type(backend).__name__ for backend in unobservable),
+                group.group_name, is_default, tuple(ranks), tuple(timeouts), tuple(unobservable)
             )
         )
     return settings
-
-
-def _backend(group: Any, device: torch.device) -> Any:
-    """Return a group's backend without the wrapper that ``TORCH_DISTRIBUTED_DEBUG`` adds."""
-    backend = group._get_backend(device)
-    return getattr(backend, "wrapped_pg", backend)
-
-
-def _ranks_by_group() -> dict[Any, dict[int, int]]:
-    # The script's threads may change the original.
-    return dict(sys.modules["torch.distributed"].distributed_c10d._world.pg_group_ranks)
 
 
 def default_group_timeout() -> datetime.timedelta | None:
@@ -479,15 +411,22 @@ def default_group_timeout() -> datetime.timedelta | None:
         backends = [_backend(world, device) for device in world._device_types]
     except (AttributeError, TypeError):
         return None
-    return max(_timeouts(backends), default=None)
+    return max(filter(None, map(_timeout, backends)), default=None)
 
 
-def _timeouts(backends: Sequence[Any]) -> Iterator[datetime.timedelta]:
-    """Yield the timeout of each backend that exposes one."""
-    for backend in backends:
-        options = getattr(backend, "options", None)
-        if timeout := getattr(options, "_timeout", None):
-            yield timeout
+def _ranks_by_group() -> dict[Any, dict[int, int]]:
+    # The script's threads may change the original.
+    return dict(sys.modules["torch.distributed"].distributed_c10d._world.pg_group_ranks)
+
+
+def _backend(group: Any, device: torch.device) -> Any:
+    """Return a group's backend without the wrapper that ``TORCH_DISTRIBUTED_DEBUG`` adds."""
+    backend = group._get_backend(device)
+    return getattr(backend, "wrapped_pg", backend)
+
+
+def _timeout(backend: Any) -> datetime.timedelta | None:
+    return getattr(getattr(backend, "options", None), "_timeout", None)
 
 
 # --- DTensor ---
@@ -505,29 +444,14 @@ def create_rng_tracker(mesh: Any) -> None:
         module._rng_tracker = module.OffsetBasedRNGTracker(mesh, run_state_sync=False)
 
 
-def can_create_rng_tracker() -> bool:
-    """Return whether the names that :func:`create_rng_tracker` uses exist.
-
-    Calling it would need an accelerator.
-    """
-    module = importlib.import_module(_DTENSOR_RANDOM_MODULE)
-    parameters = inspect.signature(module.OffsetBasedRNGTracker).parameters
-    return hasattr(module, "_rng_tracker") and "run_state_sync" in parameters
-
-
 # --- NUMA binding ---
 
 
-def numa_cpus(mode: str, gpu: int) -> set[int]:
-    """Return the CPUs to which torchrun's ``--numa-binding`` binds the rank of a GPU.
-
-    This initializes CUDA.
-    """
-    return set(numa_query(mode, gpu)())
-
-
 def numa_query(mode: str, gpu: int) -> functools.partial[set[int]]:
-    """Return the call that :func:`numa_cpus` makes, so that a probe can check it without a GPU."""
+    """Return a function that finds the CPUs to which ``--numa-binding`` binds the rank of a GPU.
+
+    Only that function initializes CUDA, so a probe can check its arguments without a GPU.
+    """
     binding = importlib.import_module("torch.numa.binding")
     options = binding.NumaOptions(affinity_mode=binding.AffinityMode(mode))
     query = binding._get_logical_cpus_to_bind_to
@@ -586,10 +510,7 @@ def backend_error(backend: Any) -> str | None:
 
 
 def is_nccl_aborted(backend: Any, device: torch.device | None) -> bool:
-    """Return whether a ``ProcessGroupNCCL`` has aborted its communicator.
-
-    This waits for an abort in progress.
-    """
+    """Return whether NCCL has aborted its communicator, after waiting for an abort in progress."""
     torch = sys.modules["torch"]
     index = None if device is None else device.index
     try:
@@ -598,23 +519,6 @@ def is_nccl_aborted(backend: Any, device: torch.device | None) -> bool:
     except torch.distributed.DistBackendError:
         return True
     return False
-
-
-def can_read_nccl_errors() -> bool:
-    """Return whether NCCL has the methods that ``backend_error`` and ``is_nccl_aborted`` call."""
-    backend = sys.modules["torch.distributed"].ProcessGroupNCCL
-    return hasattr(backend, "get_error") and hasattr(backend, "_comm_ptr")
-
-
-def missing_nccl_apis() -> list[str]:
-    """Return the attributes for ``batch_send_recv`` and ``set_backend_timeout`` that NCCL lacks."""
-    backend = sys.modules["torch.distributed"].ProcessGroupNCCL
-    needed = (
-        (backend, "_start_coalescing"),
-        (backend, "_end_coalescing"),
-        (backend.Options, "_timeout"),
-    )
-    return [name for owner, name in needed if not hasattr(owner, name)]
 
 
 @contextmanager

@@ -15,8 +15,7 @@ import msgspec
 from fsspec.core import url_to_fs
 from fsspec.implementations.local import LocalFileSystem
 
-from reknit.worker.integrations.own_checkpoints import report_later_checkpoint
-from reknit.worker.integrations.wrapping import wrapped
+from reknit.worker.integrations.trainers import report_later_checkpoint, wrapped
 from reknit.worker.state.group import report
 from reknit.worker.state.loops.trainer_loops import TrainerLoops
 

@@ -16,9 +16,7 @@ import wrapt
 from torch.utils.data import DataLoader, DistributedSampler
 
 from reknit._utils.errors import UsageError
-from reknit.worker.integrations.auto_attach import announce
-from reknit.worker.integrations.own_checkpoints import RequestedCheckpoint
-from reknit.worker.integrations.wrapping import wrapped
+from reknit.worker.integrations.trainers import RequestedCheckpoint, announce, wrapped
 from reknit.worker.process.metrics import log_scalars
 from reknit.worker.state.api import State, TrainerHandle
 from reknit.worker.state.group import report
@@ -218,9 +216,7 @@ class Fit:
     def _load_checkpoint(
         self, original: Callable[..., None], path: Any = None, *args: Any, **kwargs: Any
     ) -> None:
-        self._requested = RequestedCheckpoint.from_argument(
-            "ckpt_path", path, is_withheld=self._has_saved_state
-        )
+        self._requested = RequestedCheckpoint("ckpt_path", path, is_withheld=self._has_saved_state)
         self._state.initial_path = self._requested.path
         if path and self._has_saved_state:
             # The withheld checkpoint would have overwritten the counters of an earlier `fit`. Reset

@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 
 from reknit._utils.errors import NEW_RUN_HINT, UsageError
-from reknit.worker.integrations.wrapping import wrapped
+from reknit.worker.integrations.trainers import wrapped
 from reknit.worker.state.items.held_modules import name_by_class
 from reknit.worker.state.items.random_state import preserved
 

@@ -1,7 +1,8 @@
-"""Saves and resumes a ``Trainer`` of transformers with ``State``.
+"""Saves and resumes a ``Trainer`` of transformers with ``State``. See docs/design/transformers.md.
+
+The interface is `attach` and `train_attached` in `training`, which also shows the order of a
+training. `items` has what is saved, and `checkpoint_files` protects the Trainer's checkpoints.
 
 These modules must not import recent names from transformers. With an old release, ``attach`` has to
 reach its version check under reknit, and has to do nothing under torchrun.
-
-See docs/design/transformers.md.
 """

@@ -9,45 +9,19 @@ import importlib
 import inspect
 from collections.abc import Callable
 from contextlib import AbstractContextManager
-from typing import Any, NamedTuple
+from types import SimpleNamespace
+from typing import Any
 
 import accelerate
 import transformers
 from packaging.version import Version
 
 from reknit._utils.errors import UsageError
-from reknit.worker.integrations.wrapping import wrapped
-
-# These are the bounds of the extra `transformers`, which a training tool's environment may ignore.
-_OLDEST_VERSIONS = ((transformers, "5.5"), (accelerate, "1.11"))
-_SIGNATURES = {
-    "_run_epoch": {
-        "epoch",
-        "train_dataloader",
-        "num_update_steps_per_epoch",
-        "start_time",
-        "resume_from_checkpoint",
-        "epochs_trained",
-        "steps_trained_in_current_epoch",
-    },
-    "_finalize_training": {"start_time"},
-    "set_initial_training_values": {"args", "dataloader"},
-    "get_tp_size": {"self"},
-    "get_cp_size": {"self"},
-    "get_sp_size": {"self"},
-}
-_LOSS_ATTRIBUTES = ("_tr_loss", "_total_loss_scalar", "_globalstep_last_logged")
-# Older versions lack these.
-_START_ATTRIBUTES = ("_initial_global_step", "_initial_num_input_tokens_seen")
-_TRL_ATTRIBUTES = ("_metrics", "_total_train_tokens")
-_TRL_ENTROPY_ATTRIBUTES = ("entropy_coef", "_last_world_entropy")
-_TRL_BUFFER_PREFIX = "_buffered_"
-_TRL_BUFFER_POSITIONS = ("_step", "_buffer_step")
-_TRL_BUFFERING_TRAINERS = {"GRPOTrainer", "RLOOTrainer"}
+from reknit.worker.integrations.trainers import wrapped
 
 
-class Epoch(NamedTuple):
-    """The arguments of ``Trainer._run_epoch`` that determine where an epoch starts."""
+class Arguments(SimpleNamespace):
+    """All arguments of a call of ``_run_epoch``, or of ``_finalize_training``."""
 
     epoch: int
     train_dataloader: Any
@@ -58,8 +32,24 @@ class Epoch(NamedTuple):
     steps_trained_in_current_epoch: int  # In batches.
 
 
-def check_versions() -> None:
-    """Raise ``UsageError`` if transformers or Accelerate is older than the tested releases."""
+_TRAINER_MODULE = importlib.import_module("transformers.trainer")
+# These are the bounds of the extra `transformers`, which a training tool's environment may ignore.
+_OLDEST_VERSIONS = ((transformers, "5.5"), (accelerate, "1.11"))
+_SIGNATURES = {
+    "_run_epoch": set(Arguments.__annotations__),
+    "_finalize_training": {"start_time"},
+    "set_initial_training_values": {"args", "dataloader"},
+    "get_tp_size": {"self"},
+    "get_cp_size": {"self"},
+    "get_sp_size": {"self"},
+}
+_SUMS = ("_tr_loss", "_total_loss_scalar", "_globalstep_last_logged", "current_flos")
+_RECENT_SUMS = ("_initial_global_step", "_initial_num_input_tokens_seen")  # Not in old versions.
+_TRL_BUFFER_POSITIONS = ("_step", "_buffer_step")
+
+
+def probe(trainer: Any) -> None:
+    """Raise ``UsageError`` unless reknit supports this transformers, Accelerate and TRL."""
     for package, oldest in _OLDEST_VERSIONS:
         if Version(package.__version__).release < Version(oldest).release:
             raise UsageError(
@@ -69,68 +59,60 @@ def check_versions() -> None:
                 "tool, add its package to that command, so that pip respects its limits",
             )
 
-
-def probe_methods() -> None:
-    """Raise ``UsageError`` unless the ``Trainer`` has the methods that reknit wraps or calls."""
     for name, parameters in _SIGNATURES.items():
         method = getattr(transformers.Trainer, name, None)
         if method is None or not parameters <= inspect.signature(method).parameters.keys():
             raise _unsupported(f"Trainer.{name} is missing or has other parameters")
-    if not hasattr(importlib.import_module("transformers.trainer"), "rotate_checkpoints"):
+    if not hasattr(_TRAINER_MODULE, "rotate_checkpoints"):
         raise _unsupported("the Trainer does not use rotate_checkpoints")
 
-
-def probe_attributes(trainer: Any) -> None:
-    """Raise ``UsageError`` unless a started ``Trainer`` has the attributes that reknit saves."""
-    missing = [name for name in _LOSS_ATTRIBUTES if not hasattr(trainer, name)]
-    if missing:
-        raise _unsupported(f"the {type(trainer).__name__} has no {', '.join(missing)}")
-
-
-def probe_generation_buffers(trainer: Any) -> None:
-    """Raise ``UsageError`` if a TRL trainer buffers its completions in unknown attributes."""
-    buffers = generation_buffers(trainer)
-    has_position = any(name in buffers for name in _TRL_BUFFER_POSITIONS)
-    is_buffering = bool(_trl_classes(trainer) & _TRL_BUFFERING_TRAINERS)
-    if is_buffering and not has_position:
+    is_buffering = _trl_classes(trainer) & {"GRPOTrainer", "RLOOTrainer"}
+    if is_buffering and generation_buffers(trainer).keys().isdisjoint(_TRL_BUFFER_POSITIONS):
         raise UsageError(
             "reknit.transformers does not support this version of TRL: the "
-            f"{type(trainer).__name__} lacks the attributes {_TRL_BUFFER_PREFIX}* or its position "
-            "in them, so a resume would lose generated completions",
+            f"{type(trainer).__name__} lacks the attributes _buffered_* or its position in them, "
+            "so a resume would lose generated completions",
             hint="upgrade reknit, or install an earlier version of TRL",
         )
 
 
-def wrap_epoch(trainer: Any, wrapper: Callable[[Epoch, Callable[[Epoch], object]], None]) -> None:
-    """Make the Trainer run each epoch as ``wrapper(arguments, original)``."""
-    original = trainer._run_epoch
-
-    def run_epoch(*args: Any, **kwargs: Any) -> None:
-        arguments = _by_name("_run_epoch", args, kwargs)
-
-        def run_original(epoch: Epoch) -> object:
-            return original(**(arguments | epoch._asdict()))
-
-        requested = Epoch._make(arguments[name] for name in Epoch._fields)
-        wrapper(requested, run_original)
-
-    trainer._run_epoch = run_epoch
+def probe_attributes(trainer: Any) -> None:
+    """Raise ``UsageError`` unless a started ``Trainer`` has the attributes that reknit saves."""
+    missing = [name for name in _SUMS if not hasattr(trainer, name)]
+    if missing:
+        raise _unsupported(f"the {type(trainer).__name__} has no {', '.join(missing)}")
 
 
-def before_finalizing(trainer: Any, hook: Callable[[float], float]) -> None:
-    """Call ``hook`` after the last epoch, before the best model is loaded.
+def _unsupported(reason: str) -> UsageError:
+    return UsageError(
+        f"reknit.transformers does not support transformers {transformers.__version__}: {reason}",
+        hint=(
+            "upgrade reknit, or install a version that it supports with `pip install "
+            "'reknit[transformers]'`"
+        ),
+    )
 
-    The hook receives the start time of training, and returns its replacement.
-    """
-    original = trainer._finalize_training
 
-    @functools.wraps(original)
-    def finalize_training(*args: Any, **kwargs: Any) -> Any:
-        arguments = _by_name("_finalize_training", args, kwargs)
-        arguments["start_time"] = hook(arguments["start_time"])
-        return original(**arguments)
+def wrap(trainer: Any, method: str, wrapper: Callable[..., Any]) -> None:
+    """Make a method of this Trainer call ``wrapper(original, *args, **kwargs)``."""
+    original = getattr(trainer, method)
+    replacement = functools.partial(wrapper, original)
+    setattr(trainer, method, functools.update_wrapper(replacement, original))
 
-    trainer._finalize_training = finalize_training
+
+def wrap_loop(trainer: Any, run_epoch: Callable[..., Any], finalize: Callable[..., Any]) -> None:
+    """Wrap each epoch and the end. A wrapper receives the original method and its `Arguments`."""
+    for method, wrapper in (("_run_epoch", run_epoch), ("_finalize_training", finalize)):
+        wrap(trainer, method, functools.partial(_call_by_name, method, wrapper))
+
+
+def _call_by_name(
+    method: str, wrapper: Callable[..., Any], original: Any, /, *args: Any, **kwargs: Any
+) -> Any:
+    # The names are those of the base class, because an override may take `*args, **kwargs`.
+    _self, *names = inspect.signature(getattr(transformers.Trainer, method)).parameters
+    kwargs.update(zip(names, args, strict=False))
+    return wrapper(original, Arguments(**kwargs))
 
 
 def wrapped_rotation(wrapper: Callable[..., None]) -> AbstractContextManager[None]:
@@ -138,19 +120,18 @@ def wrapped_rotation(wrapper: Callable[..., None]) -> AbstractContextManager[Non
 
     No method does this, and a changed ``save_total_limit`` would be saved in the checkpoints.
     """
-    return wrapped(importlib.import_module("transformers.trainer"), "rotate_checkpoints", wrapper)
+    return wrapped(_TRAINER_MODULE, "rotate_checkpoints", wrapper)
 
 
 def running_sums(trainer: Any) -> dict[str, Any]:
     """Return the sums from which the Trainer computes its logs and its final ``train_loss``."""
-    sums = {name: getattr(trainer, name) for name in _LOSS_ATTRIBUTES}
-    sums |= _existing(trainer, _START_ATTRIBUTES)
-    if _is_trl(trainer):
-        sums |= _existing(trainer, _TRL_ATTRIBUTES)
+    sums = _existing(trainer, *_SUMS, *_RECENT_SUMS)
+    if _trl_classes(trainer):
+        sums |= _existing(trainer, "_total_train_tokens")
         if getattr(trainer, "use_adaptive_entropy", False):
-            sums |= _existing(trainer, _TRL_ENTROPY_ATTRIBUTES)
-        if "_metrics" in sums:
-            sums["_metrics"] = {mode: dict(values) for mode, values in sums["_metrics"].items()}
+            sums |= _existing(trainer, "entropy_coef", "_last_world_entropy")
+        if hasattr(trainer, "_metrics"):
+            sums["_metrics"] = {mode: dict(values) for mode, values in trainer._metrics.items()}
     return sums
 
 
@@ -169,18 +150,14 @@ def set_running_sums(trainer: Any, sums: dict[str, Any]) -> None:
 
 def generation_buffers(trainer: Any) -> dict[str, Any]:
     """Return the attributes that hold a TRL trainer's completions and its position in them."""
-    names = [name for name in vars(trainer) if name.startswith(_TRL_BUFFER_PREFIX)]
-    if not names or not _is_trl(trainer):
-        return {}
-    return _existing(trainer, (*names, *_TRL_BUFFER_POSITIONS))
+    names = [name for name in vars(trainer) if name.startswith("_buffered_")]
+    if names and _trl_classes(trainer):
+        return _existing(trainer, *names, *_TRL_BUFFER_POSITIONS)
+    return {}
 
 
-def _existing(trainer: Any, names: tuple[str, ...]) -> dict[str, Any]:
+def _existing(trainer: Any, *names: str) -> dict[str, Any]:
     return {name: getattr(trainer, name) for name in names if hasattr(trainer, name)}
-
-
-def _is_trl(trainer: Any) -> bool:
-    return bool(_trl_classes(trainer))
 
 
 def _trl_classes(trainer: Any) -> set[str]:
@@ -189,23 +166,3 @@ def _trl_classes(trainer: Any) -> set[str]:
         for base in type(trainer).__mro__
         if base.__module__.partition(".")[0] == "trl"
     }
-
-
-def _by_name(method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> dict[str, Any]:
-    """Name the positional arguments of a call.
-
-    An override may accept only ``*args`` and ``**kwargs``.
-    """
-    signature = inspect.signature(getattr(transformers.Trainer, method))
-    names = list(signature.parameters)[1:]  # The first parameter is `self`.
-    return dict(zip(names, args, strict=False)) | kwargs
-
-
-def _unsupported(reason: str) -> UsageError:
-    return UsageError(
-        f"reknit.transformers does not support transformers {transformers.__version__}: {reason}",
-        hint=(
-            "upgrade reknit, or install a version that it supports with `pip install "
-            "'reknit[transformers]'`"
-        ),
-    )

@@ -1,4 +1,4 @@
-"""The checkpoint directories that a Trainer writes itself."""
+"""Protects the checkpoints that a Trainer writes itself against repeated and skipped steps."""
 
 from __future__ import annotations
 
@@ -10,31 +10,68 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+import xxhash
 from transformers import trainer_utils
+from transformers.trainer import TRAINER_STATE_NAME
 
-from reknit.worker.integrations.own_checkpoints import report_later_checkpoint
+from reknit._utils.errors import UsageError
+from reknit.worker.integrations.trainers import report_later_checkpoint
+
+# The directories from which the trainings of this process load their best models. A Trainer loads
+# that model again when a restart skips its finished training.
+_best_model_directories: set[Path] = set()
 
 
-class CheckpointRotation:
-    """Exempts the checkpoints that are ahead of the Trainer from ``save_total_limit``.
+class CheckpointFiles:
+    """The ``output_dir`` of one training. A resume from memory also works if it is unreadable."""
 
-    The Trainer deletes by modification time, so a repeated save of step 20 would delete step 60.
-    """
-
-    def __init__(self, trainer: Any) -> None:
+    def __init__(self, trainer: Any, report: Callable[[str], None]) -> None:
         self._trainer = trainer
+        self._report = report
+        self._directory = directory = Path(trainer.args.output_dir).absolute()
         self._later_steps: dict[Path, int] = {}
-        self._postponed: Callable[[], None] | None = None
+        self._postponed: Callable[[], None] | None = None  # The Trainer's own rotation.
+        if directory in _best_model_directories and trainer.args.save_strategy != "no":
+            report(
+                "warning: this training may replace the best checkpoint of an earlier one in "
+                f"{directory}, and a restart would then fail; give each training its own output_dir"
+            )
+        if trainer.args.load_best_model_at_end:
+            _best_model_directories.add(directory)
 
-    def protect_later(self, report: Callable[[str], None]) -> None:
-        """Find the checkpoints after the step at which training starts, and report the latest."""
+    def is_latest(self, name: str) -> bool:
+        """Return whether a script's search for its latest checkpoint could find this one.
+
+        Such a search may sort by step or by time, and may skip incomplete checkpoints.
+        """
+        steps = self._steps()
+        path = Path(name).resolve()
+        step = steps.pop(path, None)
+        if step is None:
+            return False
+        others = list(filter(_is_complete, steps))
+        if all(steps[other] < step for other in others):
+            return True
+        return all(other.stat().st_mtime < path.stat().st_mtime for other in others)
+
+    def remove_temporary_files(self) -> None:
+        """Remove what safetensors was writing at a kill, which a repeated save does not replace."""
+        with suppress(OSError):
+            for path in self._directory.glob("checkpoint-*/.tmp??????"):
+                path.unlink(missing_ok=True)
+
+    def protect_later(self) -> None:
+        """Exempt the checkpoints that are ahead of the Trainer from ``save_total_limit``.
+
+        The Trainer deletes by modification time, so repeating the save of step 20 would delete 60.
+        """
         start = self._trainer.state.global_step
-        with suppress(OSError):  # A resume from memory must not depend on this storage.
-            steps = _steps_by_directory(Path(self._trainer.args.output_dir))
-            self._later_steps = {path: step for path, step in steps.items() if step > start}
-            if complete := list(filter(_is_complete, self._later_steps)):
-                latest = max(complete, key=lambda path: steps[path])
-                report_later_checkpoint(start, str(latest), report)
+        with suppress(OSError):
+            later = {path: step for path, step in self._steps().items() if step > start}
+            self._later_steps = later
+            if complete := list(filter(_is_complete, later)):
+                latest = max(complete, key=lambda path: later[path])
+                report_later_checkpoint(start, str(latest), self._report)
 
     def rotate(self, original: Callable[..., None], output_dir: str, **options: Any) -> None:
         """Replace ``rotate_checkpoints``, which the Trainer calls after each save."""
@@ -72,43 +109,32 @@ class CheckpointRotation:
         if self._postponed is not None:
             self._postponed()
 
+    def identify_best(self, expected: str | None) -> str | None:
+        """On rank 0, check and return a digest of what ``load_best_model_at_end`` will load."""
+        trainer = self._trainer
+        path = trainer.state.best_model_checkpoint
+        if not (path and trainer.args.load_best_model_at_end and trainer.is_world_process_zero()):
+            return None
+        try:
+            digest = xxhash.xxh3_64_hexdigest(Path(path, TRAINER_STATE_NAME).read_bytes())
+        except FileNotFoundError:
+            digest = None
+        if expected and digest != expected:
+            raise UsageError(
+                f"failed to load the best model of a finished training, because {path} was "
+                "replaced or deleted",
+                hint="restore that directory, or give each training its own output_dir and start a "
+                "new run with --resume never",
+            )
+        return digest
 
-def is_latest(path: Path, output_dir: Path) -> bool:
-    """Return whether a checkpoint is the latest by step or by time.
-
-    A script that searches for its latest checkpoint may sort by either, and may skip incomplete
-    checkpoints. The result of any such search counts as the latest.
-    """
-    steps = _steps_by_directory(output_dir)
-    path = path.resolve()
-    if path not in steps:
-        return False
-
-    # Only complete checkpoints compete.
-    others = [directory for directory in steps if directory != path and _is_complete(directory)]
-    if all(steps[other] < steps[path] for other in others):
-        return True
-    return all(other.stat().st_mtime < path.stat().st_mtime for other in others)
-
-
-def _is_complete(directory: Path) -> bool:
-    return (directory / "trainer_state.json").exists()  # The Trainer writes this file last.
-
-
-def _steps_by_directory(output_dir: Path) -> dict[Path, int]:
-    steps = {}
-    for directory in output_dir.glob("checkpoint-*"):
-        suffix = directory.name.removeprefix("checkpoint-")
-        if suffix.isdecimal():
-            steps[directory.resolve()] = int(suffix)
-    return steps
+    def _steps(self) -> dict[Path, int]:
+        return {
+            path.resolve(): int(suffix)
+            for path in self._directory.glob("checkpoint-*")
+            if (suffix := path.name.removeprefix("checkpoint-")).isdecimal()
+        }
 
 
-def remove_temporary_files(output_dir: Path) -> None:
-    """Remove the files that safetensors was writing when a rank was killed.
-
-    A repeated save would not replace them.
-    """
-    with suppress(OSError):  # A resume from memory must not depend on this storage.
-        for path in output_dir.glob("checkpoint-*/.tmp??????"):
-            path.unlink(missing_ok=True)
+def _is_complete(checkpoint: Path) -> bool:
+    return Path(checkpoint, TRAINER_STATE_NAME).exists()  # The Trainer writes this file last.

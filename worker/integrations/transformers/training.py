@@ -1,357 +1,502 @@
-"""Reports the steps of one ``Trainer.train()`` to ``State``, and resumes it at the saved batch."""
+"""Connects the training loop of a ``Trainer`` to ``State``, and resumes it at the saved batch."""
 
 from __future__ import annotations
 
-import enum
+import inspect
 import time
 from collections.abc import Callable, Iterator
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
+from accelerate import skip_first_batches
+from transformers import Trainer, TrainerCallback
+from transformers.trainer_utils import get_last_checkpoint
+
 from reknit._utils.errors import UsageError
-from reknit.worker.integrations.own_checkpoints import RequestedCheckpoint
-from reknit.worker.state.api import TrainerHandle
+from reknit._utils.optional_classes import class_if_imported
+from reknit.worker.integrations.trainers import RequestedCheckpoint, announce
+from reknit.worker.process.metrics import log_scalars
+from reknit.worker.state.api import State, TrainerHandle
+from reknit.worker.state.batch_plan import BatchPlan, Constraints
 from reknit.worker.state.items.accelerate_items import unwrap_optimizer
 from reknit.worker.state.items.held_modules import HeldModules, name_by_class
 from reknit.worker.state.items.items import has_state_dict
-from reknit.worker.state.loops.accelerate_loaders import WithIterator
+from reknit.worker.state.loops.accelerate_loaders import WithIterator, is_prepared, samples_per_step
+from reknit.worker.state.loops.resizability import Resizable
+from reknit.worker.state.loops.skipping import is_indexed
 
-from . import _compat, best_checkpoint, checkpoint_files, settings
-from .progress import CallbackStates, TrainerPosition, TrainerProgress
-from .subclass_state import BufferedGenerations, stateful_attributes
+from . import _compat
+from .checkpoint_files import CheckpointFiles
+from .items import BufferedGenerations, CallbackStates, Position, Progress, stateful_attributes
 
-RESUME_ARGUMENT = "resume_from_checkpoint"
+_RESUME_ARGUMENT = "resume_from_checkpoint"
+# The Trainer starts in mid-epoch only if it has a checkpoint path. It finds no files in this one.
 _NO_CHECKPOINT = "/dev/null"
-"""A placeholder path, because the Trainer starts in mid-epoch only if it has a checkpoint path.
-
-This path contains no files, so the Trainer loads nothing from it.
-"""
 
 
-class _Phase(enum.Enum):
-    BEFORE_EPOCHS = enum.auto()
-    IN_EPOCHS = enum.auto()  # From the first `run_epoch` on, which follows `before_epoch`.
+def attach(
+    trainer: Trainer,
+    state: State | None = None,
+    *,
+    replay: bool = False,
+    resizable: Resizable = False,
+) -> None:
+    """Save a Trainer's state between steps, and continue at the same batch after a restart.
 
-
-class Training:
-    """One call of ``train()``, from ``on_train_begin`` on.
-
-    The constructor declares the items, and restores the Trainer's counters. Each epoch calls
-    :meth:`before_epoch` and :meth:`run_epoch`, each step calls :meth:`start_step`, and
-    :meth:`finish` ends the training. A completed step is *uncounted* until the next
-    :meth:`start_step` reports it to ``State``, so that a snapshot includes its logs and evaluation.
-
-    After a restart, the Trainer's loop still starts at epoch 0. If the state was saved 30 steps
-    into epoch 2 of 5, :meth:`run_epoch` turns the Trainer's epoch 0 into the rest of epoch 2. It
-    adds 2 (``_epoch_offset``) to each later epoch, and stops the Trainer after three iterations.
+    Call it before ``trainer.train()``. Under ``python`` or ``torchrun``, it changes nothing. It
+    saves the model, the optimizer, the scheduler, the gradient scaler, the random generators, the
+    position in the data, the Trainer's logs and running losses, and each callback that is an
+    ``ExportableState`` or has ``state_dict()``. It also saves the Trainer's further modules and
+    optimizers, and TRL's buffered generations. A saved state takes precedence over
+    ``resume_from_checkpoint``. The numbers that the Trainer logs are passed to :func:`reknit.log`.
+    After a resize, ``gradient_accumulation_steps`` is changed during ``train()``, so that the
+    global batch stays the same.
 
     Args:
-        trainer: The ``Trainer``, which has created its optimizer and scheduler.
-        handle: The ``State`` that saves the Trainer.
-        requested_checkpoint: The script's ``resume_from_checkpoint``.
-        skip_batches: Returns a loader without a number of leading batches.
-        replay: Whether a resume loads the consumed batches again.
+        trainer: A ``transformers.Trainer``, or a subclass that keeps its training loop.
+        state: Further items, and options such as ``snapshot_every``. A step is an optimizer step.
+        replay: Whether a resume loads the consumed batches again. See :meth:`reknit.State.loop`.
+        resizable: How the training loader continues at another world size. See
+            :meth:`reknit.State.loop`.
 
-    Attributes:
-        resumes: Whether a saved state was found.
-        rotation: Deletes the Trainer's old checkpoints.
+    Raises:
+        UsageError: If the arguments have the wrong types, if a setting or the version of
+            transformers is not supported, or in ring mode. During ``train()``, if the script has
+            changed the global batch size of the saved run.
+
+    Example::
+
+        trainer = Trainer(model=model, args=args, train_dataset=dataset)
+        reknit.transformers.attach(trainer)
+        trainer.train()
+    """
+    if not isinstance(trainer, Trainer):
+        raise UsageError(
+            "reknit.transformers.attach expects a transformers.Trainer, not a "
+            f"{type(trainer).__name__}"
+        )
+    handle = TrainerHandle(state, "reknit.transformers.attach", resizable=resizable)
+    if not handle.saves:
+        return
+    attachment = _find_attachment(trainer) or _Attachment(trainer, handle)
+    if attachment.is_explicit:
+        raise UsageError(
+            "reknit.transformers.attach was called twice for this Trainer",
+            hint="remove the second call; the first one applies to every call of train()",
+        )
+    attachment.is_explicit = True
+    attachment.handle = handle
+    attachment.replay = replay
+    _compat.wrap(trainer, "train", attachment.train)
+
+
+def train_attached(
+    trainer: Trainer, train: Callable[..., Any], /, *args: Any, **kwargs: Any
+) -> Any:
+    """Call the base class's ``train`` for ``--attach``, and attach the Trainer if necessary."""
+    attachment = _find_attachment(trainer)
+    if attachment is None:
+        attachment = _Attachment(trainer, TrainerHandle(None, "--attach"))
+        announce(trainer)
+    return attachment.train(train, *args, **kwargs)
+
+
+def _find_attachment(trainer: Trainer) -> _Attachment | None:
+    callbacks = trainer.callback_handler.callbacks
+    return next((callback for callback in callbacks if isinstance(callback, _Attachment)), None)
+
+
+class _Attachment(TrainerCallback):  # type: ignore[misc]
+    """The callback, and the wrappers around the Trainer's methods.
+
+    They appear in the order in which a training calls them::
+
+        train                       Withholds the Trainer's checkpoint if a saved state exists.
+        _adapt_accumulation         Keeps the global batch at the current world size.
+        on_train_begin              Declares the items, and restores the counters.
+        for each epoch:
+            on_epoch_begin          Starts the epoch in State.
+            _run_epoch              Chooses the epoch's number and first batch.
+                _get_batch_samples  Counts the previous step, and fetches the next one's batches.
+        _finalize                   Saves the final state.
+
+    A Trainer may train several times. `on_train_begin` sets the fields that describe one training.
     """
 
-    # The text that TRL's online trainers have generated. The first `before_epoch` sets this.
-    _completions: BufferedGenerations
-
-    def __init__(
-        self,
-        trainer: Any,
-        handle: TrainerHandle,
-        requested_checkpoint: RequestedCheckpoint,
-        skip_batches: Callable[[Any, int], Any],
-        *,
-        replay: bool,
-    ) -> None:
+    def __init__(self, trainer: Any, handle: TrainerHandle) -> None:
+        _compat.probe(trainer)
+        reject_unsupported(trainer)
+        self.handle = handle
+        self.replay = False
+        self.is_explicit = False  # Whether the script has called `attach`, unlike with `--attach`.
         self._trainer = trainer
-        self._handle = handle
-        self._replay = replay
-        self._requested_checkpoint = requested_checkpoint
-        self._skip_batches = skip_batches
-        self._phase = _Phase.BEFORE_EPOCHS
-        # Whether the uncounted step included an evaluation, so that its duration is not typical.
-        self._was_irregular = False
-        # The number of epochs by which the run is ahead of the Trainer's loop variable.
-        self._epoch_offset = 0
-        # The first epoch sets this to the start of training, moved back by the saved duration.
-        self._start_time = 0.0
-        # The loader of the running epoch, and its iterator once the first step has opened it.
-        self._loader: Any = None
-        self._batches: Iterator[Any] | None = None
-        self._progress = TrainerProgress(trainer, self._requested_checkpoint.path)
+        self._requested = RequestedCheckpoint(_RESUME_ARGUMENT, None, is_withheld=False)
+        self._is_training = False
+        self._must_adapt = False
+        # These undo changes to the script's arguments, which a later training may use again.
+        self._until_first_epoch = ExitStack()
+        self._until_train_ends = ExitStack()
 
-        args = trainer.args
-        self._loops = self._handle.start(**self._standard_items())
-        for setting in settings.inexact_settings(trainer):
-            self._loops.warn(setting)
-        best_checkpoint.claim_directory(args, self._loops.report)
+        # `State` and `_run_epoch` skip the consumed batches, so the Trainer must not.
+        self._skip_batches = getattr(trainer, "get_resumed_dataloader", skip_first_batches)
+        trainer.get_resumed_dataloader = lambda loader, _: loader
+        _compat.wrap(trainer, "set_initial_training_values", self._adapt_accumulation)
+        _compat.wrap(trainer, "get_batch_samples", self._get_batch_samples)
+        _compat.wrap_loop(trainer, self._run_epoch, self._finalize)
+        # It comes first, so that the other callbacks see the restored step, as they do when the
+        # Trainer itself resumes.
+        trainer.callback_handler.callbacks.insert(0, self)
 
-        self.resumes = self._loops.restore_counters(["trainer"])
-        # The latest `global_step` that `State` has counted.
-        self._counted_step = trainer.state.global_step
-        self._check_requested_checkpoint()
-        if self.resumes and args.should_save:
-            checkpoint_files.remove_temporary_files(Path(args.output_dir))
+    def train(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        if self._is_training:  # Both `attach` and `--attach` have wrapped this call.
+            return original(*args, **kwargs)
 
-        self.rotation = checkpoint_files.CheckpointRotation(trainer)
-        # After the loss of all state, a restart at step 0 cannot be told from a new run.
-        may_repeat_steps = (self.resumes or self._loops.is_first) and not self._loops.is_skipped
-        if args.should_save and may_repeat_steps and not self._loops.follows_rollback:
-            self.rotation.protect_later(self._loops.report)
+        is_positional = args and _takes_checkpoint_first(original)
+        path = args[0] if is_positional else kwargs.get(_RESUME_ARGUMENT)
+        has_saved_state = self.handle.prepare()
+        if has_saved_state and is_positional:
+            args = (None, *args[1:])
+        elif has_saved_state and path:
+            kwargs[_RESUME_ARGUMENT] = None
+        if path is True:
+            output_dir = self._trainer.args.output_dir
+            path = get_last_checkpoint(output_dir) if Path(output_dir).is_dir() else None
+        self._requested = RequestedCheckpoint(_RESUME_ARGUMENT, path, is_withheld=has_saved_state)
 
-    def _standard_items(self) -> dict[str, Any]:
-        """Return the items that ``State`` saves for every Trainer."""
+        self._is_training = self._must_adapt = True
+        try:
+            with self._until_train_ends, self._until_first_epoch:
+                return original(*args, **kwargs)
+        finally:
+            self._is_training = self._must_adapt = False
+
+    def _adapt_accumulation(
+        self, original: Callable[..., Any], args: Any, dataloader: Any, *rest: Any, **kwargs: Any
+    ) -> Any:
+        if self._must_adapt:  # The script may also call this method itself.
+            self._must_adapt = False
+            accumulation = args.gradient_accumulation_steps
+            dataloader = _keep_global_batch(self._trainer, dataloader, self.handle)
+            if args.gradient_accumulation_steps != accumulation:
+                self._until_train_ends.callback(
+                    setattr, args, "gradient_accumulation_steps", accumulation
+                )
+        return original(args, dataloader, *rest, **kwargs)
+
+    def on_train_begin(self, args: Any, *_: Any, **__: Any) -> None:
         trainer = self._trainer
+        _compat.probe_attributes(trainer)
+        path = self._requested.path
+        self._progress = Progress(trainer, path)
         items = {
             "model": trainer.model_wrapped,
             "scheduler": trainer.lr_scheduler,
             "trainer": self._progress,
             "callbacks": CallbackStates(trainer),
-            # The directory distinguishes the trainings of a script.
-            "trainer_output_dir": ascii(trainer.args.output_dir),
+            "trainer_output_dir": ascii(args.output_dir),  # It distinguishes a script's trainings.
         }
         if not trainer.is_deepspeed_enabled:  # The engine includes its optimizer.
             items["optimizer"] = unwrap_optimizer(trainer.optimizer)
-        return items
+        self._loops = loops = self.handle.start(**items)
+        for setting in inexact_settings(trainer):
+            loops.warn(setting)
+        self._files = files = CheckpointFiles(trainer, loops.report)
 
-    def before_epoch(self) -> None:
-        """Start an epoch in ``State``, before the other callbacks run their hooks for it."""
-        if self._phase is _Phase.BEFORE_EPOCHS:
-            # The other callbacks have now run their `on_train_begin`.
-            self._declare_attributes()
-            self._loops.start()
-            self._completions.discard_if_incomplete(self._loops.is_true_on_all)
-        self._loops.start_epoch()
-
-    def mark_irregular(self) -> None:
-        """Record that the current step takes unusually long."""
-        self._was_irregular = True
-
-    def mark_save(self) -> None:
-        """Record that the Trainer has saved a checkpoint on this rank."""
-        self._loops.mark_save()
-
-    def _check_requested_checkpoint(self) -> None:
-        args = self._trainer.args
-        path = self._requested_checkpoint.path
-        if not self.resumes:
-            self._requested_checkpoint.check_new_run()
-        elif path is not None and args.process_index == 0:
-            is_latest = checkpoint_files.is_latest(Path(path), Path(args.output_dir))
-            self._requested_checkpoint.check_resume(
-                self._progress.initial_path, is_latest=is_latest, report=self._loops.report
+        self._resumes = resumes = loops.restore_counters(["trainer"])
+        self._counted_step = trainer.state.global_step  # The latest one that `State` has counted.
+        self._has_evaluated = False  # Since that step.
+        self._has_run_epoch = False
+        self._epoch_offset = 0  # By how many epochs the run is ahead of the Trainer's loop.
+        if not resumes:
+            self._requested.check_new_run()
+        elif path and args.process_index == 0:
+            self._requested.check_resume(
+                self._progress.initial_path, is_latest=files.is_latest(path), report=loops.report
             )
 
-    def _declare_attributes(self) -> None:
+        if resumes and args.should_save:
+            files.remove_temporary_files()
+        # After the loss of all state, a restart at step 0 cannot be told from a new run.
+        may_repeat_steps = (resumes or loops.is_first) and not loops.is_skipped
+        if args.should_save and may_repeat_steps and not loops.follows_rollback:
+            files.protect_later()
+        self._until_train_ends.enter_context(_compat.wrapped_rotation(files.rotate))
+        if resumes and args.eval_on_start:
+            self._until_first_epoch.callback(setattr, args, "eval_on_start", True)
+            args.eval_on_start = False  # That evaluation has preceded the first snapshot.
+
+    def on_epoch_begin(self, *_: Any, **__: Any) -> None:
+        if not self._has_run_epoch:  # The other callbacks have now run their `on_train_begin`.
+            self._until_first_epoch.close()
+            self._declare_additions()
+            self._loops.start()
+            self._generations.discard_if_incomplete()
+        self._loops.start_epoch()
+
+    def _declare_additions(self) -> None:
         """Declare what a subclass or a callback has added to the Trainer."""
         trainer = self._trainer
-        declared = self._handle.declared_items
-        callbacks = name_by_class(
+        loops = self._loops
+        declared = self.handle.declared_items
+        owners = {"trainer": trainer} | name_by_class(
             callback
             for callback in trainer.callback_handler.callbacks
-            if not has_state_dict(callback)
+            if callback is not self and not has_state_dict(callback)
         )
-        items = stateful_attributes(trainer, declared.values(), self._loops.warn)
-        owners = {"trainer": trainer, **callbacks}
-        items["held_modules"] = HeldModules(
-            owners, declared, self._loops.warn, self._loops.report_difference
-        )
-        self._completions = BufferedGenerations(trainer, self._loops.warn)
-        items["buffered_generations"] = self._completions
+        items = stateful_attributes(trainer, declared.values(), loops.warn)
+        items["held_modules"] = HeldModules(owners, declared, loops.warn, loops.report_difference)
+        self._generations: BufferedGenerations = BufferedGenerations(trainer, loops)
+        self.handle.declare(**items, buffered_generations=self._generations)
+        # These items need not load all that they save, for example after a resize.
+        for name in (*items, "buffered_generations", "trainer"):
+            self.handle.skip_restore_check(name)
 
-        self._handle.declare(**items)
-        for name in items:
-            # These items need not load all that they save, for example after a resize.
-            self._handle.skip_restore_check(name)
-        # `TrainerProgress` also saves the Trainer's arguments, which may change between runs.
-        self._handle.skip_restore_check("trainer")
-
-    def run_epoch(self, epoch: _compat.Epoch, original: Callable[[_compat.Epoch], object]) -> None:
-        """Run the saved or the next epoch, or stop if the saved run has finished.
-
-        ``original`` is the Trainer's loop over one epoch. It receives an empty loader, because the
-        patched ``get_batch_samples`` reads from the iterator that :meth:`start_step` returns.
-        """
+    def _run_epoch(self, original: Callable[..., Any], call: _compat.Arguments) -> None:
         trainer = self._trainer
-        is_first = self._phase is _Phase.BEFORE_EPOCHS
+        progress = self._progress
+        loops = self._loops
+        is_first = not self._has_run_epoch
+        self._has_run_epoch = True
         if is_first:
-            self._phase = _Phase.IN_EPOCHS
-            self._start_time = epoch.start_time - self._progress.position.seconds
-        if self._progress.is_extended():
-            self._extend(epoch.num_update_steps_per_epoch)
-        if self._progress.position.finished:
+            self._start_time = call.start_time - progress.position.seconds
+            progress.extend_if_longer(call.num_update_steps_per_epoch, loops.report)
+        if progress.position.finished:
             trainer.control.should_training_stop = True
             return
 
-        continues = is_first and self.resumes
-        epoch = self._continue_epoch(epoch) if continues else self._record_new_epoch(epoch)
-        self._batches = None
-        self._loader = self._epoch_loader(epoch)
+        step = trainer.state.global_step
+        accumulation = trainer.args.gradient_accumulation_steps
+        if is_first and self._resumes:
+            # The Trainer's loop starts at epoch 0 again. If the state was saved in epoch 2 of 5,
+            # this iteration becomes the rest of epoch 2, and only two more may follow.
+            position = progress.position
+            self._epoch_offset = position.epoch - call.epoch
+            if self._epoch_offset < 0:  # The Trainer's loop would end too early.
+                raise UsageError(
+                    f"the Trainer has loaded {call.resume_from_checkpoint}, which is ahead of "
+                    "reknit's saved state; no state was lost",
+                    hint="pass resume_from_checkpoint to trainer.train(), instead of selecting it "
+                    "inside a subclass",
+                )
+            call.resume_from_checkpoint = _NO_CHECKPOINT
+            call.epochs_trained = position.epoch
+            call.steps_trained_in_current_epoch = (step - position.first_step) * accumulation
+        else:
+            skipped = 0
+            if call.resume_from_checkpoint is not None and call.epoch == call.epochs_trained:
+                skipped = call.steps_trained_in_current_epoch // accumulation
+            position = Position(call.epoch + self._epoch_offset, step - skipped, skipped)
+            progress.position = position
+        call.epoch = position.epoch
+        call.start_time = self._start_time
 
+        loader = call.train_dataloader
+        if position.skipped_steps:  # `State` skips the batches that this run has consumed itself.
+            loader = self._skip_batches(loader, position.skipped_steps * accumulation)
+        if hasattr(loader, "set_epoch"):
+            loader.set_epoch(call.epoch)
+        self._loader: Any = loader
+        self._batches: Iterator[Any] | None = None  # The epoch's first step opens the loader.
         # The Trainer must not create a second iterator, which would draw a seed and start workers.
-        empty_loader = WithIterator(self._loader, lambda: iter(()))
-        trained_steps = trainer.state.global_step - self._progress.position.first_step
-        try:
-            if trained_steps >= epoch.num_update_steps_per_epoch:
-                # The dataset has shrunk, so the Trainer would end the epoch without requesting a
-                # batch. The loader must still be opened, because that completes the resume.
-                # No batch is read, so a changed batch size does not matter here.
-                self._loops.open_batches(self._loader, replay=self._replay)
-            original(epoch._replace(train_dataloader=empty_loader, start_time=self._start_time))
-        except BaseException:
-            self._loops.close()
-            raise
+        call.train_dataloader = WithIterator(loader, lambda: iter(()))
 
-        self._loops.end_epoch()
-        self._batches = None
-        self._loader = None
-        # The Trainer's loop variable is behind, so its own limit would allow too many epochs.
-        if self._epoch_offset and epoch.epoch + 1 >= trainer.state.num_train_epochs:
+        try:
+            if step - position.first_step >= call.num_update_steps_per_epoch:
+                # The dataset has shrunk, so the Trainer ends the epoch without requesting a batch
+                # of any size. The loader must still be opened, because that completes the resume.
+                loops.open_batches(loader, replay=self.replay)
+            original(**vars(call))
+        except BaseException:
+            loops.close()
+            raise
+        loops.end_epoch()
+        self._loader = self._batches = None
+        if self._epoch_offset and call.epoch + 1 >= trainer.state.num_train_epochs:
             trainer.control.should_training_stop = True
 
-    def _epoch_loader(self, epoch: _compat.Epoch) -> Any:
-        """Return the epoch's loader, without the batches that an earlier run has trained on.
-
-        Such batches exist if the run started from a Trainer checkpoint in mid-epoch, or extends a
-        finished run. ``State`` skips the batches that this run has consumed itself.
-        """
-        loader = epoch.train_dataloader
-        if skipped_steps := self._progress.position.skipped_steps:
-            accumulation = self._trainer.args.gradient_accumulation_steps
-            loader = self._skip_batches(loader, skipped_steps * accumulation)
-        if hasattr(loader, "set_epoch"):
-            loader.set_epoch(epoch.epoch)
-        return loader
-
-    def _extend(self, steps_per_epoch: int) -> None:
-        """Continue a finished run whose limit the script has raised."""
-        state = self._trainer.state
-        self._progress.position = self._progress.position.extended(
-            state.global_step, steps_per_epoch
-        )
-        self._loops.report(
-            f"extending the finished run from {state.global_step} to {state.max_steps} steps; the "
-            "learning rate now follows the schedule of the longer run"
-        )
-
-    def _record_new_epoch(self, epoch: _compat.Epoch) -> _compat.Epoch:
-        """Record the position of an epoch that no snapshot has reached."""
-        trainer = self._trainer
-        skipped = 0
-        if epoch.resume_from_checkpoint is not None and epoch.epoch == epoch.epochs_trained:
-            accumulation = trainer.args.gradient_accumulation_steps
-            skipped = epoch.steps_trained_in_current_epoch // accumulation
-        number = epoch.epoch + self._epoch_offset
-        first_step = trainer.state.global_step - skipped
-        self._progress.position = TrainerPosition(number, first_step, skipped_steps=skipped)
-        return epoch._replace(epoch=number)
-
-    def _continue_epoch(self, epoch: _compat.Epoch) -> _compat.Epoch:
-        """Return the arguments with which the Trainer continues at the saved position."""
-        trainer = self._trainer
-        position = self._progress.position
-        if epoch.epoch > position.epoch:  # The Trainer's loop would end too early.
-            raise UsageError(
-                f"the Trainer has loaded {epoch.resume_from_checkpoint}, which is ahead of "
-                "reknit's saved state; no state was lost",
-                hint=(
-                    f"pass {RESUME_ARGUMENT} to trainer.train(), instead of selecting it inside "
-                    "a subclass"
-                ),
-            )
-
-        self._epoch_offset = position.epoch - epoch.epoch
-        steps = trainer.state.global_step - position.first_step
-        return epoch._replace(
-            epoch=position.epoch,
-            epochs_trained=position.epoch,
-            resume_from_checkpoint=_NO_CHECKPOINT,
-            steps_trained_in_current_epoch=steps * trainer.args.gradient_accumulation_steps,
-        )
-
-    def start_step(self) -> Iterator[Any]:
-        """Count the previous step, and return the iterator from which the next one is fetched.
-
-        The previous step has been logged, evaluated and saved at this point.
-        """
-        is_first = self._batches is None
-        if self._batches is None:
+    def _get_batch_samples(
+        self, original: Callable[..., Any], _: object, *args: Any, **kwargs: Any
+    ) -> Any:
+        starts_epoch = self._batches is None
+        if starts_epoch:
             self._batches = self._loops.open_batches(
                 self._loader,
-                replay=self._replay,
+                replay=self.replay,
                 has_other_batch_size=self._progress.has_other_batch_size,
             )
             # Opening the loader completes a resume, which may load the completions again.
-            self._completions.discard_if_incomplete(self._loops.is_true_on_all)
+            self._generations.discard_if_incomplete()
 
-        if self._has_uncounted_step:
-            self._count_previous_step(starts_epoch=is_first)
+        # A step is counted only now, so that its snapshot follows its logs, evaluation and save.
+        state = self._trainer.state
+        if self._counted_step != state.global_step:
+            self._counted_step = state.global_step
+            self._progress.position.seconds = time.time() - self._start_time
+            # All ranks agree on this, whereas a callback may cause or cancel a save on one rank.
+            has_interval = self._trainer.args.save_strategy == "steps" and state.save_steps > 0
+            is_save_step = bool(has_interval and state.global_step % state.save_steps == 0)
+            is_irregular = starts_epoch or is_save_step or self._has_evaluated
+            self._has_evaluated = False
+            self._loops.step_completed(irregular=is_irregular)
         self._loops.start_step()
-        return self._batches
+        return original(self._batches, *args, **kwargs)
 
-    @property
-    def _has_uncounted_step(self) -> bool:
-        return bool(self._counted_step != self._trainer.state.global_step)
+    def on_log(self, *_: Any, logs: dict[str, Any], **__: Any) -> None:
+        log_scalars(logs)
 
-    @property
-    def _is_save_step(self) -> bool:
-        # All ranks agree on this, whereas a callback may cause or cancel a save on one rank.
-        state = self._trainer.state
-        has_interval = self._trainer.args.save_strategy == "steps" and state.save_steps > 0
-        return bool(has_interval and state.global_step % state.save_steps == 0)
+    def on_evaluate(self, *_: Any, **__: Any) -> None:
+        self._has_evaluated = True  # Unlike a save, an evaluation always involves all ranks.
 
-    def _count_previous_step(self, *, starts_epoch: bool) -> None:
-        self._counted_step = self._trainer.state.global_step
-        self._record_time()
-        irregular = starts_epoch or self._was_irregular or self._is_save_step
-        self._was_irregular = False
-        self._loops.step_completed(irregular=irregular)
+    def on_save(self, *_: Any, **__: Any) -> None:
+        if hasattr(self, "_loops"):  # The script may save before its first training.
+            self._loops.mark_save()
 
-    def finish(self, start_time: float) -> float:
-        """End the loops, and return the start time from which the Trainer computes its speed.
-
-        A final checkpoint is written only if this call of ``train()`` has reached ``max_steps``.
-        """
+    def _finalize(self, original: Callable[..., Any], call: _compat.Arguments) -> Any:
+        """End the loops, before ``original`` replaces the weights with those of the best model."""
         position = self._progress.position
-        if self._phase is _Phase.BEFORE_EPOCHS:
-            # The Trainer has run no epoch, so there is no step to save.
-            position.finished = True
-            self._loops.stop_early()
-            return start_time
-
-        self._record_best_checkpoint()
-        if position.finished:
-            # The restored run had already finished, so this call has trained nothing.
-            self._loops.stop_early()
-            return self._start_time
-
-        position.finished = True
-        self._record_time()
         state = self._trainer.state
-        if state.global_step < state.max_steps:
+        has_trained = self._has_run_epoch and not position.finished
+        position.finished = True
+        if self._has_run_epoch:
+            call.start_time = self._start_time  # The Trainer computes its speed from this.
+            # After a skipped training, the script must continue with the same weights as before.
+            expected = position.best_checkpoint if self._loops.is_skipped else None
+            position.best_checkpoint = self._files.identify_best(expected)
+        if has_trained:
+            position.seconds = time.time() - self._start_time
+
+        if has_trained and state.global_step >= state.max_steps:
+            self._files.finish()
+            self._loops.finish(has_uncounted_step=self._counted_step != state.global_step)
+        else:
             # A callback may have stopped for a time limit, and expect to continue later. This state
             # is therefore saved only if another training follows.
             self._loops.stop_early()
-        else:
-            self.rotation.finish()
-            self._loops.finish(has_uncounted_step=self._has_uncounted_step)
-        return self._start_time
+        return original(**vars(call))
 
-    def _record_best_checkpoint(self) -> None:
-        """Record a digest of the checkpoint that ``load_best_model_at_end`` is about to load.
 
-        If a restart skips this training, the digest must equal the saved one, because the script
-        would otherwise continue with different weights.
-        """
-        position = self._progress.position
-        expected = position.best_checkpoint if self._loops.is_skipped else None
-        position.best_checkpoint = best_checkpoint.identify(self._trainer, expected=expected)
+def _takes_checkpoint_first(train: Callable[..., Any]) -> bool:
+    """Return whether ``train``, which a subclass may override, takes the checkpoint first."""
+    first = next(iter(inspect.signature(train).parameters.values()), None)
+    if first is None:
+        return False
+    return first.name == _RESUME_ARGUMENT or first.kind is first.VAR_POSITIONAL
 
-    def _record_time(self) -> None:
-        self._progress.position.seconds = time.time() - self._start_time
+
+# --- The Trainer's settings ---
+
+
+def reject_unsupported(trainer: Any) -> None:
+    """Raise ``UsageError`` for a setting with which the Trainer cannot resume."""
+    if trainer.args.auto_find_batch_size:
+        raise UsageError(
+            "auto_find_batch_size=True starts training again in the same process, which State "
+            "cannot follow",
+            hint="set per_device_train_batch_size to the size that it found, and remove the option",
+        )
+    if trainer.args.ignore_data_skip:
+        raise UsageError(
+            "ignore_data_skip=True would repeat samples after every restart",
+            hint=(
+                "remove it; reknit skips the consumed batches of a map-style dataset without "
+                "loading them"
+            ),
+        )
+    if getattr(trainer.args, "enable_jit_checkpoint", False):
+        raise UsageError(
+            "enable_jit_checkpoint=True would stop training in the middle of a step",
+            hint="remove it; reknit saves the state of all ranks when they receive SIGTERM",
+        )
+    if trainer.is_fsdp_enabled and trainer.accelerator.state.fsdp_plugin.fsdp_version == 1:
+        raise UsageError(
+            "reknit.transformers does not support FSDP1", hint='set fsdp_config={"version": 2}'
+        )
+
+
+def inexact_settings(trainer: Any) -> Iterator[str]:
+    """Describe each setting that prevents an exact resume. ``State`` checks the training loader."""
+    if getattr(trainer.data_collator, "seed", None) is not None:
+        yield "the data collator has its own seed, and its generator is not saved; remove that seed"
+
+    is_streaming = isinstance(
+        trainer.train_dataset, class_if_imported("datasets", "IterableDataset")
+    )
+    if is_streaming and trainer.accelerator.use_stateful_dataloader:
+        yield (
+            "if the streaming dataset is shuffled, a resume skips the samples that were in its "
+            "shuffle buffer"
+        )
+    if trainer.args.dataloader_persistent_workers and trainer.args.eval_strategy != "no":
+        yield (
+            "with dataloader_persistent_workers=True, only the first evaluation of a process "
+            "draws a seed from the global generator; remove that option"
+        )
+
+
+def _keep_global_batch(trainer: Any, loader: Any, handle: TrainerHandle) -> Any:
+    """Set the accumulation, and return the loader from whose length the Trainer counts its steps.
+
+    ``run_plan`` defines the steps of the run, and ``script_plan`` has the script's settings at the
+    current world size. See docs/design/resizing.md.
+    """
+    args = trainer.args
+    script_plan = BatchPlan(
+        args.world_size,
+        int(args.train_batch_size),  # The Trainer also accepts NumPy integers.
+        int(args.gradient_accumulation_steps),
+        trainer.get_tp_size() * trainer.get_cp_size() * trainer.get_sp_size(),
+    )
+    run_plan = handle.batch_planner.choose(script_plan)
+    script_batch = script_plan.samples_per_batch
+    run_batch = run_plan.samples_per_batch
+
+    constraints = size_constraints(trainer, loader, script_batch, run_batch, handle.resizable)
+    args.gradient_accumulation_steps = handle.batch_planner.apply(
+        run_plan, script_plan, constraints
+    )
+
+    if constraints.epoch_samples is None or run_batch == script_batch:
+        return loader
+    # With `drop_last`, 4 ranks with batches of 8 use 96 of 120 samples. On 2 ranks, the loader has
+    # 7 batches, but only 96 / 16 = 6 of them belong to the epoch.
+    return _Shortened(loader, constraints.epoch_samples // script_batch)
+
+
+def size_constraints(
+    trainer: Any, loader: Any, script_batch: int, run_batch: int, resizable: Resizable
+) -> Constraints:
+    """Return what limits the world sizes, given the samples that all ranks load per batch."""
+    base = loader.base_dataloader if is_prepared(loader) else loader
+    # The loader must have the script's batch size, and the same order at every world size.
+    can_redistribute = samples_per_step(loader) == script_batch
+    samples = None
+    if can_redistribute and is_indexed(base) and base.batch_sampler.drop_last:
+        samples = len(base.dataset) // run_batch * run_batch
+
+    reason = None
+    if trainer.is_deepspeed_enabled:
+        reason = "DeepSpeed's partitions and accumulation cannot be converted to another world size"
+    elif _compat.generation_buffers(trainer):
+        reason = (
+            f"each rank of the {type(trainer).__name__} keeps generated completions for later steps"
+        )
+    elif trainer.accelerator.split_batches:
+        reason = "with split_batches=True, the Trainer's batch size does not apply to a single rank"
+    elif is_indexed(base) and not can_redistribute and not resizable:
+        reason = (
+            "the Trainer's batches may depend on the world size or the accumulation, as they do "
+            "with group_by_length or a custom sampler or loader"
+        )
+    return Constraints(fixed_size_reason=reason, epoch_samples=samples)
+
+
+class _Shortened(WithIterator):
+    """Stands for a loader, but reports a lower length."""
+
+    def __init__(self, loader: Any, length: int) -> None:
+        super().__init__(loader, loader.__iter__)
+        self._length = min(length, len(loader))
+
+    def __len__(self) -> int:
+        return self._length

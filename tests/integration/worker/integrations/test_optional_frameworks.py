@@ -10,7 +10,6 @@ import pytest
 from harness.job import torchrun
 from harness.sandbox import Sandbox
 from reknit._utils.errors import UsageError
-from reknit.worker.state.batch_plan import BatchPlan
 from support.framework_jobs import (
     require,
     run_source,
@@ -30,7 +29,7 @@ def test_probe_finds_the_generation_buffers_and_rejects_renamed_ones(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     require("trl")
-    from reknit.worker.integrations.transformers import _compat, resizing
+    from reknit.worker.integrations.transformers import _compat, training
 
     monkeypatch.syspath_prepend(SCRIPTS)
     monkeypatch.setenv("OUT", str(tmp_path))
@@ -41,10 +40,9 @@ def test_probe_finds_the_generation_buffers_and_rejects_renamed_ones(
     for method in ("GRPO", "RLOO"):
         monkeypatch.setattr("sys.argv", [str(script), method])
         trainer = runpy.run_path(str(script))["trainer"]
-        _compat.probe_generation_buffers(trainer)
-        assert "generated completions" in resizing.fixed_size_reason(
-            trainer, None, BatchPlan(1, 4, 1)
-        )
+        _compat.probe(trainer)
+        constraints = training.size_constraints(trainer, [], 4, 4, resizable=True)
+        assert "generated completions" in constraints.fixed_size_reason
         del trainer._buffered_inputs
         with pytest.raises(UsageError, match="_buffered_"):
-            _compat.probe_generation_buffers(trainer)
+            _compat.probe(trainer)

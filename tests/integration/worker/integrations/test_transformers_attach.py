@@ -60,13 +60,13 @@ def test_probes_accept_the_installed_versions_and_reject_changed_ones(
     with pytest.raises(UsageError, match="has no _tr_loss"):
         _compat.probe_attributes(trainer)
     trainer.train()
-    _compat.probe_methods()
+    _compat.probe(trainer)
     _compat.probe_attributes(trainer)
     assert len(_accelerate_compat.prepared_loaders(trainer.accelerator)) == 1
     assert _accelerate_compat.prepared_schedulers(trainer.accelerator) == []
     monkeypatch.setattr(type(trainer), "_run_epoch", lambda self, epoch: None)
     with pytest.raises(UsageError, match="_run_epoch is missing or has other parameters"):
-        _compat.probe_methods()
+        _compat.probe(trainer)
     with pytest.raises(UsageError, match="has no list _dataloaders"):
         _accelerate_compat.prepared_loaders(object())
 
@@ -81,66 +81,62 @@ def test_release_below_the_declared_bound_is_an_error(
     bounds = dict(line.split(">=") for line in project["optional-dependencies"]["transformers"])
     package = getattr(_compat, name)
     monkeypatch.setattr(package, "__version__", f"{bounds[name]}.0")
-    _compat.check_versions()
+    _compat.probe(object())
     monkeypatch.setattr(package, "__version__", older)
     with pytest.raises(UsageError, match=f"needs {name} {bounds[name]} or later.*but {older}"):
-        _compat.check_versions()
+        _compat.probe(object())
 
 
 @pytest.mark.parametrize("option", ["auto_find_batch_size", "ignore_data_skip"])
 def test_settings_that_prevent_a_resume_are_errors(tmp_path: Path, option: str) -> None:
-    from reknit.worker.integrations.transformers import settings
+    from reknit.worker.integrations.transformers import training
 
     with pytest.raises(UsageError, match=option):
-        settings.reject_unsupported(create_trainer(tmp_path, **{option: True}))
+        training.reject_unsupported(create_trainer(tmp_path, **{option: True}))
 
 
 def test_collator_with_a_seed_is_named(tmp_path: Path) -> None:
     import transformers
 
-    from reknit.worker.integrations.transformers import settings
+    from reknit.worker.integrations.transformers import training
 
     trainer = create_trainer(tmp_path)
-    assert list(settings.inexact_settings(trainer)) == []
+    assert list(training.inexact_settings(trainer)) == []
     trainer.data_collator = transformers.DataCollatorForLanguageModeling(None, mlm=False, seed=1)
-    assert "the data collator has its own seed" in next(settings.inexact_settings(trainer))
+    assert "the data collator has its own seed" in next(training.inexact_settings(trainer))
 
 
-@pytest.mark.parametrize(
-    ("change", "message"),
-    [
-        ({"global_batch": 8}, "from 12 to 8"),
-        ({"accumulation_steps": 3, "max_steps": 150}, "150 steps instead of 100"),
-    ],
-)
-def test_arguments_that_change_the_meaning_of_saved_steps_are_errors(
-    change: dict[str, int], message: str
-) -> None:
-    from reknit.worker.integrations.transformers.progress import check_plan
+def test_arguments_that_change_the_meaning_of_saved_steps_are_errors(tmp_path: Path) -> None:
+    from reknit.worker.integrations.transformers.items import Progress
 
-    saved = {
-        "global_batch": 12,
-        "accumulation_steps": 2,
-        "max_steps": 100,
-        "requested_length": (-1, 1),
-    }
-    check_plan(saved, saved | {"max_steps": 200})
-    check_plan(
-        saved, saved | {"max_steps": 200, "accumulation_steps": 3, "requested_length": (-1, 2)}
-    )
-    with pytest.raises(UsageError, match=message):
-        check_plan(saved, saved | change)
+    def progress(batch: int, accumulation: int, steps: int, epochs: int = 1) -> Progress:
+        trainer = create_trainer(
+            tmp_path,
+            per_device_train_batch_size=batch,
+            gradient_accumulation_steps=accumulation,
+            num_train_epochs=epochs,
+        )
+        trainer.state.max_steps = steps
+        return Progress(trainer, None)
+
+    saved = progress(6, 2, steps=100).state_dict()
+    progress(6, 2, steps=200).load_state_dict(saved)
+    progress(4, 3, steps=200, epochs=2).load_state_dict(saved)
+    with pytest.raises(UsageError, match="from 12 to 8"):
+        progress(4, 2, steps=100).load_state_dict(saved)
+    with pytest.raises(UsageError, match="150 steps instead of 100"):
+        progress(4, 3, steps=150).load_state_dict(saved)
 
 
 @pytest.mark.parametrize("sampling", ["random", "sequential", "group_by_length"])
 def test_size_is_fixed_when_the_sampler_depends_on_the_accumulation(
     tmp_path: Path, sampling: str
 ) -> None:
-    from reknit.worker.integrations.transformers.resizing import fixed_size_reason
-    from reknit.worker.state.batch_plan import BatchPlan
+    from reknit.worker.integrations.transformers.training import size_constraints
 
     trainer = create_trainer(tmp_path, train_sampling_strategy=sampling)
-    reason = fixed_size_reason(trainer, trainer.get_train_dataloader(), BatchPlan(1, 8, 1))
+    loader = trainer.get_train_dataloader()
+    reason = size_constraints(trainer, loader, 8, 8, resizable=False).fixed_size_reason
     assert (reason is not None) == (sampling == "group_by_length")
 
 
@@ -149,7 +145,7 @@ def test_eval_on_start_is_restored_if_a_resume_fails_before_its_first_epoch(
 ) -> None:
     import transformers
 
-    from reknit.worker.integrations.transformers import attachment
+    from reknit.worker.integrations.transformers import training
 
     class Failing(transformers.TrainerCallback):
         def on_train_begin(self, args: Any, *_: Any, **__: Any) -> None:
@@ -157,12 +153,13 @@ def test_eval_on_start_is_restored_if_a_resume_fails_before_its_first_epoch(
             raise OSError("the callback has failed")
 
     # Only a job can provide a saved state.
-    monkeypatch.setattr(attachment, "Training", lambda *_, **__: mock.Mock(resumes=True))
-    monkeypatch.setattr(attachment.resizing, "keep_global_batch", lambda _, loader, __: loader)
+    handle = mock.Mock()
+    handle.batch_planner.apply.return_value = 1
+    handle.start.return_value.restore_counters.return_value = True
+    monkeypatch.setattr(training, "TrainerHandle", lambda *_, **__: handle)
     trainer = create_trainer(tmp_path, eval_on_start=True)
-    attached = attachment._Attachment(trainer, mock.Mock())
-    trainer.add_callback(attached)
+    training.attach(trainer)
     trainer.add_callback(Failing)
     with pytest.raises(OSError, match="the callback has failed"):
-        attached.train(trainer.train)
+        trainer.train()
     assert trainer.args.eval_on_start

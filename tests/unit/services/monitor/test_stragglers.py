@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 import pytest
 
-from reknit._compat.flight_recorder import running_collectives
+from reknit._compat.flight_recorder import Counters, running_collectives
 from reknit.events import (
     Alert,
     JobSubmitted,
@@ -144,13 +144,8 @@ def test_sampler_ignores_a_collective_that_never_appears_to_complete() -> None:
 def test_queued_collective_counts_only_if_starts_are_not_recorded(
     enqueued: int, started: int, completed: int, *, running: bool
 ) -> None:
-    values = {"enqueued": enqueued, "started": started, "completed": completed}
-    assert (
-        bool(
-            running_collectives([{f"last_{name}_collective": str(n) for name, n in values.items()}])
-        )
-        == running
-    )
+    counters = Counters(enqueued, started, completed, is_nccl=True)
+    assert bool(running_collectives([counters])) == running
 
 
 def test_slow_ranks_of_a_node_share_one_alert_until_they_recover() -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from reknit._compat.flight_recorder import collective_progress
+from reknit._compat.flight_recorder import Counters
 from reknit.events import Stall
 from reknit.job.run.hangs import NO_SUSPECT_TEXT, find_hang
 from reknit.worker.agent.final_stall import FinalStall
@@ -81,13 +81,9 @@ def test_long_recv_is_not_a_hang() -> None:
 def test_queuing_behind_an_nccl_collective_is_not_progress(
     is_nccl: bool, completed: int, advances: bool
 ) -> None:
-    before = {
-        "is_nccl": is_nccl,
-        "last_completed_collective": completed,
-        "last_enqueued_collective": 4,
-    }
-    after = before | {"last_enqueued_collective": 5}
-    assert (collective_progress([before]) != collective_progress([after])) == advances
+    before = Counters(enqueued=4, started=-1, completed=completed, is_nccl=is_nccl)
+    after = before._replace(enqueued=5)
+    assert (before.progress != after.progress) == advances
 
 
 @pytest.mark.parametrize(

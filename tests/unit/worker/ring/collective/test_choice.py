@@ -49,7 +49,7 @@ def test_nccl_requires_parameters_on_one_gpu(
 ) -> None:
     monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
     monkeypatch.setattr(dist, "is_nccl_available", lambda: True)
-    monkeypatch.setattr("reknit._compat.torch_internals.missing_nccl_apis", list)
+    monkeypatch.setattr("reknit._compat.torch_features.NCCL_TRANSPORT.probe", lambda: None)
     with pytest.raises(
         UsageError, match=f"all parameters on one cuda device, but they are on {words}"
     ):

@@ -36,13 +36,14 @@ from reknit.worker.state.api import State
 from reknit.worker.state.items.items import has_state_dict
 from reknit.worker.state.loops.resizability import GlobalPosition
 
-from .collectives import (
+from .horovod import (
     broadcast_object,
     broadcast_optimizer_state,
     broadcast_parameters,
     broadcast_to_host,
+    rank,
+    size,
 )
-from .process_group import rank, size
 
 __all__ = ["ElasticSampler", "TorchState", "run"]
 
@@ -57,8 +58,7 @@ class TorchState:
     def __init__(self, model: Any = None, optimizer: Any = None, **kwargs: Any) -> None:
         items = {"model": model, "optimizer": optimizer, **kwargs}
         self._names = list(items)
-        # For each completed call of an elastic function, `elastic_returned` records whether it
-        # returned a value.
+        # `elastic_returned` has the number of each call of an elastic function that had a result.
         self._state = State(
             snapshot_every=1, on_resize=self._note_resize, elastic_returned=[], **items
         )
@@ -88,16 +88,10 @@ class TorchState:
         self.commit()
 
     def check_host_updates(self) -> None:
-        """Do nothing; provided for compatibility with Horovod.
-
-        Host changes take effect at the next :meth:`commit`.
-        """
+        """Do nothing, because host changes take effect at the next :meth:`commit`."""
 
     def restore(self) -> None:
-        """Raise ``UsageError``.
-
-        Unlike Horovod, reknit restores the committed state only after a restart.
-        """
+        """Raise ``UsageError``, because reknit restores a commit only after a restart."""
         raise UsageError(
             "TorchState.restore() is not supported, because reknit restores a commit only after "
             "a restart",
@@ -105,10 +99,7 @@ class TorchState:
         )
 
     def reset(self) -> None:
-        """Hook that subclasses can override to react to a new world size.
-
-        It runs before the reset callbacks.
-        """
+        """Override this hook to react to a new world size. It runs before the reset callbacks."""
 
     def sync(self) -> None:
         """Overwrite the state of all ranks with the state of rank 0."""
@@ -142,11 +133,24 @@ class TorchState:
         # Closing the loop acts like `break`, and takes no snapshot. A failure after the function
         # has returned therefore also resumes from the script's latest commit.
         with contextlib.closing(commits):
-            completed_earlier = not self._enter_loop(commits)
+            # The first iteration restores the state. A loop that had ended earlier has none.
+            is_skipped = next(commits, None) is None
+            self._copy(self._state, self)
             if self._resized:
-                self._apply_resize()
-            if completed_earlier:
-                self._check_result_is_known()
+                self._resized = False
+                self.reset()
+                for callback in self._reset_callbacks:
+                    callback()
+                self.sync()
+
+            if is_skipped:
+                # After `lr = warm_up(state)`, the script would silently continue with `lr=None`.
+                if self._calls in self._state.elastic_returned:
+                    raise StateError(
+                        "cannot resume: an earlier call of an elastic function returned a value, "
+                        "which was not saved",
+                        hint="store the value in the TorchState instead of returning it",
+                    )
                 return None
 
             self._commits = commits
@@ -155,41 +159,12 @@ class TorchState:
             finally:
                 self._commits = None
             self._copy(self, self._state)
-            self._state.elastic_returned.append(result is not None)
+            if result is not None:
+                self._state.elastic_returned.append(self._calls)
         return result
-
-    def _enter_loop(self, commits: Iterator[int]) -> bool:
-        """Start the first iteration, which restores the state on a resume.
-
-        Returns False if ``State`` skips the loop, because it had ended before the restart.
-        """
-        has_entered = next(commits, None) is not None
-        self._copy(self._state, self)
-        return has_entered
-
-    def _check_result_is_known(self) -> None:
-        """Raise ``StateError`` if the skipped call had returned something other than ``None``.
-
-        Suppose that a script runs ``lr = warm_up(state)``, and then fails in ``train(state, lr)``.
-        The restart skips ``warm_up``, so the script would silently continue with ``lr=None``.
-        """
-        returned = self._state.elastic_returned
-        if self._calls <= len(returned) and returned[self._calls - 1]:
-            raise StateError(
-                "cannot resume: an earlier call of an elastic function returned a value, which "
-                "was not saved",
-                hint="store the value in the TorchState instead of returning it",
-            )
 
     def _note_resize(self, _old: int, _new: int) -> None:
         self._resized = True
-
-    def _apply_resize(self) -> None:
-        self._resized = False
-        self.reset()
-        for callback in self._reset_callbacks:
-            callback()
-        self.sync()
 
     def _copy(self, source: object, target: object) -> None:
         for name in self._names:
@@ -255,10 +230,7 @@ class ElasticSampler(Sampler[int], GlobalPosition):
         self.reset()
 
     def reset(self) -> None:
-        """Divide the unprocessed samples among the ranks.
-
-        Samples are repeated to give all ranks the same number.
-        """
+        """Divide the unprocessed samples equally among the ranks, repeating some if necessary."""
         self.rank = rank()
         self.num_replicas = size()
         order = list(range(len(self.dataset)))

@@ -1,1 +1,0 @@
-"""The API of ``horovod.torch``, implemented with ``torch.distributed`` and ``reknit.State``."""
