@@ -9,8 +9,8 @@ from pathlib import Path
 from harness.waiting import TIMEOUT
 from reknit.network.links import peer_authentication
 from reknit.security.key_file import key_path, read_key
-from reknit.worker.state.snapshots import header, transfer
-from reknit.worker.state.snapshots.file import DATA_OFFSET
+from reknit.worker.state.snapshots import protocol
+from reknit.worker.state.snapshots.protocol import DATA_OFFSET
 
 
 def refuses_request_without_tls(
@@ -18,7 +18,7 @@ def refuses_request_without_tls(
 ) -> bool:
     """Request snapshots from a node of a secured job, with the job's secret but without TLS."""
     key = read_key(str(key_path(home / "secure")))
-    hello = peer_authentication.Hello(job, transfer.PURPOSE, 0, sender, 0, receiver)
+    hello = peer_authentication.Hello(job, protocol.PURPOSE, 0, sender, 0, receiver)
     with socket.create_connection(address, TIMEOUT) as connection:
         try:
             peer_authentication.initiate(connection, hello, key.for_job(key.secret, job))
@@ -38,7 +38,7 @@ def damage_snapshots(pid: int, steps: set[int]) -> None:
     damaged = set()
     for link in files.values():
         with link.open("r+b") as file:
-            if (part := header.read(file.fileno())) is not None and part.step in steps:
+            if (part := protocol.read_header(file.fileno())) is not None and part.step in steps:
                 os.pwrite(
                     file.fileno(),
                     bytes([os.pread(file.fileno(), 1, DATA_OFFSET + 1000)[0] ^ 1]),

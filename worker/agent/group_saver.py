@@ -27,7 +27,7 @@ from reknit.config.address import join
 from reknit.config.child_process_env import AgentContext
 from reknit.network.links.peer_connection import IDLE_TIMEOUT
 from reknit.worker.state.save_requests import GroupSave, SaverGroup
-from reknit.worker.state.snapshots import transfer
+from reknit.worker.state.snapshots import protocol
 
 from .decision.actions import Post
 from .ranks import Ranks
@@ -141,7 +141,7 @@ class GroupSaver(Saver):
         async def request_one(node: str) -> _Reply:
             if node == self._context.node:
                 return await self._handle(request)
-            send = functools.partial(transfer.call, self._context, node, addresses[node], encoded)
+            send = functools.partial(protocol.call, self._context, node, addresses[node], encoded)
             reply: _Reply = None
             with suppress(OSError, ReknitError):
                 data = await asyncio.wait_for(self._loop.run_in_executor(threads, send), seconds)

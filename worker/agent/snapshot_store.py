@@ -15,7 +15,7 @@ from reknit.config.child_process_env import RunContext
 from reknit.network.links.mutual_tls import MutualTls
 from reknit.network.links.peer_connection import SideServer
 from reknit.worker.process.agent_channel import Peers
-from reknit.worker.state.snapshots import header, transfer
+from reknit.worker.state.snapshots import protocol
 from reknit.worker.state.snapshots.parts import Part, SnapshotId
 
 if TYPE_CHECKING:
@@ -66,13 +66,13 @@ class SnapshotStore:
         self._request_handler: Callable[[bytes], bytes] | None = None
 
         serve = functools.partial(
-            transfer.serve,
+            protocol.serve,
             hold=self.hold,
             borrow=self._borrow,
             reply=self._reply,
             parts=self._parts,
         )
-        self._server = SideServer(transfer.PURPOSE, serve, limit=_MAX_CONNECTIONS)
+        self._server = SideServer(protocol.PURPOSE, serve, limit=_MAX_CONNECTIONS)
         self._listener: Listener | None = None
 
     def set_peers(self, peers: Peers) -> None:
@@ -119,7 +119,9 @@ class SnapshotStore:
 
     def _parts(self) -> dict[str, Part]:
         with self._lock:
-            headers = {name: header.read(descriptor) for name, descriptor in self._files.items()}
+            headers = {
+                name: protocol.read_header(descriptor) for name, descriptor in self._files.items()
+            }
         return {name: part for name, part in headers.items() if part is not None}
 
     def mark_saved(self, snapshot: SnapshotId | None, *, after_failure: bool = False) -> None:
@@ -150,7 +152,7 @@ class SnapshotStore:
                 with contextlib.suppress(OSError):
                     self._files = {
                         f"shared-{number}": memfd.create("reknit-snapshot")
-                        for number in header.FILE_NUMBERS
+                        for number in protocol.FILE_NUMBERS
                     }
         return tuple(self.paths().values())
 
@@ -162,8 +164,8 @@ class SnapshotStore:
         step = _NO_SNAPSHOT if latest is None else latest.step
         address = None if self._listener is None else self._listener.address
         with self._lock:
-            owners = {header.owner_of(name) for name in self._files}
-            size = header.allocated_bytes(self._files.values())
+            owners = {protocol.owner_of(name) for name in self._files}
+            size = protocol.allocated_bytes(self._files.values())
         return SnapshotMetrics(
             snapshot_parts=tuple(owner for owner in owners if owner is not None),
             snapshot_address=address,

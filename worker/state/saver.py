@@ -22,7 +22,6 @@ variables of the last iteration. With snapshots of step 90 and of the loop's end
 from __future__ import annotations
 
 import datetime
-import functools
 import os
 import secrets
 import socket
@@ -31,7 +30,6 @@ from concurrent.futures import ThreadPoolExecutor, wait
 import torch.distributed as dist
 
 from reknit._utils.errors import CheckpointError
-from reknit._utils.large_buffers import Buffer
 from reknit.checkpoint.deadline import LISTING_TIMEOUT
 from reknit.config.address import split
 from reknit.events import History
@@ -41,11 +39,8 @@ from .checks.checkpoint_record import CheckpointRecord, gather_traces
 from .group import Group
 from .save_requests import GroupSave
 from .snapshots.contents import WrittenPart
-from .snapshots.inherited import InheritedSnapshots
-from .snapshots.parts import Part, assign_writers, complete_snapshots
-from .snapshots.restore_order import is_superseded
-from .snapshots.saved import PartSource, first_intact, matches_checksum, read_description
-from .snapshots.staging import pieces_of
+from .snapshots.parts import Part, assign_writers, complete_snapshots, is_superseded
+from .snapshots.replicated import InheritedSnapshots
 
 # With `--preload off`, a node may have to import torch first.
 _RENDEZVOUS_TIMEOUT = datetime.timedelta(seconds=60)
@@ -177,28 +172,7 @@ def _read_first_intact(
         assigned = [part for part in source.parts if writers[part.rank] == node]
         try:
             with group.failing_together(), ThreadPoolExecutor() as threads:
-                return header, list(threads.map(functools.partial(_read_intact, source), assigned))
+                return header, list(threads.map(source.read_part, assigned))
         except CheckpointError as error:
             group.report(f"warning: skipped the snapshot of step {header.step}: {error}")
     raise CheckpointError("all snapshots are damaged")
-
-
-def _read_intact(source: PartSource, part: Part) -> WrittenPart:
-    """Return a copy of a part in which every whole tensor has its checksum.
-
-    A tensor that is split across several parts has only one checksum, so a resume verifies it.
-    """
-    description = read_description(source, part.rank)
-
-    def is_intact(data: Buffer) -> bool:
-        for piece in pieces_of(description.tensors, part.slices):
-            stored = description.tensors[piece.tensor]
-            if piece.size != stored.size:
-                continue
-            if not matches_checksum(stored, data[piece.offset : piece.offset + piece.size]):
-                return False
-        return True
-
-    read = functools.partial(source.read, part.rank, 0, part.size)
-    data = first_intact(source, f"the part of rank {part.rank}", read, is_intact)
-    return WrittenPart(part, description, data)

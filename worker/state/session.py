@@ -42,12 +42,12 @@ from .items.stale_gradients import describe_stale
 from .items.unsaved_parameters import describe_unsaved
 from .options import Options
 from .schedule import Measurements, ResizeWindow, SavePlan, Schedule
-from .snapshots.buffers import SnapshotMemory
 from .snapshots.contents import PartContents, WrittenPart
+from .snapshots.memory import SnapshotMemory
 from .snapshots.parts import Part
+from .snapshots.placement import Holders
 from .snapshots.replicated import ReplicatedSnapshots
 from .snapshots.saved import SavedState
-from .snapshots.sharing import Holders
 from .steps import Steps
 from .stopping import AgentLink
 from .tensors.checksums import checksums

@@ -35,9 +35,9 @@ from reknit.worker.state.checks.guard import NumericalGuard
 from reknit.worker.state.checks.resume_check import ResumeCheck
 from reknit.worker.state.group import Group
 from reknit.worker.state.items.items import Items
-from reknit.worker.state.snapshots import header, sharing
+from reknit.worker.state.snapshots import placement, protocol
 from reknit.worker.state.snapshots.contents import agree_on_holders
-from reknit.worker.state.snapshots.file import SnapshotFile
+from reknit.worker.state.snapshots.memory import SnapshotFile
 from reknit.worker.state.snapshots.parts import (
     Part,
     PartCopy,
@@ -47,7 +47,7 @@ from reknit.worker.state.snapshots.parts import (
     slices_by_segment,
 )
 from reknit.worker.state.snapshots.placement import NodeDemand, place_replicas
-from reknit.worker.state.snapshots.replicated import ReplicatedSnapshots
+from reknit.worker.state.snapshots.replicated import Journal, ReplicatedSnapshots
 
 from . import model
 from .cost import Cost
@@ -85,13 +85,13 @@ class _Meter:
         return collective(*args, **kwargs)
 
 
-def _buckets(rank: int, shards: int, step: int) -> list[sharing.Bucket]:
+def _buckets(rank: int, shards: int, step: int) -> list[placement.Bucket]:
     """Return the buckets of the model, and of a tensor that differs on each rank."""
     values = random.Random(f"{rank % shards} {step}")
     # Sharding over all ranks must give the tensor sizes, and thus the buckets, of the large job.
     described = model.description(rank % shards, RANKS if shards > _RANKS_PER_NODE else shards)
     tensors = [replace(one, checksum=values.getrandbits(64)) for one in described.tensors]
-    return sharing.make_buckets(
+    return placement.make_buckets(
         [*tensors, StoredTensor("generator", "uint8", (5056,), "cpu", 5056, rank + step)]
     )
 
@@ -104,7 +104,7 @@ def _snapshot_files(node: int, size: int) -> dict[str, SnapshotFile]:
         rank = (node * _RANKS_PER_NODE + index) % size
         part, _ = model.part(rank, size, layers=1)
         slices = tuple(replace(one, segment=values.getrandbits(64)) for one in part.slices)
-        for number in header.FILE_NUMBERS:
+        for number in protocol.FILE_NUMBERS:
             file = SnapshotFile(memfd.create("snapshot"))
             varied = replace(
                 part,
@@ -112,12 +112,13 @@ def _snapshot_files(node: int, size: int) -> dict[str, SnapshotFile]:
                 seconds_since_previous=values.random(),
             )
             file.seal(replace(varied, snapshot=(1, number), slices=slices))
+            journal = Journal(file.mapping, part.step)
             for step in range(_RECORDED_STEPS if index < _RANKS_PER_NODE else 0):
-                file.record(
+                journal.record(
                     part.step + step,
                     StepDigests(*(values.getrandbits(64) for _ in StepDigests._fields)),
                 )
-            files[header.file_name(1, rank, number)] = file
+            files[protocol.file_name(1, rank, number)] = file
     return files
 
 
@@ -147,9 +148,9 @@ def _run_rank(store: str, size: int, rank: int) -> _Counts:
 
     with meter.counting("to find the snapshots after a restart", target=1_500_000):
         memory = ReplicatedSnapshots(group, agent, attached, context)
-    assert len(complete_snapshots(memory.inherited.copies)) == len(header.FILE_NUMBERS)
+    assert len(complete_snapshots(memory.inherited.copies)) == len(protocol.FILE_NUMBERS)
     for layout, shards in {"FSDP": size, "HSDP": _RANKS_PER_NODE, "DDP": 1}.items():
-        holders: dict[int, sharing.Holders] = {}
+        holders: dict[int, placement.Holders] = {}
         for step, (which, target) in enumerate([("the first", 6_000_000), ("each further", 8000)]):
             with meter.counting(
                 f"to check, divide and place {which} snapshot with {layout}", target=target
@@ -209,7 +210,7 @@ def _decisions(size: int) -> dict[str, Callable[[], object]]:
     keys = [[bucket.key for bucket in buckets]] * size
     return {
         "place replicas in unequal zones while nodes leave": lambda: place_replicas(nodes),
-        "find the ranks with identical tensors": lambda: sharing.find_holders(buckets, keys, 0),
+        "find the ranks with identical tensors": lambda: placement.find_holders(buckets, keys, 0),
         "select and locate a snapshot": lambda: (
             complete_snapshots(copies),
             assign_writers(copies),

@@ -21,11 +21,11 @@ from reknit.checkpoint.policy import snapshot_interval
 from reknit.config.child_process_env import WorkerContext
 from reknit.worker.process.cpu_priority import lower_thread_priority
 from reknit.worker.ring.collective.step_agreement import Committed
-from reknit.worker.state.snapshots.buffers import Snapshot
-from reknit.worker.state.snapshots.file import SnapshotFile
+from reknit.worker.state.snapshots.memory import SnapshotFile
 
 from . import snapshot_contents
 from .node_snapshot_files import NodeSnapshotFiles, Role
+from .snapshot_contents import Snapshot
 from .snapshot_loader import SnapshotLoader
 from .snapshotter import Snapshotter
 from .tracked import Tracked

@@ -12,10 +12,10 @@ from functools import partial
 from typing import NamedTuple
 
 from reknit._compat import torch_internals
-from reknit.worker.state.snapshots.buffers import Snapshot
 
 from .digest import NO_DIGEST, NameAndTensor, OptimizerDigest, Tensors, WeightsDigest
 from .flat_state import views
+from .snapshot_contents import Snapshot
 from .tracked import Tracked
 
 

@@ -19,9 +19,10 @@ from reknit.checkpoint.manifest import INDEX_NUMBER
 from reknit.checkpoint.part_layout import encode_skeleton
 from reknit.checkpoint.skeleton import SavedTensor, Skeleton
 from reknit.checkpoint.tensor_layout import Entry, Index, Layout, aligned, chunk_span
-from reknit.worker.state.snapshots.buffers import Snapshot
 from reknit.worker.state.tensors import dtensors
 from reknit.worker.state.tensors.blocks import Block
+
+from .snapshot_contents import Snapshot
 
 ReadRange = Callable[[int, memoryview], None]
 """Fills a buffer with the bytes of a state that start at an offset."""

@@ -10,9 +10,10 @@ import torch
 from reknit._utils.errors import StateError
 from reknit._utils.large_buffers import Buffer
 from reknit.checkpoint.formats.non_tensor_codec import parse_dtype
+from reknit.checkpoint.part_layout import Slice
 from reknit.checkpoint.tensor_layout import Entry, Layout, aligned
-from reknit.worker.state.snapshots import staging
-from reknit.worker.state.snapshots.staging import Piece
+from reknit.worker.state.snapshots.memory import copy_pieces
+from reknit.worker.state.snapshots.placement import Piece, piece_within
 from reknit.worker.state.tensors import tensor_bytes
 from reknit.worker.state.tensors.checksums import row_sums
 
@@ -38,7 +39,7 @@ def write(captured: Capture, memory: Memory, part: range | None = None) -> None:
         raise StateError(f"the buffer has {len(buffer)} bytes, but the state needs {len(part)}")
 
     pieces = _pieces(captured.layout, part)
-    staging.copy(captured.tensors, pieces, buffer)
+    copy_pieces(captured.tensors, pieces, buffer)
     for piece in pieces:
         end = piece.offset + piece.size
         buffer[end : min(len(part), aligned(end))] = 0
@@ -101,14 +102,36 @@ def weights_are_finite(
         if entry.path not in module_tensors:
             continue
         is_buffer = entry.path not in parameters
-        if not staging.is_finite(buffer, piece, entry.dtype, allow_inf=is_buffer):
+        if not _is_piece_finite(buffer, piece, entry.dtype, allow_inf=is_buffer):
             return False
     return True
 
 
+def _is_piece_finite(buffer: Buffer, piece: Piece, dtype_name: str, *, allow_inf: bool) -> bool:
+    """Return False if a piece in a buffer contains NaN, or an infinity unless that is allowed.
+
+    The piece must consist of whole elements. Integers and 8-bit floats always pass.
+    """
+    dtype = parse_dtype(dtype_name)
+    is_inexact = dtype.is_floating_point or dtype.is_complex
+    if not is_inexact or dtype.itemsize == 1:  # torch has no reductions for 8-bit floats.
+        return True
+
+    raw = torch.from_numpy(buffer[piece.offset : piece.offset + piece.size])
+    values = raw.view(dtype.to_real())
+    # Checking the sum is much faster, but it can overflow, so a non-finite sum is confirmed
+    # elementwise.
+    if values.sum().isfinite():
+        return True
+    if allow_inf:
+        return not values.isnan().any()
+    return bool(values.isfinite().all())
+
+
 def _pieces(layout: Layout, part: range) -> list[Piece]:
+    span = Slice(segment=0, start=part.start, size=len(part), offset=0)
     pieces = (
-        staging.piece_within(index, entry.offset, entry.size, part)
+        piece_within(span, entry.offset, entry.size, index)
         for index, entry in enumerate(layout.entries)
     )
     return [piece for piece in pieces if piece is not None]

@@ -11,10 +11,15 @@ from reknit._utils import log
 from reknit._utils.errors import StateError
 from reknit.config.child_process_env import WorkerContext
 from reknit.worker.process.cpu_priority import lower_thread_priority
-from reknit.worker.state.snapshots.file import SnapshotFile, pinning_device
+from reknit.worker.state.snapshots.memory import (
+    SnapshotFile,
+    describe_shortage,
+    memory_budget,
+    pinning_device,
+)
 from reknit.worker.state.snapshots.placement import MAX_COPIES_PER_PART
-from reknit.worker.state.snapshots.store import FilePair, describe_shortage, memory_budget
 
+from .file_pair import FilePair
 from .tracked import Tracked
 
 _log = log.get("checkpoint")

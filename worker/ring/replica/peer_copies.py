@@ -9,8 +9,8 @@ from reknit._utils.errors import StateError
 from reknit.worker.ring.protocol import events as ev
 from reknit.worker.ring.protocol.tasks import StateCopy
 from reknit.worker.ring.runtime.driver import RingDriver
-from reknit.worker.state.snapshots.buffers import Snapshot
 
+from .snapshot_contents import Snapshot
 from .snapshotter import Snapshotter
 
 

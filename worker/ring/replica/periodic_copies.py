@@ -13,10 +13,10 @@ from reknit.events import CheckpointFailed
 from reknit.worker.ring.collective.step_agreement import Committed, SaveActivity
 from reknit.worker.ring.runtime.driver import RingDriver
 from reknit.worker.state.checkpoints.committer import Committer
-from reknit.worker.state.snapshots.buffers import Snapshot
 
 from .checkpoint_shares import ShareBuilder
 from .periodic_writes import PeriodicWrites
+from .snapshot_contents import Snapshot
 
 
 @dataclasses.dataclass(slots=True)

@@ -6,6 +6,7 @@ snapshot is a single part, which is labeled as rank 0 of 1.
 
 from __future__ import annotations
 
+import dataclasses
 import os
 
 import msgspec
@@ -15,10 +16,41 @@ import xxhash
 from reknit._utils import memfd, msgpack_codec
 from reknit._utils.errors import CheckpointError
 from reknit.checkpoint.tensor_layout import Layout
-from reknit.worker.state.snapshots.buffers import Snapshot
-from reknit.worker.state.snapshots.file import DATA_OFFSET, SnapshotFile
+from reknit.worker.state.snapshots.memory import SnapshotFile
 from reknit.worker.state.snapshots.parts import Part
-from reknit.worker.state.snapshots.store import FilePair
+from reknit.worker.state.snapshots.protocol import DATA_OFFSET
+
+from .file_pair import FilePair
+
+
+@dataclasses.dataclass(eq=False, slots=True)
+class Snapshot:
+    """All or part of the serialized state after ``step`` steps, in ring mode.
+
+    A pool may reuse ``memory`` when no view of it remains. A reader must therefore keep a view,
+    and not only an address.
+
+    Attributes:
+        step: Number of committed steps, which is also the index of the next step.
+        chain: Rolling hash of the results of those steps.
+        generation: The number of the worker membership in which the snapshot was taken.
+        layout: The offset of each tensor in the serialized state.
+        memory: The serialized state, starting at the offset `offset`.
+        script_state: The serialized position in an iterable dataset, or empty if there is none.
+        seconds: Seconds that the snapshot cost the training, including the CPU time of the copy.
+        offset: The offset of `memory` in the serialized state.
+        digests: The digests of the weights and of the optimizer state, or 0 if unknown.
+    """
+
+    step: int
+    chain: int
+    generation: int
+    layout: Layout
+    memory: memoryview
+    script_state: bytes = b""
+    seconds: float = 0.0
+    offset: int = 0
+    digests: tuple[int, int] = (0, 0)
 
 
 class _Description(msgspec.Struct, frozen=True):

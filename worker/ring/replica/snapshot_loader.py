@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from reknit._utils.errors import CheckpointError, StateError
-from reknit.worker.state.snapshots.buffers import Snapshot
 from reknit.worker.state.snapshots.parts import Part
 
 from . import serialization, snapshot_contents
 from .flat_state import weights_are_finite
 from .node_snapshot_files import NodeSnapshotFiles
+from .snapshot_contents import Snapshot
 from .tracked import Tracked
 
 

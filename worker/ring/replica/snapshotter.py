@@ -30,11 +30,12 @@ from reknit._utils import log
 from reknit._utils.background_writer import resolve
 from reknit._utils.errors import StateError
 from reknit.worker.process.accelerator import side_streams
-from reknit.worker.state.snapshots.buffers import Snapshot, SnapshotMemory
+from reknit.worker.state.snapshots.memory import SnapshotMemory
 
 from .digest import NO_DIGEST, Tensors
 from .flat_state import verify_and_view_copy, write
 from .serialization import Capture, capture
+from .snapshot_contents import Snapshot
 from .tracked import Tracked
 
 _log = log.get("checkpoint")

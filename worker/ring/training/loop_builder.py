@@ -49,7 +49,7 @@ from reknit.worker.ring.runtime.event_sink import EventSink
 from reknit.worker.ring.runtime.heartbeat import HeartbeatMeter
 from reknit.worker.ring.runtime.ring_thread import RingThread
 from reknit.worker.ring.runtime.step_timeline import StepTimeline
-from reknit.worker.state.snapshots.store import memory_budget
+from reknit.worker.state.snapshots.memory import memory_budget
 
 from .fault_injection import FaultInjector
 from .hooks import NonFiniteReporter, SampleOrderReporter, StepHook

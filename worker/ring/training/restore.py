@@ -27,8 +27,7 @@ from reknit.worker.ring.replica.snapshot_loader import UnusableSnapshot
 from reknit.worker.ring.replica.tracked import Tracked
 from reknit.worker.ring.runtime.driver import RingDriver
 from reknit.worker.ring.runtime.ledger_queue import LedgerQueue
-from reknit.worker.state.snapshots.parts import Part
-from reknit.worker.state.snapshots.restore_order import position_in, restore_order
+from reknit.worker.state.snapshots.parts import Part, position_in, restore_order
 
 from . import resume_checks
 from .checkpoint_source import CheckpointSource

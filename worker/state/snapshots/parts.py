@@ -1,9 +1,4 @@
-"""Defines the parts of a snapshot, and selects the snapshot to resume from.
-
-The bytes of the tensors are arranged in *segments*, one for each set of ranks that have identical
-tensors. Those ranks each store an equal *slice* of the segment. A rank's *part* consists of its
-slices, followed by its ``Description`` and its table of DTensor shards.
-"""
+"""The header of a part, and the choice of the snapshot to resume from. This module is pure."""
 
 from __future__ import annotations
 
@@ -13,80 +8,58 @@ from typing import NamedTuple
 
 import msgspec
 
+from reknit.checkpoint.manifest import Manifest
 from reknit.checkpoint.part_layout import Slice, StoredPart
+from reknit.events import CheckpointRestored
 from reknit.worker.state.batch_plan import BatchPlan
 from reknit.worker.state.loss_history import LossHistory
 
 # Training time that may be repeated only to verify a resume.
 _MAX_SECONDS_TO_VERIFY = 5.0
 
-# A snapshot's membership generation and its number within that generation. Later snapshots compare
-# greater.
+# A snapshot's generation and its number within that generation. Later snapshots compare greater.
 SnapshotId = tuple[int, int]
 
 
+class RunPosition(NamedTuple):
+    """A point in a run. The generation is compared first, as a restore can reduce the step."""
+
+    generation: int
+    step: int
+
+
 class Part(StoredPart, frozen=True, kw_only=True):
-    """The header of one rank's part of a snapshot. A snapshot of ring mode has a single part.
+    """The header of one rank's part. A snapshot of ring mode has a single part.
 
-    Checkpoints store these fields by name and omit defaults, so neither a name nor a default may
-    change. Three flags encode why the snapshot was taken (``snapshot_procedure.SnapshotKind``).
-    Only these combinations are valid::
-
-        kind                       planned   is_result   loop_ended   taken
-        PERIODIC                   no        no          no           during training
-        PLANNED                    yes       no          no           for a stop or a resume test
-        RESULT                     yes       yes         no           at the end of a training
-        RESULT_NEEDING_LAST_STEP   no        yes         yes          at the end of a training
-
-    A script may run several *trainings* in sequence, such as pretraining and fine-tuning.
-
-    Attributes:
-        step: The number of completed steps.
-        snapshot: The ID that all parts of this snapshot share.
-        shard_table_size: The bytes of the table that follows the description; see `shard_table.py`.
-        shard_table_digest: A hash of those bytes.
-        shard_paths_digest: A hash of the tensor paths in that table. Older checkpoints lack it.
-        first_shard_digest: A hash of the sharded parameters, if this rank has shard 0 of each.
-        previous: The snapshot that the ranks had last written or resumed from, if any.
-        seconds_since_previous: Estimates the time that repeating the steps since then would take.
-        inside_accumulation: A rank had gradients that its optimizer had not applied yet.
-        planned: Whether a restart must prefer this snapshot to the previous one, as after a stop.
-        loop_ended: An outermost loop had ended, and a restart should repeat its last iteration.
-        is_result: The checkpoint at the end of an outermost loop is written from this snapshot.
-        losses: The loss history. Only the lowest rank that logs a loss saves it.
-        final_checkpoints: In the part of rank 0: the directory of each earlier training's final
-            checkpoint, if any.
-        labels: In the part of rank 0: the digests that identify the training (`TrainingLabels`).
-        batch_plans: In the part of rank 0: the batch plan of each Trainer, by training.
+    Checkpoints store these fields by name and omit defaults, so neither may change.
     """
 
     step: int
     rank: int
     world_size: int
     snapshot: SnapshotId = (0, 0)
-    shard_table_size: int = 0
-    shard_table_digest: int = 0
-    shard_paths_digest: int | None = None
-    first_shard_digest: int | None = None
-    previous: SnapshotId | None = None
+    previous: SnapshotId | None = None  # The one that the ranks had last written or resumed from.
     seconds_since_previous: float = 0.0
-    inside_accumulation: bool = False
-    planned: bool = False
-    loop_ended: bool = False
-    is_result: bool = False
-    losses: LossHistory | None = None
-    final_checkpoints: tuple[str | None, ...] = ()
-    labels: dict[str, int] = msgspec.field(default_factory=dict)
-    batch_plans: dict[int, BatchPlan] = msgspec.field(default_factory=dict)
 
-    @property
-    def repeats_last_iteration(self) -> bool:
-        """Whether the kind is ``RESULT_NEEDING_LAST_STEP``."""
-        return self.loop_ended
+    shard_table_size: int = 0  # The table follows the description.
+    shard_table_digest: int = 0
+    shard_paths_digest: int | None = None  # Of the paths in that table, unless it is empty.
+    first_shard_digest: int | None = None  # Of the sharded parameters, if each is shard 0.
+
+    inside_accumulation: bool = False  # A rank had gradients that were not applied yet.
+    planned: bool = False  # A restart must prefer this snapshot to the previous one.
+    is_result: bool = False  # It ends a training, and has either `planned` or `loop_ended`.
+    loop_ended: bool = False  # A restart should repeat the last iteration of the outermost loop.
+    losses: LossHistory | None = None  # Only the lowest rank that logs a loss saves it.
+
+    # Only the part of rank 0 has the remaining fields.
+    final_checkpoints: tuple[str | None, ...] = ()  # The directory for each earlier training.
+    labels: dict[str, int] = msgspec.field(default_factory=dict)  # They identify the training.
+    batch_plans: dict[int, BatchPlan] = msgspec.field(default_factory=dict)  # By training.
 
     @property
     def is_resumable_result(self) -> bool:
-        """Whether the kind is ``RESULT``, from which a resume continues after the loop."""
+        """Whether a resume from this snapshot continues after the loop."""
         return self.is_result and self.planned
 
     @property
@@ -100,19 +73,15 @@ class Part(StoredPart, frozen=True, kw_only=True):
         return self.snapshot[0]
 
 
-def loss_history_of(parts: Sequence[Part]) -> LossHistory | None:
-    """Return the loss history of a snapshot, given all its parts."""
-    for part in parts:
-        if part.losses is not None:
-            return part.losses
-    return None
+class PartCopy(msgspec.Struct, frozen=True):
+    """A copy of a part in the memory of a node."""
 
-
-def is_reshardable(parts: Sequence[Part]) -> bool:
-    """Return whether all parts hold replicas or shards of one model, unlike pipeline stages."""
-    replicated = {part.replicated_digest for part in parts}
-    first_shards = {part.first_shard_digest for part in parts} - {None}
-    return len(replicated) == 1 and len(first_shards) <= 1
+    part: Part
+    name: str  # The name under which the node's agent holds the file.
+    node: str
+    address: str  # Where that agent serves the file.
+    last_step: int  # The last step that the rank completed while this was its latest snapshot.
+    has_digests: bool = False  # The digests of those steps are too large to send to all ranks.
 
 
 class StepDigests(NamedTuple):
@@ -129,57 +98,41 @@ class StepDigests(NamedTuple):
 
 
 # The fields that a resume compares.
-DIGEST_FIELDS = tuple(field for field in StepDigests._fields if field != "has_nan")
+DIGEST_FIELDS = StepDigests._fields[:-1]
 
 
-class PartCopy(msgspec.Struct, frozen=True, kw_only=True):
-    """A copy of one rank's part of a snapshot in the memory of a node.
-
-    Attributes:
-        name: The name under which the node's agent holds the file.
-        address: Where that agent serves the file.
-        last_step: The last step that the rank completed while this was its latest snapshot.
-        has_digests: Whether the file has ``StepDigests`` for steps after the snapshot. The digests
-            themselves are too large to send to all ranks.
-    """
-
-    part: Part
-    name: str
-    node: str
-    address: str
-    last_step: int
-    has_digests: bool = False
+def loss_history_of(parts: Sequence[Part]) -> LossHistory | None:
+    """Return the loss history of a snapshot, given all its parts."""
+    return next((part.losses for part in parts if part.losses is not None), None)
 
 
-class RankSlice(NamedTuple):
-    """A slice of a segment, and the rank whose part contains it."""
+def is_reshardable(parts: Sequence[Part]) -> bool:
+    """Return whether all parts hold replicas or shards of one model, unlike pipeline stages."""
+    replicated = {part.replicated_digest for part in parts}
+    first_shards = {part.first_shard_digest for part in parts} - {None}
+    return len(replicated) == 1 and len(first_shards) <= 1
 
-    rank: int
-    slice: Slice
 
-
-def slices_by_segment(parts: Sequence[Part]) -> dict[int, list[RankSlice]]:
-    """Return the slices of each segment in ascending order, given the parts in rank order."""
-    segments: dict[int, list[RankSlice]] = collections.defaultdict(list)
+def slices_by_segment(parts: Sequence[Part]) -> dict[int, list[tuple[int, Slice]]]:
+    """Return the ascending slices of each segment with their ranks, given the parts in order."""
+    segments = collections.defaultdict(list)
     for part in parts:
-        for stored_slice in part.slices:
-            segments[stored_slice.segment].append(RankSlice(part.rank, stored_slice))
-    return dict(segments)
+        for stored in part.slices:
+            segments[stored.segment].append((part.rank, stored))
+    return segments
 
 
 def complete_snapshots(copies: Iterable[PartCopy]) -> dict[SnapshotId, list[PartCopy]]:
     """Return one copy of each part in rank order, for the snapshots that have all their parts."""
     by_snapshot: dict[SnapshotId, dict[int, PartCopy]] = collections.defaultdict(dict)
-    # The copy with the highest `last_step` wins. Only the original records the steps after the
-    # snapshot, so it has more digests than its replica.
-    for copy in sorted(copies, key=lambda copy: copy.last_step):
+    # The original replaces its replica, because only it records the steps after the snapshot.
+    for copy in sorted(copies, key=lambda copy: (copy.part.rank, copy.last_step)):
         by_snapshot[copy.part.snapshot][copy.part.rank] = copy
-
-    complete = {}
-    for snapshot, by_rank in by_snapshot.items():
-        if all(copy.part.world_size == len(by_rank) for copy in by_rank.values()):
-            complete[snapshot] = [by_rank[rank] for rank in sorted(by_rank)]
-    return complete
+    return {
+        snapshot: list(by_rank.values())
+        for snapshot, by_rank in by_snapshot.items()
+        if all(copy.part.world_size == len(by_rank) for copy in by_rank.values())
+    }
 
 
 def assign_writers(copies: Iterable[PartCopy]) -> dict[int, str]:
@@ -204,43 +157,71 @@ def choose(
     fixed_interval: bool,
     is_rollback: bool = False,
 ) -> SnapshotId:
-    """Select the snapshot to resume from, which is normally the latest one.
+    """Select the latest snapshot, or the previous one if the steps between them should run again.
 
-    The previous snapshot is selected instead in two cases:
+    With ``fixed_interval``, which the user has set in steps, at most one step is repeated to verify
+    the resume. After a rollback none is, because its step has already been announced.
+    """
+    copies = complete[max(complete)]
+    latest = copies[0].part
+    if latest.planned or not latest.previous or latest.previous not in complete:
+        return latest.snapshot
+    previous = complete[latest.previous][0].part
+    if not previous.world_size == latest.world_size == world_size:
+        return latest.snapshot
+    if latest.loop_ended:  # The code after the loop may use the variables of its last iteration.
+        return previous.snapshot
 
-    * The latest snapshot is a ``RESULT_NEEDING_LAST_STEP``. The last iteration must run again,
-      because the code after the loop may use its variables.
-    * No ``StepDigests`` were recorded after the latest snapshot, so a resume from it could not be
-      verified. Both snapshots must belong to the same training, and be either one step or at most
-      ``_MAX_SECONDS_TO_VERIFY`` apart.
+    is_verifiable = any(copy.has_digests for copy in copies)
+    if is_verifiable or is_rollback or previous.training != latest.training:
+        return latest.snapshot
+    is_brief = not fixed_interval and latest.seconds_since_previous <= _MAX_SECONDS_TO_VERIFY
+    return previous.snapshot if is_brief or latest.step == previous.step + 1 else latest.snapshot
 
-    Neither case applies if the latest snapshot was ``planned``, or if one of the two snapshots was
-    taken at another world size than the current one.
+
+def position_in(run: str, state: Manifest | CheckpointRestored | None) -> RunPosition | None:
+    """Return the position of a checkpoint or a restore, or None unless it belongs to ``run``."""
+    if state is None or state.run != run:
+        return None
+    return RunPosition(state.generation, state.step)
+
+
+def is_superseded(snapshot: Part, checkpoint: RunPosition | None) -> bool:
+    """Return whether a checkpoint is newer than a snapshot."""
+    return checkpoint is not None and checkpoint > (snapshot.generation, snapshot.step)
+
+
+def restore_order(
+    snapshots: Iterable[Part],
+    checkpoint: RunPosition | None,
+    *,
+    restored: RunPosition | None = None,
+    preferred: SnapshotId | None = None,
+) -> list[Part]:
+    """Return the snapshots to try before the checkpoints: the preferred one, and then the latest.
 
     Args:
-        complete: The result of :func:`complete_snapshots`, which must not be empty.
-        world_size: The current number of ranks.
-        fixed_interval: Whether the user has set the snapshot interval in steps. At most one step
-            is then repeated for verification.
-        is_rollback: Whether the restart follows a numerical fault. No step is then repeated for
-            verification, because the step to resume from has already been announced.
+        snapshots: One header of each complete snapshot.
+        checkpoint: The run's latest checkpoint.
+        restored: The run's latest restore. If generation 3 has restored step 50, then step 80 of
+            generation 2 is abandoned.
+        preferred: The result of :func:`choose`. It may be older than the checkpoint, provided that
+            the latest snapshot is not.
     """
-    latest = complete[max(complete)]
-    part = latest[0].part
-    if part.previous is None or part.previous not in complete:
-        return part.snapshot
 
-    previous = complete[part.previous][0].part
-    has_same_size = previous.world_size == part.world_size == world_size
-    if part.planned or not has_same_size:
-        return part.snapshot
-    if part.repeats_last_iteration:
-        return previous.snapshot
+    def is_abandoned(state: Part | RunPosition) -> bool:
+        return (
+            restored is not None
+            and state.generation < restored.generation
+            and state.step > restored.step
+        )
 
-    is_verifiable = any(copy.has_digests for copy in latest)
-    needs_verification = not is_verifiable and not is_rollback
-    is_brief = not fixed_interval and part.seconds_since_previous <= _MAX_SECONDS_TO_VERIFY
-    is_cheap_to_repeat = is_brief or part.step - previous.step == 1
-    if needs_verification and previous.training == part.training and is_cheap_to_repeat:
-        return previous.snapshot
-    return part.snapshot
+    if checkpoint and is_abandoned(checkpoint):
+        checkpoint = None
+    valid = [part for part in snapshots if not is_abandoned(part)]
+    if all(is_superseded(part, checkpoint) for part in valid):
+        return []
+    valid.sort(key=lambda part: (part.snapshot == preferred, part.snapshot), reverse=True)
+    return [
+        part for part in valid if part.snapshot == preferred or not is_superseded(part, checkpoint)
+    ]

@@ -1,54 +1,189 @@
-"""Chooses the node that holds the replicas of each node's snapshots. All functions are pure.
+"""Decides which rank stores which bytes, and which node keeps their replica. This module is pure.
 
-That node is called the *holder*. For example, nodes A, B and C are in one zone, and D in a second:
-
-1. The *balanced* placement gives each node one replica. A and C hold each other's, as do B and D.
-2. The loss of the first zone would destroy both copies of A and C. The *separated* placement
-   therefore moves their replicas to D. It is used only if it fits into all memory budgets.
-3. If a holder is leaving the job, its replicas move to remaining nodes that have enough memory.
+Each rank computes the placement independently, so all results must be deterministic.
 """
 
 from __future__ import annotations
 
 import bisect
 import collections
-import dataclasses
-import heapq
-from collections.abc import Iterator, Mapping, Sequence
+import itertools
+import math
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
+import xxhash
+from msgspec.structs import replace
+
+from reknit.checkpoint.description import StoredTensor
+from reknit.checkpoint.part_layout import Slice
+from reknit.checkpoint.tensor_layout import aligned
+
+# Two snapshots alternate. A third copy exists while a replica arrives, or while a slow checkpoint
+# is being written.
 MAX_COPIES_PER_PART = 3
-"""The number of copies of a part (one rank's share of a snapshot) that a node may hold.
-
-Two snapshots alternate. A third copy exists while a replica arrives, or while a slow checkpoint is
-being written.
-"""
-# A part can grow by about 1.6% plus one page before its file must be enlarged.
-_HEADROOM_DIVISOR = 64
-_MIN_HEADROOM = 4096
-
-
-def headroom(size: int) -> int:
-    """Return the bytes that a snapshot file reserves so that the metadata of its part can grow."""
-    return size // _HEADROOM_DIVISOR + _MIN_HEADROOM
+# With more buckets, the ranks exchange more keys, but store fewer duplicates if one tensor differs.
+_BUCKETS_PER_KIND = 32
+# The number of values in the all-reduce that checks the holders. If several buckets share a value
+# and one of them fails, the keys of all of them are exchanged.
+_CHECKS = 256
+# Small tensors, such as batch norm statistics, often differ. They get their own buckets.
+_SMALL_BYTES = 16 * 1024
+# All holders must divide a segment identically, even if their kernels have different page sizes.
+_PAGE_BYTES = 4096
 
 
-class Demand(NamedTuple):
-    """One rank's needs, which the caller combines into a `NodeDemand`. Sizes are in bytes."""
+class Bucket(NamedTuple):
+    """Tensors that the ranks compare as a unit, which keeps the exchange small."""
 
-    size: int  # Its part of one snapshot.
-    leaving: bool  # Whether its node is about to leave the job.
-    budget: int  # The memory that all snapshots on its node may take.
+    id: int  # Identifies the bucket across snapshots.
+    key: int  # Also covers the values of its tensors.
+    indices: list[int]
 
-    def is_close_to(self, other: Demand) -> bool:
-        """Return whether a placement for this demand also serves the other one."""
-        has_similar_size = abs(other.size - self.size) <= headroom(self.size)
-        return has_similar_size and (other.leaving, other.budget) == (self.leaving, self.budget)
+    @property
+    def check(self) -> int:
+        """The position of this bucket in the result of :func:`check_terms`."""
+        return self.id % _CHECKS
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class NodeDemand:
-    """What the placement needs to know about a node. Sizes are in bytes."""
+class Holders(NamedTuple):
+    """The set of ranks on which a bucket is identical, as one of those ranks sees it."""
+
+    segment: int  # A digest of the ranks.
+    rank_count: int
+    position: int  # The index of this rank in the set.
+    previous_rank: int  # The last rank precedes the first one.
+
+    @classmethod
+    def of(cls, ranks: Sequence[int], rank: int) -> Holders:
+        """Describe ascending ``ranks`` that include ``rank``."""
+        position = ranks.index(rank)
+        return cls(digest(*ranks), len(ranks), position, ranks[position - 1])
+
+
+class Piece(NamedTuple):
+    """A range of a tensor's bytes in row-major order, and its place in a buffer."""
+
+    tensor: int  # An index.
+    start: int  # Within the tensor.
+    size: int
+    offset: int  # Within the buffer.
+
+
+def digest(*values: object) -> int:
+    """Return a 64-bit hash of values, whose ``repr`` must be the same in every process."""
+    return xxhash.xxh3_64_intdigest(ascii(values).encode())
+
+
+def make_buckets(tensors: Sequence[StoredTensor]) -> list[Bucket]:
+    """Group tensors with checksums. Buckets that several ranks have are in one order on all."""
+    # The kinds separate tensors that probably differ between ranks from the other ones.
+    kinds = collections.defaultdict(list)
+    for index, tensor in enumerate(tensors):
+        item = tensor.path.partition(".")[0]
+        kinds[item, bool(tensor.sharded_like), tensor.size < _SMALL_BYTES].append(index)
+
+    identities = [(one.path, one.global_offset, one.size, one.checksum) for one in tensors]
+    buckets = []
+    for kind, indices in sorted(kinds.items()):
+        length = math.ceil(len(indices) / _BUCKETS_PER_KIND)
+        for first in range(0, len(indices), length):
+            members = indices[first : first + length]
+            key = digest(kind, first, [identities[index] for index in members])
+            buckets.append(Bucket(digest(kind, first), key, members))
+    return buckets
+
+
+def check_terms(
+    buckets: Sequence[Bucket],
+    assumed: Mapping[int, Holders],
+    reference: Mapping[int, int],
+    rank: int,
+) -> list[int]:
+    """Return a rank's input to the XOR all-reduce that checks the assumed holders.
+
+    Each holder hashes its key once with its own rank, and once with that of the previous holder.
+    If all have the same key, each hash occurs twice, and the result is zero.
+
+    That detects only that holders have diverged. ``reference`` has the segment of each key on one
+    rank. The same key in a different segment reveals that two sets of holders can be merged.
+    """
+    terms = [0] * _CHECKS
+    for bucket in buckets:
+        segment, _, _, previous_rank = assumed[bucket.id]
+        if reference.get(bucket.key, segment) == segment:
+            term = digest(bucket.key, segment, rank) ^ digest(bucket.key, segment, previous_rank)
+        else:
+            term = digest(bucket.key, rank)  # No other term cancels this one, so the check fails.
+        terms[bucket.check] ^= term >> 1  # 63 bits fit into the all-reduce's signed integers.
+    return terms
+
+
+def find_holders(
+    buckets: Sequence[Bucket], keys: Sequence[Sequence[int]], rank: int
+) -> dict[int, Holders]:
+    """Return the holders of a rank's buckets by bucket ID, given the bucket keys of each rank."""
+    ranks: dict[int, list[int]] = {bucket.key: [] for bucket in buckets}
+    for holder, holder_keys in enumerate(keys):
+        for key in ranks.keys() & holder_keys:
+            ranks[key].append(holder)
+    return {bucket.id: Holders.of(ranks[bucket.key], rank) for bucket in buckets}
+
+
+def place(
+    tensors: Sequence[StoredTensor],
+    buckets: Sequence[Bucket],
+    holders: Mapping[int, Holders],
+    rank: int,
+) -> tuple[list[StoredTensor], list[Slice]]:
+    """Return a rank's tensors with their locations in segments, and the slices that it stores.
+
+    The last slice is the whole segment of the tensors that only this rank has, which may be empty.
+    """
+    segments: dict[Holders, list[int]] = collections.defaultdict(list)
+    for bucket in buckets:
+        segments[holders[bucket.id]] += bucket.indices
+    private = Holders.of([rank], rank)
+    segments[private] = segments.pop(private, [])  # This moves the private segment to the end.
+
+    placed = list(tensors)
+    slices = []
+    part_size = 0
+    for (segment, rank_count, position, _), indices in segments.items():
+        total = 0
+        for index in indices:
+            placed[index] = replace(tensors[index], segment=segment, offset=total)
+            total += aligned(tensors[index].size)
+        # Slices start at page boundaries. Four ranks divide 4.5 pages into 2, 2, 0.5 and 0 pages.
+        share = math.ceil(total / (rank_count * _PAGE_BYTES)) * _PAGE_BYTES
+        start = share * position
+        size = min(share, total - start)
+        if size > 0 or rank_count == 1:
+            slices.append(Slice(segment, start, size, part_size))
+            part_size += size
+    return placed, slices
+
+
+def pieces_of(tensors: Sequence[StoredTensor], slices: Iterable[Slice]) -> Iterator[Piece]:
+    """Yield the pieces that fill the slices of a part."""
+    by_segment = {stored.segment: stored for stored in slices}
+    for index, tensor in enumerate(tensors):
+        stored = by_segment.get(tensor.segment)
+        if stored and (piece := piece_within(stored, tensor.offset, tensor.size, index)):
+            yield piece
+
+
+def piece_within(stored: Slice, offset: int, size: int, tensor: int = 0) -> Piece | None:
+    """Return the overlap of a slice with the tensor at ``offset`` in its segment, if any."""
+    start = max(offset, stored.start)
+    end = min(offset + size, stored.start + stored.size)
+    if start >= end:
+        return None
+    return Piece(tensor, start - offset, end - start, stored.offset + start - stored.start)
+
+
+class NodeDemand(NamedTuple):
+    """What the placement of replicas needs to know about a node. Sizes are in bytes."""
 
     name: str
     size: int  # Its ranks' parts of one snapshot.
@@ -57,152 +192,71 @@ class NodeDemand:
     leaving: bool = False  # Whether it is about to leave the job.
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class Placement:
-    """Where the replicas go, and how much memory that takes.
+class Placement(NamedTuple):
+    """The node that holds each node's replicas, if any, and the memory that each needs, by name."""
 
-    Both mappings are keyed by the names of nodes.
-    """
-
-    holders: dict[str, str]  # A node without an entry has no replica.
+    holders: dict[str, str]
     needed_bytes: dict[str, int]
 
 
 def place_replicas(nodes: Sequence[NodeDemand]) -> Placement:
-    """Return the safest placement that fits into the nodes' budgets, or else the balanced one.
-
-    The balanced placement may exceed a budget too, so the caller must check ``needed_bytes``. Each
-    rank computes the placement independently, so the result must be deterministic.
-
-    Args:
-        nodes: The nodes in rank order.
-    """
-    balanced = _balanced_placement(nodes)
-    for holders in _separated_placements(balanced):
-        needed_bytes = _memory_needed(nodes, holders)
-        if all(needed_bytes[node.name] <= node.budget for node in nodes):
-            return _avoid_leaving(holders, needed_bytes)
-    return _avoid_leaving(balanced, _memory_needed(nodes, balanced))
+    """Return the safest placement that fits into the budgets, or else one that exceeds them."""
+    for holders in _safest_first(nodes):
+        needed = {node.name: MAX_COPIES_PER_PART * node.size for node in nodes}
+        for node, holder in holders.items():
+            needed[holder.name] += MAX_COPIES_PER_PART * node.size
+        if all(needed[node.name] <= node.budget for node in nodes):
+            break
+    return _avoid_leaving(holders, needed)
 
 
-def _memory_needed(
-    nodes: Sequence[NodeDemand], holders: Mapping[NodeDemand, NodeDemand]
-) -> dict[str, int]:
-    """Return the bytes that each node needs for its parts and for the replicas that it holds."""
-    needed_bytes = {node.name: MAX_COPIES_PER_PART * node.size for node in nodes}
-    for node, holder in holders.items():
-        needed_bytes[holder.name] += MAX_COPIES_PER_PART * node.size
-    return needed_bytes
-
-
-def _balanced_placement(nodes: Sequence[NodeDemand]) -> dict[NodeDemand, NodeDemand]:
-    """Map each node to the one that is half of the nodes away, in the order of their locations.
-
-    The opposite node is outside every zone and rack that has at most half of the nodes. Without
-    labels, that is still likely.
-    """
-    if len(nodes) == 1:
-        return {}
+def _safest_first(nodes: Sequence[NodeDemand]) -> Iterator[dict[NodeDemand, NodeDemand]]:
+    """Yield holders that are in another region, then zone, then rack, and finally balanced ones."""
+    # The node that is half of the nodes away is outside every location that has at most half of
+    # them. Without labels, that is still likely.
     ordered = sorted(nodes, key=lambda node: node.location)
-    half = len(ordered) // 2
-    return dict(zip(ordered, ordered[half:] + ordered[:half], strict=True))
+    half = len(nodes) // 2
+    balanced = dict(zip(ordered, ordered[half:] + ordered[:half], strict=True)) if half else {}
+    for level in range(len(nodes[0].location)):
+        area = {node: node.location[: level + 1] for node in nodes}
+        exposed = [node for node, holder in balanced.items() if area[node] == area[holder]]
+        crowded = {area[node] for node in exposed}  # At most one has more than half of the nodes.
+        if outside := [node for node in ordered if area[node] not in crowded]:
+            yield balanced | dict(zip(exposed, itertools.cycle(outside)))
+    yield balanced
 
 
-def _separated_placements(
-    balanced: Mapping[NodeDemand, NodeDemand],
-) -> Iterator[dict[NodeDemand, NodeDemand]]:
-    """Yield placements that put each replica into a different region, then zone, then rack."""
-    levels = min((len(node.location) for node in balanced), default=0)
-    for depth in range(1, levels + 1):
-        if len({node.location[:depth] for node in balanced}) > 1:
-            yield _separate(balanced, depth)
-
-
-def _separate(
-    balanced: Mapping[NodeDemand, NodeDemand], depth: int
-) -> dict[NodeDemand, NodeDemand]:
-    """Move each replica that is in its node's location to the least loaded node outside it.
-
-    Only the first ``depth`` labels of a location count. They must not be equal on all nodes.
-    """
-    holders = {
-        node: holder
-        for node, holder in balanced.items()
-        if node.location[:depth] != holder.location[:depth]
-    }
-    replica_counts = collections.Counter(holder.name for holder in holders.values())
-    remaining = [node for node in balanced if node not in holders]
-    # Only a location with more than half of the nodes is opposite to itself, so there is at most
-    # one.
-    crowded = {node.location[:depth] for node in remaining}
-    # A heap of the possible holders, with the fewest replicas first. The index breaks ties.
-    outside = [
-        (replica_counts[node.name], index, node)
-        for index, node in enumerate(balanced)
-        if node.location[:depth] not in crowded
-    ]
-    heapq.heapify(outside)
-    for node in remaining:
-        count, index, holder = outside[0]
-        holders[node] = holder
-        heapq.heapreplace(outside, (count + 1, index, holder))
-    return holders
-
-
-def _avoid_leaving(
-    holders: Mapping[NodeDemand, NodeDemand], initial_bytes: Mapping[str, int]
-) -> Placement:
-    """Move the replicas whose holders are leaving to nodes that stay.
+def _avoid_leaving(holders: Mapping[NodeDemand, NodeDemand], needed: dict[str, int]) -> Placement:
+    """Move the replicas whose holders are leaving to nodes that stay and have enough memory.
 
     The ranks stop after this snapshot, so a moved replica needs only one copy. Its previous holder
-    is still charged for it, because that node keeps the older copies until it leaves. If no node
-    has enough memory, the replica is omitted.
+    is still charged for it, because that node keeps the older copies until it leaves.
     """
-    nodes = holders.keys()  # With two or more nodes, every node has a holder.
-    needed_bytes = dict(initial_bytes)
-    holder_names = {
-        node.name: holder.name for node, holder in holders.items() if not holder.leaving
-    }
 
-    def memory_load(node: NodeDemand) -> tuple[int, str]:
-        return needed_bytes[node.name], node.name
+    def load(node: NodeDemand) -> tuple[int, str]:
+        return needed[node.name], node.name
 
-    # By location, least loaded first.
-    staying: dict[tuple[str, ...], list[NodeDemand]] = collections.defaultdict(list)
-    for node in sorted(nodes, key=memory_load):
+    staying = collections.defaultdict(list)  # By location, least loaded first.
+    for node in sorted(holders, key=load):
         if not node.leaving:
             staying[node.location].append(node)
 
+    names = {}
     # A node that leaves has priority, because its replica is the only copy that remains.
-    unplaced = [node for node in nodes if node.name not in holder_names]
-    unplaced.sort(key=lambda node: not node.leaving)
-    for node in unplaced:
-        choices = _holders_with_space(node, staying, needed_bytes)
-        if not choices:
-            continue
-        remote = [choice for choice in choices if choice.location != node.location]
-        holder = min(remote or choices, key=memory_load)
-        holder_names[node.name] = holder.name
-        # The holder's load changes, so it is inserted again to keep the list sorted.
-        staying[holder.location].remove(holder)
-        needed_bytes[holder.name] += node.size
-        bisect.insort(staying[holder.location], holder, key=memory_load)
-    return Placement(holder_names, needed_bytes)
-
-
-def _holders_with_space(
-    node: NodeDemand,
-    by_location: Mapping[tuple[str, ...], list[NodeDemand]],
-    needed_bytes: Mapping[str, int],
-) -> list[NodeDemand]:
-    """Return the first node in each location whose budget allows a replica of ``node``."""
-    choices = []
-    for candidates in by_location.values():
-        for candidate in candidates:
-            if (
-                candidate is not node
-                and needed_bytes[candidate.name] + node.size <= candidate.budget
-            ):
-                choices.append(candidate)
-                break
-    return choices
+    for node in sorted(holders, key=lambda node: not node.leaving):
+        holder = holders[node]
+        if holder.leaving:
+            choices = []
+            for candidates in staying.values():
+                for other in candidates:
+                    if other is not node and needed[other.name] + node.size <= other.budget:
+                        choices.append((other.location == node.location, load(other), other))
+                        break
+            if not choices:
+                continue
+            *_, holder = min(choices)
+            staying[holder.location].remove(holder)
+            needed[holder.name] += node.size
+            bisect.insort(staying[holder.location], holder, key=load)
+        names[node.name] = holder.name
+    return Placement(names, needed)

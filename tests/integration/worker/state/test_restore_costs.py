@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import Any
 
-import msgspec
 import numpy as np
 import pytest
 import torch
@@ -38,9 +37,10 @@ class Buffers:
         self.data = [np.stack([np.frombuffer(data, np.uint8)] * 2) for _, data in parts]
         self.reads: list[tuple[int, int]] = []
 
-    def read(self, rank: int, offset: int, size: int, copy: int) -> np.ndarray:
+    def read_into(self, rank: int, offset: int, target: np.ndarray, copy: int) -> None:
+        size = len(target)
         self.reads.append((rank, size))
-        return self.data[rank][copy, offset : offset + size].copy()
+        target[:] = self.data[rank][copy, offset : offset + size]
 
     def close(self) -> None:
         self.reads.clear()
@@ -86,16 +86,9 @@ def snapshot_with_shards(paths_by_rank: list[list[str]]) -> Buffers:
     return Buffers(parts)
 
 
-@pytest.mark.parametrize("has_digests", [True, False])
 @pytest.mark.parametrize("common", [[], ["model"]])
-def test_resize_rejects_a_tensor_that_only_another_rank_has_saved(
-    common: list[str], has_digests: bool
-) -> None:
+def test_resize_rejects_a_tensor_that_only_another_rank_has_saved(common: list[str]) -> None:
     source = snapshot_with_shards([common, common, [*common, "teacher"]])
-    if not has_digests:
-        source.parts = [
-            msgspec.structs.replace(part, shard_paths_digest=None) for part in source.parts
-        ]
     SavedState(source, 0, 3).verify(dict)
     with pytest.raises(StateError, match="teacher cannot be resharded"):
         SavedState(source, 0, 1).verify(dict)

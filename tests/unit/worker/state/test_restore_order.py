@@ -5,8 +5,7 @@ from __future__ import annotations
 import pytest
 
 from reknit.events import CheckpointRestored
-from reknit.worker.state.snapshots.parts import Part
-from reknit.worker.state.snapshots.restore_order import RunPosition, position_in, restore_order
+from reknit.worker.state.snapshots.parts import Part, RunPosition, position_in, restore_order
 
 SNAPSHOTS = [
     Part(step=10 * number, rank=0, world_size=1, snapshot=(3, number)) for number in (1, 2)

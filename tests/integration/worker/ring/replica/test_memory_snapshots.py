@@ -28,12 +28,12 @@ from reknit.worker.ring.replica import (
     serialization,
 )
 from reknit.worker.ring.replica.background_snapshots import BackgroundSnapshots
+from reknit.worker.ring.replica.file_pair import FilePair
 from reknit.worker.ring.replica.tracked import Tracked
 from reknit.worker.ring.runtime.event_sink import EventSink
 from reknit.worker.ring.runtime.ledger_queue import LedgerQueue
 from reknit.worker.state.save_requests import RingSave
-from reknit.worker.state.snapshots.restore_order import restore_order
-from reknit.worker.state.snapshots.store import FilePair
+from reknit.worker.state.snapshots.parts import restore_order
 from support.ring.exchange import context
 from support.ring.rings import wait_until
 from support.worker.nodes import TERMS

@@ -48,8 +48,8 @@ class InMemory:
         self.data = np.zeros(contents.part.size, np.uint8)
         self.parts = [contents.write(self.data)[0].part]
 
-    def read(self, rank: int, offset: int, size: int, copy: int) -> np.ndarray:
-        return self.data[offset : offset + size]
+    def read_into(self, rank: int, offset: int, target: np.ndarray, copy: int) -> None:
+        target[:] = self.data[offset : offset + len(target)]
 
 
 def transfer(source: dict[str, Any], target: dict[str, Any], *, world_size: int = 1) -> None:

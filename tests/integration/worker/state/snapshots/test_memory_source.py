@@ -6,6 +6,7 @@ import contextlib
 import itertools
 import socket
 
+import numpy as np
 import pytest
 
 from harness.waiting import TIMEOUT
@@ -13,15 +14,15 @@ from reknit._utils.errors import CheckpointError
 from reknit.config.child_process_env import Endpoint, RunContext
 from reknit.network.links import peer_connection
 from reknit.network.links.listener import Listener
-from reknit.worker.state.snapshots import memory_source, transfer
+from reknit.worker.state.snapshots import protocol, saved
 from reknit.worker.state.snapshots.parts import Part, PartCopy
 
 
 @pytest.fixture(autouse=True)
 def short_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(peer_connection, "IDLE_TIMEOUT", 0.2)
-    monkeypatch.setattr(memory_source, "_RETRY_PAUSES", (0.0,) * 4)
-    monkeypatch.setattr(memory_source, "_UNRESPONSIVE_PAUSE", 0.0)
+    monkeypatch.setattr(saved, "_RETRY_PAUSES", (0.0,) * 4)
+    monkeypatch.setattr(protocol, "_UNRESPONSIVE_PAUSE", 0.0)
 
 
 def read(address: str, timeout: float) -> bytes:
@@ -36,8 +37,10 @@ def read(address: str, timeout: float) -> bytes:
     copy = PartCopy(
         part=Part(step=1, rank=0, world_size=1), name="f", node="b", address=address, last_step=1
     )
-    with contextlib.closing(memory_source.MemorySource([copy], {}, context)) as source:
-        return bytes(source.read(0, 0, 4, 0))
+    with contextlib.closing(saved.MemorySource([copy], {}, context)) as source:
+        data = np.empty(4, np.uint8)
+        source.read_into(0, 0, data, 0)
+        return bytes(data)
 
 
 @pytest.mark.parametrize("ranks", [(), (0,), (1,)])
@@ -47,7 +50,7 @@ def test_missing_part_raises_checkpoint_error(ranks: tuple[int, ...]) -> None:
     parts = [Part(step=1, rank=rank, world_size=2) for rank in ranks]
     copies = [PartCopy(part=part, name="f", node="b", address="", last_step=1) for part in parts]
     with pytest.raises(CheckpointError, match="node a cannot read"):
-        memory_source.MemorySource(copies, {}, context)
+        saved.MemorySource(copies, {}, context)
 
 
 def test_read_outlasts_more_timeouts_than_it_has_retries() -> None:
@@ -60,7 +63,7 @@ def test_read_outlasts_more_timeouts_than_it_has_retries() -> None:
             connection.sendall(b"data")
         connection.recv(1)
 
-    with contextlib.closing(peer_connection.SideServer(transfer.PURPOSE, serve)) as server:
+    with contextlib.closing(peer_connection.SideServer(protocol.PURPOSE, serve)) as server:
         listener = Listener(
             "j", "b", "s", "127.0.0.1", lambda: server.arrived(listener), share_memory=False
         )

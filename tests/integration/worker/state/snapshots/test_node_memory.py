@@ -16,11 +16,9 @@ import pytest
 from reknit._utils.errors import CheckpointError
 from reknit.checkpoint.tensor_layout import Layout
 from reknit.worker.agent.snapshot_store import SnapshotStore
-from reknit.worker.ring.replica.snapshot_contents import read, seal
-from reknit.worker.state.snapshots import store
-from reknit.worker.state.snapshots.buffers import Snapshot
-from reknit.worker.state.snapshots.file import SnapshotFile
-from reknit.worker.state.snapshots.store import FilePair, memory_budget
+from reknit.worker.ring.replica.file_pair import FilePair
+from reknit.worker.ring.replica.snapshot_contents import Snapshot, read, seal
+from reknit.worker.state.snapshots.memory import SnapshotFile, memory_budget
 from support.ring.exchange import context
 
 SIZE = 3_000_000
@@ -107,7 +105,7 @@ def test_write_lock_excludes_readers_and_other_writers(
 def test_budget_counts_existing_snapshots_as_free(
     pair: FilePair, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(store, "free_memory", lambda: 10 * SIZE)
+    monkeypatch.setattr("reknit.worker.state.snapshots.memory.free_memory", lambda: 10 * SIZE)
     held = [put(pair, 3).descriptor]
     assert memory_budget(0) == 8 * SIZE
     assert memory_budget(0, held) >= 8.8 * SIZE

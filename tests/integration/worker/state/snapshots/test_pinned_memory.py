@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from reknit._utils import memfd
-from reknit.worker.state.snapshots.file import SnapshotFile, pinning_device
+from reknit.worker.state.snapshots.memory import SnapshotFile, pinning_device
 
 pytestmark = pytest.mark.slow
 

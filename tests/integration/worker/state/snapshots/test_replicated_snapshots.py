@@ -15,10 +15,10 @@ from reknit.network.links import peer_connection
 from reknit.network.links.listener import Listener
 from reknit.worker.process.agent_channel import Attached
 from reknit.worker.state.group import Group
-from reknit.worker.state.snapshots import transfer
-from reknit.worker.state.snapshots.file import SnapshotFile
+from reknit.worker.state.snapshots import protocol
+from reknit.worker.state.snapshots.memory import SnapshotFile
 from reknit.worker.state.snapshots.parts import Part, PartCopy, StepDigests
-from reknit.worker.state.snapshots.replicated import ReplicatedSnapshots
+from reknit.worker.state.snapshots.replicated import Journal, ReplicatedSnapshots
 
 
 @pytest.fixture
@@ -39,12 +39,12 @@ def test_digests_are_read_from_another_node_while_it_is_available(
     digests = StepDigests(*range(7), has_nan=1)
     file = SnapshotFile(memfd.create("test"))
     file.seal(part)
-    file.record(2, digests)
+    Journal(file.mapping, 1).record(2, digests)
 
     def serve(connection: socket.socket) -> None:
-        transfer.serve(connection, print, lambda _: os.dup(file.descriptor), bytes, dict)
+        protocol.serve(connection, print, lambda _: os.dup(file.descriptor), bytes, dict)
 
-    with contextlib.closing(peer_connection.SideServer(transfer.PURPOSE, serve)) as server:
+    with contextlib.closing(peer_connection.SideServer(protocol.PURPOSE, serve)) as server:
         listener = Listener(
             "j", "b", "s", "127.0.0.1", lambda: server.arrived(listener), share_memory=False
         )
@@ -66,3 +66,14 @@ def test_budget_applies_when_a_part_grows_slowly(memory: ReplicatedSnapshots) ->
         size for size in range(2**19, 2**21, 1000) if not memory.prepare(size, leaving=False)
     )
     assert 2**20 < rejected < 1.03 * 2**20
+
+
+@pytest.mark.parametrize("trainings", [500, 50_000])
+def test_header_can_have_any_size(trainings: int) -> None:
+    directories = tuple(os.urandom(100).hex() for _ in range(trainings))
+    part = Part(step=1, rank=0, world_size=1, size=64, final_checkpoints=directories)
+    file = SnapshotFile(memfd.create("test"))
+    file.allocate(part.size)[:] = 7
+    file.seal(part)
+    assert protocol.read_header(file.descriptor) == part
+    assert set(file.allocate(part.size)) == {7}

@@ -18,10 +18,10 @@ from reknit._utils.errors import StateError
 from reknit.worker.process.memory import free_memory, total_memory
 from reknit.worker.ring.replica import snapshotter as module
 from reknit.worker.ring.replica.serialization import load
+from reknit.worker.ring.replica.snapshot_contents import Snapshot
 from reknit.worker.ring.replica.snapshotter import Snapshotter
 from reknit.worker.ring.replica.tracked import Tracked
-from reknit.worker.state.snapshots import buffers
-from reknit.worker.state.snapshots.buffers import Snapshot, SnapshotMemory
+from reknit.worker.state.snapshots.memory import SnapshotMemory
 from support.checkpoints import Model
 
 
@@ -213,7 +213,7 @@ def test_snapshot_spills_to_file_when_memory_is_low(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
-    monkeypatch.setattr(buffers, "free_memory", lambda: 0)
+    monkeypatch.setattr("reknit.worker.state.snapshots.memory.free_memory", lambda: 0)
     memory = SnapshotMemory()
     array = memory.reserve(100_000)
     assert str(tmp_path) in Path("/proc/self/maps").read_text()
@@ -228,7 +228,7 @@ def test_future_fails_without_memory_or_disk_and_next_snapshot_works(
 ) -> None:
     snapshotter = Snapshotter(Tracked(model=Model(1)))
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path / "missing"))
-    monkeypatch.setattr(buffers, "free_memory", lambda: 0)
+    monkeypatch.setattr("reknit.worker.state.snapshots.memory.free_memory", lambda: 0)
     future = snapshotter.start(1, chain=0, generation=0)
     snapshotter.wait()
     error = future.exception(0)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import collections
-import dataclasses
 import itertools
 
 import pytest
@@ -57,7 +56,7 @@ def test_placement_is_balanced_when_the_small_rack_lacks_memory() -> None:
 @pytest.mark.parametrize(("budget", "replicas"), [(6, 3), (7, 4)])
 def test_leaving_node_has_a_replica_but_holds_none(budget: int, replicas: int) -> None:
     first, *others = in_racks("aabb", budget)
-    placement = place_replicas([dataclasses.replace(first, leaving=True), *others])
+    placement = place_replicas([first._replace(leaving=True), *others])
     assert first.name in placement.holders.keys() - placement.holders.values()
     assert len(placement.holders) == replicas
     assert max(placement.needed_bytes.values()) <= budget

@@ -15,8 +15,7 @@ from hypothesis import strategies as st
 from reknit.checkpoint.description import StoredTensor
 from reknit.checkpoint.part_layout import Segments
 from reknit.worker.state.snapshots.parts import Part
-from reknit.worker.state.snapshots.sharing import find_holders, make_buckets, place
-from reknit.worker.state.snapshots.staging import pieces_of
+from reknit.worker.state.snapshots.placement import find_holders, make_buckets, pieces_of, place
 
 
 def describe(path: str, size: int, checksum: int) -> StoredTensor:

@@ -4,26 +4,38 @@ from __future__ import annotations
 
 import os
 import socket
-import tempfile
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from reknit.worker.state.snapshots import transfer
+from reknit.worker.state.snapshots import protocol
 
 
-def test_short_write_is_continued(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.fixture
+def connection() -> Iterator[socket.socket]:
+    files: dict[str, int] = {}
+    ours, theirs = socket.socketpair()
+    with theirs, ThreadPoolExecutor(1) as agent, ours:
+        agent.submit(protocol.serve, theirs, files.__setitem__, files.pop, bytes, dict)
+        yield ours
+
+
+def read(connection: socket.socket, offset: int, size: int) -> bytearray:
+    data = bytearray(size)
+    protocol.get(connection, "file", offset, memoryview(data))
+    return data
+
+
+def test_short_write_is_continued(
+    connection: socket.socket, monkeypatch: pytest.MonkeyPatch
+) -> None:
     pwrite = os.pwrite
     monkeypatch.setattr(os, "pwrite", lambda file, data, offset: pwrite(file, data[:3], offset))
-    ours, theirs = socket.socketpair()
-    with ours, theirs, tempfile.TemporaryFile() as file:
-        theirs.sendall(b"0123456789")
-        transfer._receive_file(ours, file.fileno(), 10, memoryview(bytearray(8)))
-        assert file.read() == b"0123456789"
+    protocol.put(connection, "file", [b"0123456789"])
+    assert read(connection, 0, 10) == b"0123456789"
 
 
-def test_range_beyond_the_file_has_no_stale_bytes() -> None:
-    ours, theirs = socket.socketpair()
-    with ours, theirs, tempfile.TemporaryFile(buffering=0) as file:
-        file.write(b"ab")
-        transfer._send_range(ours, file.fileno(), 0, 5, memoryview(bytearray(b"stale")))
-        assert theirs.recv(5, socket.MSG_WAITALL) == b"ab\0\0\0"
+def test_range_beyond_the_file_has_no_stale_bytes(connection: socket.socket) -> None:
+    protocol.put(connection, "file", [b"stale"])
+    assert read(connection, 3, 5) == b"le" + bytes(3)

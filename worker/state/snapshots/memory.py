@@ -1,0 +1,236 @@
+"""The host memory for snapshots, its budget, and the copies into it from the devices.
+
+Nothing uses /dev/shm, because exceeding its limit (64 MB in many containers) kills the process.
+"""
+
+from __future__ import annotations
+
+import math
+import mmap
+import os
+import tempfile
+import weakref
+from collections.abc import Iterable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+
+import numpy as np
+import torch
+import xxhash
+
+from reknit._compat.torch_internals import copy_all
+from reknit._utils import log, memfd, msgpack_codec
+from reknit._utils.errors import StateError
+from reknit._utils.large_buffers import Buffer, anonymous
+from reknit.worker.process.accelerator import Downloads
+from reknit.worker.process.memory import free_memory
+from reknit.worker.state.tensors.tensor_bytes import on_device, raw
+
+from .parts import Part
+from .placement import Piece
+from .protocol import DATA_OFFSET, SEAL, allocated_bytes
+
+MIB = 2**20
+_USABLE_MEMORY = 0.8  # The fraction of the free memory that snapshots may take by default.
+_RESERVE = 64 * MIB  # The memory that must remain free after a private allocation.
+_BYTES_PER_CALL = 64 * MIB  # CPU tensors are copied in batches, which each release the GIL once.
+_TEMPORARY_BYTES = 4 * MIB  # The part of a tensor that an accelerator makes contiguous at a time.
+_PORTABLE = 1  # cudaHostRegisterPortable, which pins the memory for all CUDA contexts.
+_log = log.get("state")
+
+
+def memory_budget(setting_mib: int, descriptors: Iterable[int] = ()) -> int:
+    """Return the bytes for a node's snapshots, given ``--snapshot-memory`` and its files so far."""
+    return setting_mib * MIB or int(_USABLE_MEMORY * (free_memory() + allocated_bytes(descriptors)))
+
+
+def describe_shortage(node: str, needed: int, budget: int) -> str:
+    """Return the explanation for a node whose snapshots exceed its :func:`memory_budget`."""
+    return (
+        f"snapshots need {needed >> 20} MiB of memory on node {node}, but only {budget >> 20} MiB "
+        "are available (see --snapshot-memory)"
+    )
+
+
+def headroom(size: int) -> int:
+    """Return the bytes that a file reserves so that a part can grow: about 1.6% and one page."""
+    return size // 64 + 4096
+
+
+class SnapshotFile:
+    """A mapping of a snapshot file, which is reused because new pages are slow to fault in and pin.
+
+    For each snapshot, the only writer calls :meth:`invalidate`, fills the buffer from
+    :meth:`allocate`, and calls :meth:`seal`. A reader that does not exclude the writer must verify
+    checksums, or check afterward that the header is unchanged. This object owns the descriptor.
+    """
+
+    def __init__(self, descriptor: int) -> None:
+        self.descriptor = descriptor
+        weakref.finalize(self, os.close, descriptor).atexit = False
+        self._remap(0)
+
+    def allocate(self, size: int, *, pin_for: torch.device | None = None) -> Buffer:
+        """Return the first ``size`` bytes of the data unchanged. Earlier results remain valid."""
+        if len(self._data) < size:
+            self._remap(size + headroom(size))
+        if pin_for and size and not self._has_tried_pinning:
+            _pin(self._data, pin_for)
+            self._has_tried_pinning = True
+        return self._data[:size]
+
+    def invalidate(self) -> None:
+        """Mark the file as holding no valid snapshot. This must precede any change of its data."""
+        SEAL.pack_into(self.mapping, 0, 0, 0, 0)
+
+    def seal(self, part: Part) -> bytes:
+        """Mark the data as complete, and return the encoded header that now follows it."""
+        header = msgpack_codec.encode(part)
+        offset = DATA_OFFSET + part.size
+        memfd.write_all(self.descriptor, header, offset)
+        SEAL.pack_into(self.mapping, 0, offset, len(header), xxhash.xxh3_64_intdigest(header))
+        return header
+
+    def _remap(self, capacity: int) -> None:
+        # Unlike `ftruncate`, this cannot shrink a shared file.
+        os.posix_fallocate(self.descriptor, DATA_OFFSET + capacity - 1, 1)
+        self.mapping = mmap.mmap(self.descriptor, DATA_OFFSET + capacity)
+        # This unpins the previous array, unless a view of it remains.
+        self._data = np.frombuffer(self.mapping, np.uint8, capacity, DATA_OFFSET)
+        self._has_tried_pinning = False
+        # Adding zero faults the pages in. NumPy releases the GIL, but `mmap.madvise` would not.
+        self._data[:: mmap.PAGESIZE] += 0
+
+
+def pinning_device(tensors: Iterable[torch.Tensor]) -> torch.device | None:
+    """Return a CUDA device that holds one of the tensors and thus has a context, or None."""
+    return next((tensor.device for tensor in tensors if tensor.is_cuda), None)
+
+
+def _pin(data: Buffer, device: torch.device) -> None:
+    """Page-lock an array until it is deleted. Without that, copies are merely slower.
+
+    Both CUDA calls would create a context on the current device, which is GPU 0 in a thread that
+    has not selected one.
+    """
+    runtime = torch.cuda.cudart()
+    address = data.ctypes.data
+    owner = os.getpid()
+    # CUDA keeps the last error for each thread. On the training thread, the next kernel launch
+    # would raise it.
+    with ThreadPoolExecutor(1, initializer=torch.cuda.set_device, initargs=(device,)) as thread:
+        error = thread.submit(runtime.cudaHostRegister, address, data.nbytes, _PORTABLE).result()
+    if int(error):
+        _log.warning(
+            "failed to pin the memory for snapshots", reason=runtime.cudaGetErrorString(error)
+        )
+        return
+
+    def unpin() -> None:
+        if os.getpid() == owner:  # A forked loader must not call CUDA.
+            # After a device fault, every CUDA call fails, and a finalizer cannot handle that.
+            with suppress(torch.AcceleratorError), torch.cuda.device(device):
+                runtime.cudaHostUnregister(address)
+
+    weakref.finalize(data, unpin).atexit = False
+
+
+class SnapshotMemory:
+    """Private memory for one snapshot, or an unlinked temporary file if too little is free.
+
+    A fork never duplicates the pages: a child gets zeros in place of anonymous memory, and shares
+    the pages of a file.
+    """
+
+    def __init__(self) -> None:
+        self.drop()
+
+    def drop(self) -> None:
+        """Release the memory. It is unmapped when the last view of it is deleted."""
+        self._map: mmap.mmap | None = None
+        self.size = 0
+
+    def reserve(self, size: int) -> Buffer:
+        """Return ``size`` bytes, which earlier results share unless the memory has to grow."""
+        if self._map is None or self.size < size:
+            self.drop()  # Free the old mapping before allocating the larger one.
+            self._map = _map_private(max(1, math.ceil(size / mmap.PAGESIZE)) * mmap.PAGESIZE)
+            # torch releases the GIL while it fills the pages, but `mmap.madvise` would not.
+            torch.frombuffer(self._map, dtype=torch.uint8).zero_()
+            self.size = len(self._map)
+        return np.frombuffer(self._map, np.uint8)[:size]
+
+
+def _map_private(size: int) -> mmap.mmap:
+    free = free_memory()
+    if size + _RESERVE <= free:
+        with suppress(OSError):
+            return anonymous(size)
+        free = 0  # The address space is limited by RLIMIT_AS.
+
+    needed_mb = math.ceil(size / 1e6)
+    free_mb = math.ceil(free / 1e6)
+    try:
+        with tempfile.TemporaryFile(prefix="reknit-snapshot-") as file:
+            # Writing to a sparse file on a full disk would raise SIGBUS.
+            os.posix_fallocate(file.fileno(), 0, size)
+            mapped = mmap.mmap(file.fileno(), size)
+    except OSError as error:
+        raise StateError(
+            f"a snapshot needs {needed_mb} MB, but only {free_mb} MB of memory are free, "
+            f"and {tempfile.gettempdir()} has no space either ({error.strerror})",
+            hint="give the process more memory, or set TMPDIR to a directory on a larger disk",
+        ) from error
+    _log.warning(
+        "too little free memory; the snapshot is stored in a file",
+        needed_mb=needed_mb,
+        free_mb=free_mb,
+        directory=tempfile.gettempdir(),
+    )
+    return mapped
+
+
+@torch.no_grad()
+def copy_pieces(tensors: Sequence[torch.Tensor], pieces: Iterable[Piece], buffer: Buffer) -> None:
+    """Copy pieces of tensors into a buffer, and synchronize each accelerator once.
+
+    The stagers of ``torch.distributed.checkpoint`` can only copy whole storages into their own
+    buffers. The offset of a whole tensor must be a multiple of its element size.
+    """
+    flat = torch.from_numpy(buffer)
+    downloads = Downloads()
+    targets: list[torch.Tensor] = []
+    sources: list[torch.Tensor] = []
+    batch_bytes = 0
+    for index, start, size, offset in pieces:
+        source = tensors[index].detach()
+        target = flat[offset : offset + size]
+        if not source.is_cpu:
+            _download(source, start, target, downloads)
+            continue
+        if size == source.nbytes:
+            # With a target of the same shape, a strided source needs no temporary copy.
+            target = target.view(source.dtype).view(source.shape)
+        else:
+            source = on_device(source, start, start + size)
+        targets.append(target)
+        sources.append(source)
+        batch_bytes += size
+        if batch_bytes >= _BYTES_PER_CALL:
+            copy_all(targets, sources)
+            targets, sources, batch_bytes = [], [], 0
+    if targets:
+        copy_all(targets, sources)
+    downloads.wait()
+
+
+def _download(source: torch.Tensor, start: int, target: torch.Tensor, downloads: Downloads) -> None:
+    """Start to fill ``target`` with the bytes of a tensor from the offset ``start``."""
+    position = start
+    try:
+        for chunk in (target,) if source.is_contiguous() else target.split(_TEMPORARY_BYTES):
+            downloads.start_into(chunk, on_device(source, position, position + len(chunk)))
+            position += len(chunk)
+    except torch.OutOfMemoryError:
+        # Downloads that have already started write the same bytes, so they are harmless.
+        target.copy_(torch.from_numpy(raw(source)[start : start + len(target)]))
