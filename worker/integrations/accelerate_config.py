@@ -16,14 +16,14 @@ from accelerate import utils
 from accelerate.commands import launch
 
 from reknit._utils.errors import UsageError
-from reknit.worker.state.items import _accelerate_compat
+from reknit.worker.state.items import _compat
 
 _RENDEZVOUS_VARIABLES = ("MASTER_ADDR", "MASTER_PORT")
 
 
 def read(path: str) -> dict[str, Any]:
     """Return the variables and the job size that ``accelerate launch`` would use."""
-    args, config = _accelerate_compat.launch_arguments(launch, path)
+    args, config = _compat.launch_arguments(launch, path)
     if args.tpu or config.compute_environment != utils.ComputeEnvironment.LOCAL_MACHINE:
         raise UsageError("reknit cannot start jobs on TPUs or on SageMaker")
 

@@ -32,7 +32,7 @@ def preserve_rng() -> Iterator[None]:
     if hasattr(module, "get_rng_state") and _is_initialized(module):
         device_states = [module.get_rng_state(index) for index in range(module.device_count())]
     torch_state = torch.get_rng_state()
-    numpy_state = np.random.get_state()
+    numpy_state = np.random.get_state(legacy=False)
     python_state = random.getstate()
     try:
         yield

@@ -15,8 +15,6 @@ import os
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
-from torch import nn
-
 from reknit._utils.errors import UsageError
 from reknit.checkpoint.storage import CHECKPOINT_DIR_HINT
 from reknit.config.child_process_env import WORKER, WorkerContext, from_env
@@ -161,8 +159,8 @@ class State:
     def __getattr__(self, name: str) -> Any:
         """Return the declared item with this name."""
         # `copy` and `pickle` create an instance without `_runner`, whose lookup must not recurse.
-        if name != "_runner" and name in self._runner.items.values:
-            return self._runner.items.values[name]
+        if name != "_runner" and name in self._runner.items.declared:
+            return self._runner.items.declared[name]
         raise AttributeError(f"State has no item {name!r}")
 
     def __setattr__(self, name: str, value: Any) -> None:
@@ -174,9 +172,6 @@ class State:
         """
         _check_name(name)
         self._runner.items.assign(name, value, in_loop=self._runner.open_loops > 0)
-        if isinstance(value, nn.Module):
-            # A new model needs the same check as one that the constructor receives.
-            self._runner.items.reject_fsdp1()
 
 
 class Loop(Generic[T]):
@@ -224,8 +219,7 @@ class _Runner:
         """Return the iterator of a loop. Nothing is restored until its first item is requested."""
         if not self.open_loops:
             self.check_can_save()
-            # The script may have wrapped layers since it declared their model.
-            self.items.reject_fsdp1()
+            self.items.start_training(saves=self.saves)
         return self._iterate(iterable, replay=replay, resizable=resizable)
 
     def check_can_save(self) -> None:
@@ -244,7 +238,7 @@ class _Runner:
 
     def remove_trainer_items(self) -> None:
         while self.trainer_names:
-            self.items.values.pop(self.trainer_names.pop(), None)
+            self.items.remove(self.trainer_names.pop())
 
     def _iterate(self, iterable: Iterable[T], *, replay: bool, resizable: Resizable) -> Iterator[T]:
         self.open_loops += 1
@@ -403,6 +397,7 @@ class TrainerHandle:
 
         self.declare(**items)
         runner = self._runner
+        runner.items.start_training()
         loops = _ensure_process_loops(is_trainer=True)
         loops.start_training(runner.items, runner.options)
         return TrainerLoops(loops, on_close=runner.remove_trainer_items, resizable=self.resizable)
@@ -413,7 +408,7 @@ class TrainerHandle:
         Raises:
             UsageError: If the script has declared one of the names itself.
         """
-        script_names = self._runner.items.values.keys() - self._runner.trainer_names
+        script_names = self._runner.items.declared.keys() - self._runner.trainer_names
         if taken := items.keys() & script_names:
             raise UsageError(
                 f"{self._caller} declares {', '.join(sorted(taken))} itself",

@@ -18,8 +18,7 @@ from typing import Any, NamedTuple, TypedDict
 
 from .accumulation import declared_batch
 from .group import Group
-from .items.items import Items
-from .items.optimizer_steps import OptimizerSteps
+from .items.items import Items, OptimizerSteps
 from .resizing import require_size
 from .snapshots.saved import SavedState
 

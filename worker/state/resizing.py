@@ -20,8 +20,8 @@ from . import batch_plan
 from .accumulation import declared_batch
 from .batch_plan import BatchPlan, Constraints
 from .group import Group
-from .items._accelerate_compat import prepared_schedulers
-from .items.accelerate_items import is_accelerator
+from .items._compat import prepared_schedulers
+from .items.frameworks import is_accelerator
 from .items.items import Items
 from .items.optimizers import is_zero_redundancy
 from .items.restore import Restorer

@@ -34,12 +34,9 @@ from .checks.resume_check import Conclusion, ResumeCheck
 from .checks.step_recorder import StepRecorder
 from .group import Group
 from .history_requests import HistoryRequests
-from .items.bucket_order import BucketOrders
-from .items.capture import capture
-from .items.items import Items
-from .items.optimizer_steps import OptimizerSteps
-from .items.stale_gradients import describe_stale
-from .items.unsaved_parameters import describe_unsaved
+from .items.capture import capture, describe_stale, describe_unsaved
+from .items.ddp import BucketOrders
+from .items.items import Items, OptimizerSteps
 from .options import Options
 from .schedule import Measurements, ResizeWindow, SavePlan, Schedule
 from .snapshots.contents import PartContents, WrittenPart

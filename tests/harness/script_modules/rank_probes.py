@@ -63,9 +63,9 @@ def report_inexact_resume(step: int) -> None:
 
 def sees_pending_gradients(engine: Any) -> bool:
     """Return whether reknit finds gradients that a DeepSpeed engine has not applied yet."""
-    from reknit.worker.state.items import _deepspeed_compat
+    from reknit.worker.state.items import _compat
 
-    return _deepspeed_compat.has_gradients(engine)
+    return _compat.has_gradients(engine)
 
 
 def assert_shard_is_located_on(rank: int, dtensor: Any) -> None:

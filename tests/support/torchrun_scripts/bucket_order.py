@@ -1,8 +1,8 @@
 """Compares stock DDP with runs that are interrupted. A new DDP instance stands for a restarted process."""
 
 import contextlib
-import copy
 import dataclasses
+import types
 from collections.abc import Callable
 
 import torch
@@ -13,8 +13,9 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils.checkpoint import checkpoint
 
 import reknit
-from reknit.worker.state.tensors import module_extras
-from reknit.worker.state.items.bucket_order import BucketOrders
+from reknit.worker.state.items.capture import capture
+from reknit.worker.state.items.restore import Restorer
+from reknit.worker.state.items.ddp import BucketOrders
 from reknit.worker.state.items.items import Items
 
 STEPS = 6
@@ -145,16 +146,14 @@ def restart(case, calls, models, orders, *, restore):
     if restore:
         orders.rebuild_buckets()
     buckets = orders.read() if restore else {}
-    saved = copy.deepcopy(
-        [(model.state_dict(), module_extras.read(model, gradients=True)) for model in models.values()]
+    captured = capture(Items(models), models)
+    tensors = dict(zip(captured.description.tensors, captured.tensors, strict=True))
+    saved = types.SimpleNamespace(
+        description=captured.description, resized=False, read_into=lambda stored, to: to.detach().copy_(tensors[stored])
     )
     models, orders = build(case, calls)
     orders.restore(buckets)
-    for model, (weights, extras) in zip(models.values(), saved, strict=True):
-        model.load_state_dict(weights)
-        module_extras.load_flags(model, extras)
-        views = module_extras.clear_gradients(model)
-        module_extras.load_gradients(model, extras, views, lambda name, to, saved=extras: to.copy_(saved["grad"][name]))
+    Restorer(Items(models), saved).restore(models, is_true_on_all=bool)
     return models, orders
 
 

@@ -9,8 +9,8 @@ from torch import nn
 
 import reknit
 from reknit._utils.errors import UsageError
-from reknit.worker.state.items import _deepspeed_compat
-from reknit.worker.state.items.deepspeed_items import EngineState
+from reknit.worker.state.items import _compat
+from reknit.worker.state.items.frameworks import EngineState
 from reknit.worker.state.api import enter_ring_mode
 
 
@@ -64,7 +64,7 @@ for message, other in {
 # A script may also accumulate by calling backward() several times, which the engine's counters do
 # not show.
 for engine in first, build(2), third:
-    assert not _deepspeed_compat.probe(engine)
+    assert not _compat.probe(engine)
     engine.backward(engine(torch.ones(1, 4)).sum())
     assert EngineState(engine).is_accumulating()
     engine.step()

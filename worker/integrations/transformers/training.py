@@ -19,7 +19,7 @@ from reknit.worker.integrations.trainers import RequestedCheckpoint, announce
 from reknit.worker.process.metrics import log_scalars
 from reknit.worker.state.api import State, TrainerHandle
 from reknit.worker.state.batch_plan import BatchPlan, Constraints
-from reknit.worker.state.items.accelerate_items import unwrap_optimizer
+from reknit.worker.state.items.frameworks import unwrap_optimizer
 from reknit.worker.state.items.held_modules import HeldModules, name_by_class
 from reknit.worker.state.items.items import has_state_dict
 from reknit.worker.state.loops.accelerate_loaders import WithIterator, is_prepared, samples_per_step

@@ -97,8 +97,9 @@ class Tracked:
 
     def refresh(self) -> None:
         """Include the objects that the script has assigned to its ``State`` in the meantime."""
+        self.items.start_training()
         values = self.items.values
-        for name in values:
+        for name in self.items.declared:
             if not name.isidentifier():
                 raise StateError(
                     f"invalid name for an item of State: {name!r}", hint="use a Python identifier"
@@ -115,17 +116,17 @@ class Tracked:
 
     def track_accumulation(self, accumulation: Stateful) -> None:
         """Save the gradient accumulation schedule with the script's items, until `end_training`."""
-        self.items.values[ACCUMULATION_KEY] = accumulation
+        self.items.replace(ACCUMULATION_KEY, accumulation)
         self.refresh()
 
     def start_training(self) -> None:
         """Forbid the script to add or replace objects in its ``State``."""
-        self.items.freeze()
+        self.items.is_frozen = True
 
     def end_training(self) -> None:
         """Undo `start_training` and `track_accumulation`."""
-        self.items.unfreeze()
-        self.items.values.pop(ACCUMULATION_KEY, None)
+        self.items.is_frozen = False
+        self.items.remove(ACCUMULATION_KEY)
         self.non_modules.pop(ACCUMULATION_KEY, None)
 
     def mark_as_cache(self, name: str) -> None:

@@ -11,9 +11,8 @@ import msgspec
 from reknit._utils import msgpack_codec
 from reknit._utils.formatting import format_names
 from reknit.worker.process import script_snapshot
-from reknit.worker.state.items import hyperparameters
-from reknit.worker.state.items.hyperparameters import Hyperparameters
 from reknit.worker.state.items.items import Items
+from reknit.worker.state.items.optimizers import Hyperparameters, changed_hyperparameters
 
 from .verdict import Condition
 
@@ -132,10 +131,9 @@ class ScriptChanges:
             if items.hyperparameters.get(name) is not saved:
                 # The restored training had ended, and the script has declared the next optimizer.
                 continue
-            for change in hyperparameters.compare(saved, declared):
-                current = change.value_in(items.values.get(name))
-                self._report(change.describe(name, current))
-                is_applied = current == change.now
+            item = items.values.get(name)
+            for option, is_applied, message in changed_hyperparameters(name, item, saved, declared):
+                self._report(message)
                 if is_applied:
-                    items.hyperparameters[name][change.option] = declared[change.option]
+                    saved[option] = declared[option]
                     self._note_change(Condition.HYPERPARAMETERS)

@@ -13,7 +13,7 @@ import torch
 from torch import nn
 
 from reknit.checkpoint.description import Description
-from reknit.worker.state.items import _deepspeed_compat, deepspeed_items, optimizers
+from reknit.worker.state.items import _compat, frameworks, optimizers
 from reknit.worker.state.items.held_modules import HeldModules
 from reknit.worker.state.items.items import Items, nested_tensors
 from reknit.worker.state.tensors.dtensors import is_dtensor
@@ -152,8 +152,8 @@ def _local_shards(named: Iterable[tuple[str, torch.Tensor]]) -> dict[str, torch.
     for name, tensor in named:
         if id(tensor) in seen:
             continue
-        is_partitioned = _deepspeed_compat.is_partitioned(tensor)
-        owned = _deepspeed_compat.local_weights(tensor) if is_partitioned else tensor
+        is_partitioned = _compat.is_partitioned(tensor)
+        owned = _compat.local_weights(tensor) if is_partitioned else tensor
         shard = levels.readable_shard(owned)
         if shard is not None:
             seen.add(id(tensor))
@@ -174,7 +174,7 @@ def _modules(items: Items) -> dict[str, nn.Module]:
 
 def _optimizer_tensors(name: str, item: Any) -> Iterator[tuple[str, torch.Tensor]]:
     """Yield the parameters and the state of an optimizer or engine, and nothing for other items."""
-    if isinstance(item, deepspeed_items.EngineState):
+    if isinstance(item, frameworks.EngineState):
         state = item.optimizer_state()
         parameters = list(state)
     elif isinstance(item, torch.optim.Optimizer):

@@ -11,10 +11,10 @@ import xxhash
 from torch.nn.parallel import DistributedDataParallel
 
 from reknit.worker.state.group import Group
-from reknit.worker.state.items.bucket_order import ddp_models
-from reknit.worker.state.items.capture import identity
+from reknit.worker.state.items.ddp import ddp_models
 from reknit.worker.state.items.items import Items
 from reknit.worker.state.tensors.checksums import checksums
+from reknit.worker.state.tensors.dtensors import identity
 
 from . import levels, rules
 from .rules import ReplicaDigest

@@ -22,10 +22,9 @@ from reknit._utils.errors import StateError
 from reknit.checkpoint.description import Description, StoredTensor
 from reknit.checkpoint.formats.non_tensor_codec import leaves, tensor_index
 from reknit.worker.state.group import Group
-from reknit.worker.state.items.capture import CapturedState, capture
-from reknit.worker.state.items.encoded_item import EncodedItem
+from reknit.worker.state.items.capture import CapturedState, EncodedItem, capture
 from reknit.worker.state.items.items import Items, is_data_source
-from reknit.worker.state.items.optional_wrapper import with_saved_names
+from reknit.worker.state.items.restore import with_saved_names
 from reknit.worker.state.snapshots.saved import SavedState
 from reknit.worker.state.tensors.checksums import checksums, device_checksums, uses_device_checksum
 
@@ -95,7 +94,7 @@ def _checkable_items(items: Items, saved: SavedState, names: Collection[str]) ->
     # `state_dict()` may run collectives, so all ranks need the same order.
     for name in sorted(names):
         encoded = saved.description.items[name]
-        kind = EncodedItem.parse(encoded).kind
+        kind = EncodedItem(*encoded).kind
         if kind in ("module", "object") and not is_data_source(items.values[name]):
             item = items.values[name]
             # A script may use a wrapper such as DDP only at some world sizes, which changes paths.
@@ -121,7 +120,7 @@ def _gather(local: list[RestoreDifference], group: Group) -> dict[tuple[str, boo
 
 def _leaves_of(description: Description, name: str) -> dict[str, Any]:
     """Return the encoded leaves of an item by path. A tensor is encoded as its index."""
-    return dict(leaves(EncodedItem.parse(description.items[name]).state, name))
+    return dict(leaves(EncodedItem(*description.items[name]).state, name))
 
 
 class _ItemComparer:

@@ -1,16 +1,12 @@
-"""Serializes the items of a ``State`` to tensors and metadata, without affecting training.
-
-An object is *declared* if the script has passed it to ``State``. An item's *stand-in* is the object
-that is saved for it: an adapter for a DeepSpeed engine or its parts, and otherwise the item itself.
-"""
+"""Serializes the items to tensors and metadata without affecting training, and gives advice."""
 
 from __future__ import annotations
 
 import dataclasses
 import functools
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
-from typing import Any
+from typing import Any, Literal, NamedTuple
 
 import torch
 from torch import nn
@@ -20,6 +16,7 @@ from torch.optim.optimizer import (
 )
 
 from reknit._utils.errors import StateError
+from reknit._utils.formatting import format_count, format_names
 from reknit.checkpoint.description import Description, ShardGrid, StoredTensor
 from reknit.checkpoint.formats.model_config import config_files, is_parallel
 from reknit.checkpoint.formats.non_tensor_codec import (
@@ -28,19 +25,37 @@ from reknit.checkpoint.formats.non_tensor_codec import (
     dtype_name,
     has_plain_data,
 )
-from reknit.worker.state.items import _torchdata_compat, deepspeed_items
-from reknit.worker.state.tensors import devices, module_extras
-from reknit.worker.state.tensors.dtensors import is_dtensor, local, shard_grid, shard_offset
-
-from . import optimizers, random_state
-from .encoded_item import EncodedItem
-from .items import Items, accessors, is_rng, needs_object
-
-_SUPPORTED_TYPES_HINT = (
-    "State accepts objects with state_dict() and load_state_dict(), random generators, tensors, "
-    "arrays, numbers, strings, and containers of plain values; pass each module or optimizer "
-    "under a name of its own"
+from reknit.worker.state.tensors.checksums import checksums
+from reknit.worker.state.tensors.dtensors import (
+    device_offset,
+    identity,
+    is_dtensor,
+    local,
+    own_block,
+    shard_grid,
+    shard_identity,
+    sharding,
 )
+
+from . import _compat, optimizers, random_state
+from .frameworks import reject_part_of_engine
+from .items import Items, accessors, is_rng, needs_object, walk
+from .modules import read_extras
+
+# Applied gradients are reported from this share of a snapshot. With AdamW, they make up a quarter.
+_MIN_STALE_SHARE = 0.1
+_MIN_STALE_BYTES = 2**20  # Copying less takes no measurable time.
+
+
+class EncodedItem(NamedTuple):
+    """An entry of ``Description.items``, which omits ``extras`` if there are none."""
+
+    # A "declared value" is a plain value that is still the object that was passed to `State`.
+    kind: Literal["module", "object", "unstarted loader", "generator", "value", "declared value"]
+    state: Any
+    # A module has its extras here. A parameter has "grad", and a container has "origins", which
+    # maps the keys of its parts to their entries in `Items.containers`.
+    extras: Any = None
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -55,275 +70,204 @@ class CapturedState:
 
 
 def capture(items: Items, values: Mapping[str, Any], *, gradients: bool = True) -> CapturedState:
-    """Serialize values without copying their tensors.
+    """Serialize ``values``, which are some of the items and further plain values.
 
-    The result shares memory with the live tensors, so the caller must copy or write them before
-    training continues. An item's ``state_dict()`` may run collectives, so ranks that share a
-    process group must capture the same names in the same order.
-
-    Args:
-        items: The items of the ``State``.
-        values: Some or all of these items, and further plain values.
-        gradients: Whether to include gradients. Ring mode saves only between optimizer steps, and
-            omits them.
-
-    Raises:
-        StateError: If a value cannot be serialized, or if reading it changes an optimizer. The
-            message names it.
-        UsageError: If a part of a DeepSpeed engine is declared without the engine.
+    The result shares memory with the live tensors. A ``state_dict()`` may run collectives, so all
+    ranks must capture the same names in the same order. Raises ``StateError`` with the name of a
+    value that cannot be saved.
     """
-    accelerator = items.device()
-    collector = _TensorCollector(items, items.contained_tensors(values), accelerator)
-    encoder = _ItemEncoder(items, collector, gradients=gradients)
-    with random_state.preserved(accelerator):  # A `state_dict()` may draw random numbers.
+    items.prepare_capture()
+    collector = _Collector(items, values)
+    encoded = {}
+    optimizer_tensors: list[int] = []
+    with random_state.preserved(collector.accelerator):  # A `state_dict()` may draw numbers.
         # Modules come first. After an evaluation, FSDP2 shows unsharded parameters until
         # `state_dict()` is called, and `get_optimizer_state_dict` would not recognize them.
-        modules_first = sorted(values, key=lambda name: not isinstance(values[name], nn.Module))
-        for name in modules_first:
-            with _rejecting_optimizer_initialization(name):
-                try:
-                    encoder.add(name, items.stand_in(values[name]))
-                except StateError as error:
-                    raise StateError(
-                        f"State cannot save {name}: {error}", hint=_SUPPORTED_TYPES_HINT
-                    ) from None
-    return encoder.finish()
+        for name in sorted(values, key=lambda name: not isinstance(values[name], nn.Module)):
+            item = items.stand_in(values[name])
+            reject_part_of_engine(name, item)
+            first_index = len(collector.tensors)
+            with _reading(name):
+                encoded[name] = collector.encode(name, item, gradients=gradients)
+            if isinstance(item, torch.optim.Optimizer):
+                optimizer_tensors += range(first_index, len(collector.tensors))
+
+    indices = collector.indices
+    modules = items.modules()
+    description = Description(
+        tensors=tuple(collector.stored),
+        items=encoded,
+        parameters=tuple(
+            indices[key] for key in map(shard_identity, items.parameters()) if key in indices
+        ),
+        grids=collector.grids,
+        aliases=collector.aliases,
+        optimizers=optimizers.describe(dict(zip(items.values, items, strict=True))),
+        ddp_modules=tuple(name for name in modules if is_parallel(modules[name])),
+        configurations={name: config_files(modules[name]) for name in modules},
+    )
+    return CapturedState(description, collector.tensors, optimizer_tensors, indices)
 
 
 @contextmanager
-def _rejecting_optimizer_initialization(name: str) -> Iterator[None]:
-    """Raise ``StateError`` if the enclosed code creates an optimizer's state through ``step()``.
+def _reading(name: str) -> Iterator[None]:
+    """Name the item in errors, and reject a ``state_dict()`` that initializes an optimizer.
 
-    ``get_optimizer_state_dict`` does that for an optimizer that has not stepped yet, which advances
-    Adam's step count. The step is detected afterward, and is not undone. The hooks are global,
-    because the optimizer may be hidden inside any object.
+    ``get_optimizer_state_dict`` does that through ``step()``, which advances Adam's step count.
+    The hooks are global, because the optimizer may be hidden inside any object.
     """
-    # The size of each optimizer's state before its first step. A wrapper's steps can be nested.
-    initial_sizes: dict[int, int] = {}
-    has_initialized = False
+    sizes: dict[int, set[int]] = {}
 
-    def before_step(optimizer: torch.optim.Optimizer, *_: object) -> None:
-        initial_sizes.setdefault(id(optimizer), len(optimizer.state))
+    def record_size(optimizer: torch.optim.Optimizer, *_: object) -> None:
+        sizes.setdefault(id(optimizer), set()).add(len(optimizer.state))
 
-    def after_step(optimizer: torch.optim.Optimizer, *_: object) -> None:
-        nonlocal has_initialized
-        size = len(optimizer.state)
-        has_initialized |= size != initial_sizes.get(id(optimizer), size)
-
-    with (
-        register_optimizer_step_pre_hook(before_step),
-        register_optimizer_step_post_hook(after_step),
-    ):
-        yield
-    if has_initialized:
+    try:
+        with (
+            register_optimizer_step_pre_hook(record_size),
+            register_optimizer_step_post_hook(record_size),
+        ):
+            yield
+    except StateError as error:
+        raise StateError(
+            f"State cannot save {name}: {error}",
+            hint="State accepts objects with state_dict() and load_state_dict(), random "
+            "generators, tensors, arrays, numbers, strings, and containers of these; add objects "
+            "to a container before the loop, and pass a parameter under a name of its own",
+        ) from None
+    if any(len(seen) > 1 for seen in sizes.values()):
         raise StateError(
             f"{name}.state_dict() called step() on an optimizer that has not been used yet, which "
             "changes training",
-            hint=(
-                "pass the optimizer itself to State, instead of an object that calls "
-                "get_optimizer_state_dict()"
-            ),
+            hint="pass the optimizer itself to State, instead of an object that calls "
+            "get_optimizer_state_dict()",
         )
 
 
-class _ItemEncoder:
-    """Converts each item of a ``State`` to an ``EncodedItem``, in which indices replace tensors.
+class _Collector:
+    """Numbers and describes the distinct tensors of one capture.
 
-    Call :meth:`add` for each item, and then :meth:`finish`. Discard the encoder after an exception.
+    It must not be in a reference cycle, which would keep gradients allocated after ``zero_grad()``.
     """
 
-    def __init__(self, items: Items, collector: _TensorCollector, *, gradients: bool) -> None:
+    def __init__(self, items: Items, names: Iterable[str]) -> None:
         self._items = items
-        self._collector = collector
-        self._includes_gradients = gradients
-        self._encoded_items: dict[str, Any] = {}
-        self._optimizer_indices: list[int] = []
-
-    def add(self, name: str, item: Any) -> None:
-        """Encode an item, and pass its tensors to the collector."""
-        deepspeed_items.reject_part_of_engine(name, item)
-        first_new_index = len(self._collector.tensors)
-
-        if isinstance(item, nn.Module):
-            state = self._encode(item.state_dict(), name)
-            extras = module_extras.read(item, gradients=self._includes_gradients)
-            encoded = EncodedItem("module", state, self._encode(extras, name), has_extras=True)
-        elif _torchdata_compat.is_unstarted_loader(item):
-            # Its `state_dict()` would create an iterator, which draws a seed and fixes the order.
-            state = self._encode(_torchdata_compat.pending_state(item), name)
-            encoded = EncodedItem("unstarted loader", state)
-        elif needs_object(item):  # Its state can be loaded only into an existing object.
-            state = self._encode(accessors(item).read(), name)
-            encoded = EncodedItem("generator" if is_rng(item) else "object", state)
-        else:
-            encoded = self._encode_plain_value(name, item)
-
-        if isinstance(item, torch.optim.Optimizer):
-            self._optimizer_indices += range(first_new_index, len(self._collector.tensors))
-        self._encoded_items[name] = encoded.to_stored()
-
-    def finish(self) -> CapturedState:
-        """Return the added items, with metadata about all modules and optimizers."""
-        collector = self._collector
-        shards = filter(has_plain_data, map(local, self._items.parameters()))
-        keys = map(identity, shards)
-        parameters = tuple(collector.indices[key] for key in keys if key in collector.indices)
-        stand_ins = {name: self._items.stand_in(item) for name, item in self._items.values.items()}
-        modules = self._items.modules()
-        parallel = tuple(name for name, module in modules.items() if is_parallel(module))
-
-        description = Description(
-            tensors=tuple(collector.stored_tensors),
-            items=self._encoded_items,
-            parameters=parameters,
-            grids=collector.grids,
-            aliases=collector.aliases,
-            optimizers=optimizers.describe(stand_ins),
-            ddp_modules=parallel,
-            configurations={name: config_files(module) for name, module in modules.items()},
-        )
-        return CapturedState(
-            description, collector.tensors, self._optimizer_indices, collector.indices
-        )
-
-    def _encode_plain_value(self, name: str, value: Any) -> EncodedItem:
-        """Encode a value that has no ``state_dict()``.
-
-        If it is still the object that was passed to ``State``, the script may refer to it. The kind
-        "declared value" then makes a restore update it in place.
-        """
-        state = self._encode(value, name, in_plain_container=not isinstance(value, torch.Tensor))
-        is_original = name in self._items.originals and self._items.originals[name] is value
-        if not is_original:
-            return EncodedItem("value", state)
-        if self._includes_gradients and _is_trainable(value):
-            gradient = self._encode(value.grad, f"{name}.grad")
-            return EncodedItem("declared value", state, gradient, has_extras=True)
-        return EncodedItem("declared value", state)
-
-    def _encode(self, value: Any, path: str, *, in_plain_container: bool = False) -> Any:
-        collect = functools.partial(self._collector.add, in_plain_container=in_plain_container)
-        return Encoder(collect).encode(value, path)
-
-
-class _TensorCollector:
-    """Numbers the distinct tensors of one capture, and builds their metadata.
-
-    It must not be part of a reference cycle, which would keep the gradients allocated after
-    ``zero_grad()``.
-
-    Args:
-        items: The items of the ``State``, whose modules define the known shardings.
-        container_tensors: The tensors that were passed to ``State`` inside containers, by the
-            number with which a restore finds them again.
-        accelerator: The rank's device, relative to which device indices are saved.
-
-    Attributes:
-        tensors: The live tensors. For a DTensor, this is the rank's shard.
-        stored_tensors: The metadata of ``tensors``, in the same order.
-        indices: The position in these lists by :func:`identity`, or by path for an empty shard.
-        aliases: The position of a tied DTensor, by each of its paths except the first.
-        grids: The ranks that hold the shards, by ``StoredTensor.sharded_like``.
-    """
-
-    def __init__(
-        self,
-        items: Items,
-        container_tensors: Mapping[int, torch.Tensor],
-        accelerator: torch.device | None,
-    ) -> None:
-        self._items = items
-        self._accelerator = accelerator
-        self._container_tensors = container_tensors  # This reference keeps the IDs below valid.
-        self._declared_indices = {id(tensor): index for index, tensor in container_tensors.items()}
-        # The path of a module's DTensor for each combination of a mesh and placements. It is filled
-        # on first use, because that calls `state_dict()` on all modules.
-        self._templates: dict[Any, str] = {}
-
+        self._contained = {
+            tensor: index for index, tensor in items.contained_tensors(names).items()
+        }
+        self._origins = {id(container): path for path, container in items.containers.items()}
+        self.accelerator = items.device()
         self.tensors: list[torch.Tensor] = []
-        self.stored_tensors: list[StoredTensor] = []
+        self.stored: list[StoredTensor] = []
         self.indices: dict[Any, int] = {}
         self.aliases: dict[str, int] = {}
         self.grids: dict[str, ShardGrid] = {}
 
-    def add(self, tensor: Any, path: str, *, in_plain_container: bool) -> int:
-        """Collect a tensor and return its index, which tied tensors share.
+    def encode(self, name: str, item: Any, *, gradients: bool) -> list[Any]:
+        """Collect the tensors of an item, and return the fields of its ``EncodedItem``."""
+        encode = functools.partial(Encoder(self._add).encode, path=name)
+        if isinstance(item, nn.Module):
+            return [
+                "module",
+                encode(item.state_dict()),
+                encode(read_extras(item, gradients=gradients)),
+            ]
+        if _compat.is_unstarted_loader(item):
+            # Its `state_dict()` would create an iterator, which draws a seed and fixes the order.
+            return ["unstarted loader", encode(_compat.pending_state(item))]
+        if needs_object(item):
+            return ["generator" if is_rng(item) else "object", encode(accessors(item).read())]
 
-        Raises:
-            StateError: If the tensor, its gradient or its sharding cannot be saved.
-        """
-        if in_plain_container and _is_trainable(tensor):
-            raise StateError(
-                f"{path} is a parameter in a plain container, where its gradient would not be saved"
-            )
+        originals = self._items.originals
+        is_original = name in originals and originals[name] is item
+        fields = ["declared value" if is_original else "value", encode(item)]
+        extras: dict[str, Any] = {}
+        for keys, part in walk(item, name):
+            if id(part) in self._origins:
+                extras.setdefault("origins", {})[repr(keys)] = self._origins[id(part)]
+            elif isinstance(part, torch.Tensor) and part.requires_grad and part.is_leaf:
+                if part is not item:
+                    raise StateError(
+                        f"{'.'.join(map(str, keys))} is a parameter in a plain container, where "
+                        "its gradient would not be saved"
+                    )
+                if gradients and is_original:
+                    extras["grad"] = part.grad
+        return [*fields, encode(extras)] if extras else fields
+
+    @functools.cached_property
+    def _templates(self) -> dict[Any, str]:
+        """The path of a module's DTensor for each sharding, because a mesh cannot be saved."""
+        return {sharding(tensor): path for path, tensor in self._items.sharded_tensors()}
+
+    def _add(self, tensor: torch.Tensor, path: str) -> int:
         shard = local(tensor)
         check_tensor(shard, path)
-
+        is_sharded = is_dtensor(tensor)
         # The empty shards of different DTensors can have the same identity, but each needs its own
         # entry with its global shape.
-        is_empty_shard = is_dtensor(tensor) and not shard.numel()
-        key = path if is_empty_shard else identity(shard)
+        key = path if is_sharded and not shard.numel() else identity(shard)
         index = self.indices.setdefault(key, len(self.tensors))
-        is_new = index == len(self.tensors)
-        if is_new:
-            self.tensors.append(shard)
-            self.stored_tensors.append(self._describe(tensor, shard, path))
-        elif is_dtensor(tensor) and self.stored_tensors[index].sharded_like:
-            self.aliases[path] = index
+        if index < len(self.tensors):
+            if is_sharded and self.stored[index].sharded_like:
+                self.aliases[path] = index
+            return index
+
+        fields: dict[str, Any] = {"device_offset": device_offset(shard.device, self.accelerator)}
+        if tensor in self._contained:
+            fields["declared_index"] = self._contained[tensor]
+        if is_sharded:
+            template = self._templates.get(sharding(tensor))
+            if template is None:
+                raise StateError(
+                    f"{path} is a DTensor, and no declared module has one with the same mesh and "
+                    "placements"
+                )
+            if template not in self.grids:
+                self.grids[template] = shard_grid(tensor)
+            fields.update(
+                global_shape=tuple(tensor.shape),
+                global_offset=own_block(tensor).offset,
+                sharded_like=template,
+            )
+        self.tensors.append(shard)
+        dtype = dtype_name(shard.dtype)
+        self.stored.append(
+            StoredTensor(path, dtype, tuple(shard.shape), shard.device.type, shard.nbytes, **fields)
+        )
         return index
 
-    def _describe(self, tensor: Any, shard: torch.Tensor, path: str) -> StoredTensor:
-        optional_fields = self._record_sharding(tensor, path) if is_dtensor(tensor) else {}
-        if id(tensor) in self._declared_indices:
-            optional_fields["declared_index"] = self._declared_indices[id(tensor)]
-        return StoredTensor(
-            path,
-            dtype_name(shard.dtype),
-            tuple(shard.shape),
-            shard.device.type,
-            shard.nbytes,
-            device_offset=devices.offset(shard.device, self._accelerator),
-            **optional_fields,
-        )
 
-    def _record_sharding(self, tensor: Any, path: str) -> dict[str, Any]:
-        """Update ``grids``, and return the fields of ``StoredTensor`` that locate a shard.
-
-        A mesh cannot be saved, so they name a module's DTensor that has the same sharding.
-        """
-        if not self._templates:
-            self._templates = {
-                (sharded.device_mesh, sharded.placements): name
-                for name, sharded in self._items.sharded_tensors()
-            }
-        template = self._templates.get((tensor.device_mesh, tensor.placements))
-        if template is None:
-            raise StateError(
-                f"{path} is a DTensor, and no declared module has one with the same mesh and "
-                "placements"
-            )
-        if template not in self.grids:
-            self.grids[template] = shard_grid(tensor)
-        return {
-            "global_shape": tuple(tensor.shape),
-            "global_offset": shard_offset(tensor),
-            "sharded_like": template,
-        }
-
-
-def _is_trainable(value: object) -> bool:
-    return isinstance(value, torch.Tensor) and value.requires_grad and value.is_leaf
-
-
-def identity(tensor: torch.Tensor) -> tuple[Any, ...]:
-    """Return a key that is equal for tied tensors, even if they are distinct objects."""
-    # Addresses would not do, because empty tensors and those of some devices have none.
+def describe_stale(applied: Iterable[torch.Tensor], captured: CapturedState) -> str | None:
+    """Return advice if gradients that were already applied are a large part of a snapshot."""
+    stale = sum(local(grad).nbytes for grad in applied if shard_identity(grad) in captured.indices)
+    total = sum(tensor.nbytes for tensor in captured.tensors)
+    if stale < max(_MIN_STALE_BYTES, _MIN_STALE_SHARE * total):
+        return None
     return (
-        tensor.untyped_storage(),
-        tensor.storage_offset(),
-        tensor.shape,
-        tensor.stride(),
-        tensor.dtype,
-        tensor.is_conj(),
-        tensor.is_neg(),
+        f"gradients that the optimizer has already applied make up {100 * stale / total:.0f} % of "
+        "each snapshot and checkpoint; unless the script uses them later, call "
+        "optimizer.zero_grad() directly after optimizer.step() (in Lightning, at the end of the "
+        "optimizer_step hook)"
+    )
+
+
+def describe_unsaved(items: Items, captured: CapturedState) -> str | None:
+    """Return a warning if a capture has neither the memory nor a copy of a trained parameter."""
+    storages = {tensor.untyped_storage() for tensor in captured.tensors}
+    shards = {}
+    for path, parameter in optimizers.undeclared_parameters(items.values).items():
+        shard = local(parameter)
+        is_trained = parameter.requires_grad and has_plain_data(shard) and shard.numel()
+        if is_trained and shard.untyped_storage() not in storages:
+            shards[f"{path} of shape {list(parameter.shape)}"] = shard
+    # A copy may be on another device, and checksums depend on the device.
+    shapes = {shard.shape for shard in shards.values()}
+    copies = [checksums([tensor.cpu()]) for tensor in captured.tensors if tensor.shape in shapes]
+    unsaved = [name for name in shards if checksums([shards[name].cpu()]) not in copies]
+    if not unsaved:
+        return None
+    return (
+        f"warning: an optimizer updates {format_count(len(unsaved), 'parameter')} that State does "
+        f"not save, and that a restart would reset: {format_names(unsaved, 3)}; pass each such "
+        "parameter or its module to State"
     )

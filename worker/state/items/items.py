@@ -1,31 +1,40 @@
-"""The objects that a script declares in ``reknit.State``, and how each kind is read and loaded."""
+"""The items of a ``State``, and the progress of their gradient accumulation."""
 
 from __future__ import annotations
 
 import collections
-import functools
+import itertools
 import random
+import sys
 import weakref
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from functools import partial
 from typing import Any, NamedTuple
 
 import numpy as np
 import torch
 from torch import nn
+from torch.optim import Optimizer
 from torch.utils.data import DataLoader, Dataset, Sampler
 
+from reknit._compat import torch_internals
 from reknit._utils.errors import StateError, UsageError
 from reknit._utils.optional_classes import class_if_imported
-from reknit.worker.state.items import accelerate_items, deepspeed_items
+from reknit.checkpoint.formats.non_tensor_codec import has_plain_data
+from reknit.worker.state.group import report
 from reknit.worker.state.tensors.dtensors import is_dtensor
 
-from . import framework_checks, hyperparameters, optimizers
+from . import frameworks, optimizers
+from .frameworks import EngineState, is_accelerator, unwrap_optimizer
 from .held_modules import HeldModules
 
-_GENERATOR_TYPES = (torch.Generator, random.Random, np.random.Generator, np.random.RandomState)
-# Bounds the search for tensors, which must also end in a container that contains itself.
-_MAX_NESTING = 8
+MUTABLE_CONTAINERS = (list, dict, set, collections.deque, bytearray)
 _SCALAR_TYPES = (bool, int, float, str)
+# These limits bound the cost of searching the attributes of declared objects for optimizers. An
+# optimizer beyond them gets no hook, so its accumulation does not postpone a save.
+_MAX_DEPTH = 3
+_MAX_OBJECTS = 2000
+_MAX_CONTAINER_LENGTH = 16
 
 
 class Accessors(NamedTuple):
@@ -43,7 +52,9 @@ def has_state_dict(item: object) -> bool:
 
 def is_rng(item: object) -> bool:
     """Return whether an object is a random number generator of torch, Python or NumPy."""
-    return isinstance(item, _GENERATOR_TYPES)
+    return isinstance(
+        item, (torch.Generator, random.Random, np.random.Generator, np.random.RandomState)
+    )
 
 
 def is_data_source(item: object) -> bool:
@@ -52,186 +63,229 @@ def is_data_source(item: object) -> bool:
     return isinstance(item, (DataLoader, Dataset, Sampler, Iterator, node_loader))
 
 
-def accessors(item: Any) -> Accessors:
+def needs_object(item: object) -> bool:
+    """Return whether the state of an item can only be loaded into an existing object."""
+    return has_state_dict(item) or is_rng(item) or is_accelerator(item)
+
+
+def accessors(item: Any) -> Accessors:  # noqa: PLR0911 - one return per type
     """Return the accessors of an item for which :func:`needs_object` is true."""
     if isinstance(item, random.Random):
         return Accessors(item.getstate, item.setstate)
     if isinstance(item, np.random.Generator):
-        bits = item.bit_generator
-        return Accessors(lambda: bits.state, lambda state: setattr(bits, "state", state))
-    if is_rng(item):
+        return Accessors(
+            lambda: item.bit_generator.state, partial(setattr, item.bit_generator, "state")
+        )
+    if isinstance(item, np.random.RandomState):
+        return Accessors(partial(item.get_state, legacy=False), item.set_state)
+    if isinstance(item, torch.Generator):
         return Accessors(item.get_state, item.set_state)
     if optimizers.is_zero_redundancy(item):
-        return _zero_redundancy_accessors(item)
-    if accelerate_items.is_accelerator(item):
         return Accessors(
-            functools.partial(accelerate_items.read, item),
-            functools.partial(accelerate_items.load, item),
+            partial(optimizers.read_partition, item), partial(optimizers.load_partition, item)
+        )
+    if is_accelerator(item):
+        return Accessors(
+            partial(frameworks.read_accelerator, item), partial(frameworks.load_accelerator, item)
         )
     return Accessors(item.state_dict, item.load_state_dict)
 
 
-def _zero_redundancy_accessors(optimizer: Any) -> Accessors:
-    """Access only this rank's partition, because ``state_dict()`` needs all of them on one rank."""
+def members(value: Any) -> Iterable[tuple[Any, Any]]:
+    """Return the keys and the elements of a container. Other values have none."""
+    if isinstance(value, Mapping):
+        return value.items()
+    return enumerate(value) if isinstance(value, (list, tuple, collections.deque)) else ()
 
-    def read() -> dict[str, Any]:
-        options = [dict(group) for group in optimizer.param_groups]
-        for group in options:
-            del group["params"]
-        return {"partition": optimizer.optim.state_dict(), "param_groups": options}
 
-    def load(state: dict[str, Any]) -> None:
-        local = optimizer.optim
-        # The state of a partition always follows its parameters to their device.
-        parameters = set(optimizers.parameters_of(local))
-        optimizers.load(local, local.load_state_dict, state["partition"], moved=parameters)
-        for group, options in zip(optimizer.param_groups, state["param_groups"], strict=True):
-            group.update(options)
+def walk(
+    value: Any, *keys: Any, enclosing: tuple[int, ...] = ()
+) -> Iterator[tuple[tuple[Any, ...], Any]]:
+    """Yield a value and all that it contains, except scalars, with the keys that lead there."""
+    yield keys, value
+    if id(value) not in enclosing and not has_state_dict(type(value)):
+        for key, element in members(value):
+            if type(element) not in _SCALAR_TYPES:
+                yield from walk(element, *keys, key, enclosing=(*enclosing, id(value)))
 
-    return Accessors(read, load)
+
+def nested_tensors(value: Any, path: str) -> Iterator[tuple[str, torch.Tensor]]:
+    """Yield the path and the value of each tensor in nested containers, such as a batch."""
+    for keys, part in walk(value, path):
+        if isinstance(part, torch.Tensor):
+            yield ".".join(map(str, keys)), part
 
 
 class Items:
-    """The objects that were passed to ``reknit.State``, by name.
+    """The items of a ``State``.
 
-    An item is either an *object*, such as a module or a generator, whose state can only be loaded
-    into an existing instance (:func:`needs_object`), or a *plain value*, such as a list or a
-    tensor.
-
-    ``values`` has the current items, and ``originals`` has the objects that were passed to the
-    constructor. The difference determines how a plain value is restored::
-
-        losses = []
-        state = State(losses=losses)
-        losses.append(0.5)  # A resume refills this list in place, so that `losses` remains valid.
-        state.losses = [0.5]  # From here on, a resume assigns a new list to `state.losses`.
+    A restore keeps the script's references valid. It refills the tensors that were passed to
+    ``State``, and the containers and arrays that the items had when the training started, wherever
+    they were in the saved state. Everything else in a plain value becomes a new object.
 
     Attributes:
-        values: The current items. This is the constructor's dict, and not a copy. Callers change it
-            through :meth:`assign` or :meth:`replace`, so that a replaced original can be freed.
-        declared_names: The names that were passed to the constructor.
-        originals: The values that were passed to the constructor. A replaced tensor, module or
-            optimizer remains only while the script refers to it.
-        hyperparameters: The options that each optimizer had before its training started. A resume
-            compares them with the saved ones to detect edits of the script, and updates them.
+        declared: The attributes of the ``State``, in which a collection is one value.
+        originals: The plain values that were passed to ``State``.
+        containers: The containers and arrays at the start of the training, by their keys then.
+        hyperparameters: The options that each optimizer had before its training started.
     """
 
-    def __init__(self, values: dict[str, Any]) -> None:
-        self.values = values
-        self.declared_names = tuple(values)
+    def __init__(self, declared: dict[str, Any]) -> None:
+        self.declared = declared
+        self.containers: dict[str, Any] = {}
+        self.hyperparameters: dict[str, optimizers.Hyperparameters] = {}
+        self.is_frozen = False  # Whether ring mode trains, so that objects cannot be assigned.
+        self._required = set(declared)
+        self._can_inspect_fsdp = True
+        self._values: dict[str, Any] = {}
+        self._collections: dict[str, set[str]] = {}  # The names of the members of each.
+        self._places: dict[str, tuple[str, Any, Any]] = {}  # A member's collection and its key.
+        self._scan(declared)
 
-        # `replace` moves an original from the first mapping to the second, whose weak references
-        # let the script free its device memory.
-        self._kept_originals = dict(values)
-        self._replaced_originals: weakref.WeakValueDictionary[str, Any] = (
-            weakref.WeakValueDictionary()
-        )
-        self.originals: Mapping[str, Any] = collections.ChainMap(
-            self._kept_originals, self._replaced_originals
-        )
-        # The tensors that each container holds now, for `contained_tensors`.
-        self._container_tensor_refs = {
-            name: [weakref.ref(tensor) for tensor in _tensors_in_container(item)]
-            for name, item in values.items()
-        }
+        # Weak references let the script free the device memory of a tensor that it replaces.
+        tensors: weakref.WeakValueDictionary[str, Any] = weakref.WeakValueDictionary()
+        self.originals = collections.ChainMap({}, tensors)
+        self._contained = {}
+        for name, item in self.plain_values().items():
+            if isinstance(item, torch.Tensor):
+                tensors[name] = item
+            else:
+                self.originals[name] = item
+                self._contained[name] = [
+                    weakref.ref(tensor) for _, tensor in nested_tensors(item, name)
+                ]
 
-        self._accumulation = framework_checks.AccumulationDetector()
-        self._is_frozen = False
-        self.hyperparameters: dict[str, hyperparameters.Hyperparameters] = {}
-        for name, item in values.items():
-            self._record_hyperparameters(name, item)
+    @property
+    def values(self) -> Mapping[str, Any]:
+        """A live view of the items by name, in which its members replace each collection."""
+        if self._collections:  # The script may have replaced a member.
+            self._update_values()
+        return self._values
 
-    def freeze(self) -> None:
-        """Let :meth:`assign` accept only plain values, because ring mode has started to train."""
-        self._is_frozen = True
+    def _update_values(self) -> None:
+        self._places.clear()
+        values = dict(self._flatten(self.declared))
+        if values.keys() != self._values.keys():  # Otherwise, a caller may be iterating.
+            self._values.clear()
+        self._values.update(values)
 
-    def unfreeze(self) -> None:
-        """Let :meth:`assign` accept objects again."""
-        self._is_frozen = False
+    def _flatten(self, named: Mapping[str, Any]) -> Iterator[tuple[str, Any]]:
+        for name, value in named.items():
+            if name in self._collections:
+                for member, key in _member_keys(name, value).items():
+                    self._places[member] = name, value, key
+                    yield from self._flatten({member: value[key]})
+            else:
+                yield name, value
+
+    def _scan(self, names: Iterable[str]) -> None:
+        """Find the collections among some attributes, and the options of new optimizers."""
+        for name in names:
+            self._collections = {
+                other: found
+                for other, found in self._collections.items()
+                if root_name(other) != name
+            } | dict(_find_collections(name, self.declared.get(name)))
+        self._update_values()
+        for name in self.expand(names) - self.hyperparameters.keys():
+            if options := optimizers.read_hyperparameters(self._values[name]):
+                self.hyperparameters[name] = options
+
+    def expand(self, names: Iterable[str]) -> set[str]:
+        """Return the items that some attributes of the ``State`` consist of."""
+        return {name for name in self._values if root_name(name) in names}
+
+    def start_training(self, *, saves: bool = True) -> None:
+        """Include what the script has added to its containers or modules since it declared them."""
+        self._scan(self.declared)
+        self.reject_fsdp1()
+        if saves:
+            paths = {}
+            for keys, part in walk(self.plain_values()):
+                is_array = isinstance(part, np.ndarray) and part.flags.writeable
+                if keys and (is_array or isinstance(part, MUTABLE_CONTAINERS)):
+                    paths[id(part)] = repr(keys), part
+            self.containers = dict(paths.values())
+
+    def prepare_capture(self) -> None:
+        """Free the containers that the script has dropped, and reject a changed collection."""
+        for path in list(self.containers):
+            # A list has no weak references. These two belong to the dict and to the argument.
+            if sys.getrefcount(self.containers[path]) == 2:
+                del self.containers[path]
+        self._update_values()
+        if changed := set().union(*self._collections.values()) ^ self._places.keys():
+            raise UsageError(
+                f"{min(changed)} was added or removed during training, which a restart would not "
+                "repeat",
+                hint="fill a list or dictionary of objects before the loop, and keep its keys",
+            )
 
     def assign(self, name: str, value: Any, *, in_loop: bool) -> None:
-        """Replace or add an item on behalf of the script's ``state.name = value``.
-
-        Args:
-            name: The name of the item.
-            value: The new item.
-            in_loop: Whether the script is inside ``state.loop()``. An optimizer that is assigned
-                there is part of the running training, so its hyperparameters are not recorded.
-
-        Raises:
-            UsageError: If an object is added or replaced after :meth:`freeze`, or is first created
-                inside a loop, so that it would not exist after a restart.
-        """
-        current = self.values.get(name)
-        if self._is_frozen and _changes_object(current, value):
+        """Perform the script's ``state.name = value``, unless a restart could not restore it."""
+        current = self.declared.get(name)
+        if value is current and name in self.declared:
+            return
+        is_object = needs_object(value)
+        was_object = needs_object(current) or name in self._collections
+        if self.is_frozen and (is_object or was_object):
             raise UsageError(
                 f"state.{name} cannot be assigned after ring.steps was called, because a worker "
                 "that joins later would not have that object",
-                hint=(
-                    "assign all modules, optimizers, generators and other objects before ring.steps"
-                ),
+                hint="assign all modules, optimizers, generators and other objects before "
+                "ring.steps",
             )
-        if in_loop and needs_object(value) and not needs_object(current):
+        if in_loop and is_object and not was_object:
+            kind = type(value).__name__
             raise UsageError(
-                f"state.{name} is first assigned an object of type {type(value).__name__} inside "
-                "state.loop(). After a restart, that object would not exist, so its state could "
-                "not be restored",
-                hint=(
-                    "create the object before the loop, as in "
-                    f"State({name}={type(value).__name__}(...)), and start to use it at the "
-                    "intended step, as in `if state.step > 15:`"
-                ),
+                f"state.{name} is first assigned an object of type {kind} inside state.loop(). "
+                "After a restart, that object would not exist, so its state could not be restored",
+                hint=f"create the object before the loop, as in State({name}={kind}(...)), and "
+                "start to use it at the intended step, as in `if state.step > 15:`",
             )
-
-        if not in_loop and value is not current:
-            self._record_hyperparameters(name, value)
         self.replace(name, value)
-
-    def _record_hyperparameters(self, name: str, item: object) -> None:
-        if options := hyperparameters.read(item):
-            self.hyperparameters[name] = options
+        # An optimizer that is assigned inside a loop is part of the running training.
+        if not in_loop and not self.is_frozen:
+            for member in self.expand([name]):
+                self.hyperparameters.pop(member, None)
+            self._scan([name])
+        if isinstance(value, nn.Module):
+            self.reject_fsdp1()
 
     def replace(self, name: str, value: Any) -> None:
         """Set an item without the checks of :meth:`assign`."""
-        original = self._kept_originals.get(name)
-        holds_tensors = isinstance(original, torch.Tensor | nn.Module | torch.optim.Optimizer)
-        if holds_tensors and original is not value:
-            self._replaced_originals[name] = self._kept_originals.pop(name)
-        self.values[name] = value
+        self._update_values()
+        parent, container, key = self._places.get(name, ("", self.declared, name))
+        if isinstance(container, tuple):
+            create = getattr(container, "_make", tuple)
+            self.replace(parent, create([*container[:key], value, *container[key + 1 :]]))
+        else:
+            container[key] = value
+        self._update_values()
+
+    def remove(self, name: str) -> None:
+        """Remove an attribute, if it exists."""
+        self.declared.pop(name, None)
+        self._scan([name])
 
     def contained_tensors(self, names: Iterable[str]) -> dict[int, torch.Tensor]:
-        """Return the tensors that the named containers held when they were passed to ``State``.
-
-        After ``State(stats=[mean, std])``, the script may still use ``mean`` directly, so a resume
-        must restore that tensor in place. The result is then ``{0: mean, 1: std}``. A tensor that
-        has been freed is omitted, and the other tensors keep their keys.
-
-        Checkpoints store the keys, so a save and its restore must pass ``names`` in the same order.
-        """
-        tensors = (
-            reference() for name in names for reference in self._container_tensor_refs.get(name, ())
-        )
+        """Number the surviving tensors that were passed to ``State`` in the named containers."""
+        tensors = (reference() for name in names for reference in self._contained.get(name, ()))
         return {index: tensor for index, tensor in enumerate(tensors) if tensor is not None}
 
-    def reject_fsdp1(self) -> None:
-        """Raise ``UsageError`` if an item uses FSDP1."""
-        framework_checks.reject_fsdp1(self.values)
-
     def stand_in(self, item: Any) -> Any:
-        """Return the object whose state is saved for an item.
+        """Return the object to save for an item, which differs only for an engine and its parts."""
+        return (
+            frameworks.stand_in(item, self._values.values()) if "deepspeed" in sys.modules else item
+        )
 
-        This is the item itself, except with DeepSpeed: an engine is saved through an
-        ``EngineState``, and its module and optimizer through placeholders without any state.
-        """
-        return deepspeed_items.stand_in(item, self.values.values())
+    def __iter__(self) -> Iterator[Any]:
+        """Yield the object that is saved for each item."""
+        return map(self.stand_in, self.values.values())
 
-    def engines(self) -> list[deepspeed_items.EngineState]:
-        """Return the stand-ins of the DeepSpeed engines in the ``State``."""
-        return [
-            deepspeed_items.EngineState(item)
-            for item in self.values.values()
-            if deepspeed_items.is_engine(item)
-        ]
+    def engines(self) -> list[EngineState]:
+        """Return the stand-ins of the engines."""
+        return [item for item in self if isinstance(item, EngineState)]
 
     def modules(self) -> dict[str, nn.Module]:
         """Return the ``nn.Module`` objects in the ``State`` that are saved as modules, by name."""
@@ -245,22 +299,6 @@ class Items:
         """Return the items for which :func:`needs_object` is false."""
         return {name: item for name, item in self.values.items() if not needs_object(item)}
 
-    def lacks_optimizer(self) -> bool:
-        """Return whether there are trainable parameters, but no item could hold an optimizer."""
-        if not any(parameter.requires_grad for parameter in self.parameters()):
-            return False
-        stand_ins = map(self.stand_in, self.values.values())
-        candidates = [item for item in stand_ins if not isinstance(item, nn.Module)]
-        return not any(map(has_state_dict, candidates))
-
-    def has_unreduced_gradients(self) -> bool:
-        """Return whether Accelerate, DeepSpeed or FSDP2 is in the middle of an accumulation.
-
-        A snapshot would omit these gradients, or a resize would miscount them.
-        """
-        modules = self.modules().values()
-        return self._accumulation.has_unreduced_gradients(self.values.values(), modules)
-
     def generator_states(self) -> dict[str, Any]:
         """Return the states of the random generators in the ``State``, by name."""
         return {name: accessors(item).read() for name, item in self.values.items() if is_rng(item)}
@@ -271,31 +309,42 @@ class Items:
         return scalars | self.generator_states()
 
     def restore_small_values(self, values: Mapping[str, Any]) -> None:
-        """Restore the scalars and RNG states that :meth:`small_values` returned."""
+        """Restore the result of :meth:`small_values`."""
         for name, value in values.items():
             if type(value) in _SCALAR_TYPES:
-                self.values[name] = value  # The item was a scalar, so no original must be freed.
-            elif is_rng(self.values.get(name)):
-                accessors(self.values[name]).load(value)
+                self.replace(name, value)
+            elif is_rng(item := self.values.get(name)):
+                accessors(item).load(value)
 
     def parameters(self) -> list[torch.Tensor]:
         """Return the parameters of all declared modules and optimizers, without duplicates."""
         parameters: list[torch.Tensor] = []
-        for item in map(self.stand_in, self.values.values()):
-            if isinstance(item, nn.Module | deepspeed_items.EngineState):
+        for item in self:
+            if isinstance(item, nn.Module | EngineState):
                 parameters += item.parameters()
-            elif isinstance(item, torch.optim.Optimizer):
+            elif isinstance(item, Optimizer):
                 parameters += optimizers.parameters_of(item)
         return list({id(parameter): parameter for parameter in parameters}.values())
 
     def tensors(self) -> Iterator[torch.Tensor]:
         """Yield the parameters, the buffers, and the tensors in plain values."""
         yield from self.parameters()
-        for item in (*self.values.values(), *self.originals.values()):
-            if isinstance(item, nn.Module):
-                yield from item.buffers()
-            else:
-                yield from _tensors_in(item)
+        for _, part in walk([self.values, self.originals]):
+            if isinstance(part, nn.Module):
+                yield from part.buffers()
+            elif isinstance(part, torch.Tensor):
+                yield part
+
+    def sharded_tensors(self) -> Iterator[tuple[str, Any]]:
+        """Reshard the declared and the held modules, and yield each DTensor with its path."""
+        states = {name: module.state_dict() for name, module in sorted(self.modules().items())}
+        for item in self:
+            if isinstance(item, HeldModules):
+                states |= {path: tensors for path, _, tensors in item.tensors()}
+        for name, state in states.items():
+            for key, value in state.items():
+                if is_dtensor(value):
+                    yield f"{name}.{key}", value
 
     def device(self) -> torch.device | None:
         """Return the accelerator of the parameters, or else the CUDA device in use, if any."""
@@ -306,64 +355,261 @@ class Items:
             return torch.device("cuda", torch.cuda.current_device())
         return None
 
+    def lacks_optimizer(self) -> bool:
+        """Return whether there are trainable parameters, but no item could hold an optimizer."""
+        if any(has_state_dict(item) and not isinstance(item, nn.Module) for item in self):
+            return False
+        return any(parameter.requires_grad for parameter in self.parameters())
+
+    def accelerators(self) -> list[Any]:
+        """Return the items that are an ``Accelerator``."""
+        return list(filter(is_accelerator, self))
+
+    def lacks_accelerator(self) -> bool:
+        """Return whether a prepared optimizer is declared without its ``Accelerator``."""
+        return not self.accelerators() and any(
+            map(frameworks.is_prepared_optimizer, self.values.values())
+        )
+
+    def has_unreduced_gradients(self) -> bool:
+        """Return whether Accelerate, DeepSpeed or FSDP2 holds gradients that a snapshot omits."""
+        if not all(accelerator.sync_gradients for accelerator in self.accelerators()):
+            return True
+        if any(engine.is_accumulating() for engine in self.engines()):
+            return True
+        try:
+            return self._can_inspect_fsdp and any(
+                map(torch_internals.has_unreduced_gradients, self.modules().values())
+            )
+        except AttributeError as error:
+            self._can_inspect_fsdp = False
+            report(
+                "warning: State cannot detect an unfinished accumulation of FSDP2 in this "
+                f"version of torch ({error}); if you use set_requires_gradient_sync(False), make "
+                "each step a complete accumulation"
+            )
+            return False  # True would postpone all snapshots, even without an accumulation.
+
     def check_saved(self, names: Collection[str], required: Collection[str] = ()) -> None:
         """Raise ``StateError`` if ``names`` lacks a declared item or a ``required`` one."""
-        missing = [name for name in (*self.declared_names, *required) if name not in names]
-        if missing:
+        if missing := self.expand(self._required).union(required).difference(names):
             raise StateError(
-                f"the saved state has no {', '.join(missing)}",
+                f"the saved state has no {', '.join(sorted(missing))}",
                 hint="declare the same items as in the run that saved it, or start a new run",
             )
 
-    def sharded_tensors(self) -> Iterator[tuple[str, Any]]:
-        """Yield the path and the value of each DTensor of the modules, including a Trainer's.
-
-        This calls ``state_dict()``, which reshards the parameters of FSDP2.
-        """
-        for name, module in sorted(self.modules().items()):
-            for key, value in module.state_dict().items():
-                if is_dtensor(value):
-                    yield f"{name}.{key}", value
-        for item in self.values.values():
-            if isinstance(item, HeldModules):
-                yield from item.sharded_tensors()
+    def reject_fsdp1(self) -> None:
+        """Raise ``UsageError`` for FSDP1, whose ``state_dict()`` gathers the whole model."""
+        for name, item in self.values.items():
+            if _uses_fsdp1(item):
+                raise UsageError(
+                    f"State does not support FSDP1 (FullyShardedDataParallel), which {name} uses",
+                    hint="shard the model with FSDP2 (torch.distributed.fsdp.fully_shard, or "
+                    "fsdp_version=2 in Accelerate); to keep FSDP1, remove State and let the "
+                    "script load its own checkpoints",
+                )
 
 
-def needs_object(item: object) -> bool:
-    """Return whether the state of an item can only be loaded into an existing object."""
-    return has_state_dict(item) or is_rng(item) or accelerate_items.is_accelerator(item)
+def root_name(name: str) -> str:
+    """Return the attribute of the ``State`` that is or contains an item."""
+    return name.partition("/")[0]
 
 
-def _changes_object(current: object, new: object) -> bool:
-    if new is current:
-        return False
-    return needs_object(new) or needs_object(current)
+def _member_keys(name: str, collection: Any) -> dict[str, Any]:
+    """Return the keys of a collection by item name, which ends with a string key or a position."""
+    keys = {}
+    for position, (key, _) in enumerate(members(collection)):
+        # Dots separate the name of an item from the path of a tensor.
+        label = key.replace(".", "_").replace("/", "_") if isinstance(key, str) else position
+        if keys.setdefault(f"{name}/{label}", key) is not key:
+            raise UsageError(f"two keys of {name} would be saved as {label}", hint="rename one")
+    return keys
 
 
-def nested_tensors(value: Any, path: str, depth: int = 0) -> Iterator[tuple[str, torch.Tensor]]:
-    """Yield the path and the value of each tensor in nested containers, such as a batch."""
-    if isinstance(value, torch.Tensor):
-        yield path, value
-    elif isinstance(value, list | tuple | Mapping) and depth < _MAX_NESTING:
-        members = value.items() if isinstance(value, Mapping) else enumerate(value)
-        for key, element in members:
-            yield from nested_tensors(element, f"{path}.{key}", depth + 1)
+def _find_collections(name: str, value: Any) -> Iterator[tuple[str, set[str]]]:
+    if not needs_object(value) and any(needs_object(part) for _, part in walk(value)):
+        keys = _member_keys(name, value)
+        yield name, set(keys)
+        for member, key in keys.items():
+            yield from _find_collections(member, value[key])
 
 
-def _tensors_in_container(item: Any) -> Iterable[torch.Tensor]:
-    """Return the tensors inside nested containers, but not an item that is itself a tensor."""
-    return () if isinstance(item, torch.Tensor) else _tensors_in(item)
+def _uses_fsdp1(item: Any) -> bool:
+    if is_accelerator(item):
+        plugin = getattr(item.state, "fsdp_plugin", None)
+        return getattr(plugin, "fsdp_version", None) == 1
+
+    parts: list[object] = []
+    if isinstance(item, nn.Module):
+        parts = [*item.modules(), *item.parameters()]
+    elif isinstance(item, torch.optim.Optimizer):
+        parts = list(optimizers.parameters_of(item))
+    # An optimizer or an inner module does not contain the wrapper, but has its flat parameters.
+    kinds = (
+        class_if_imported("torch.distributed.fsdp", "FullyShardedDataParallel"),
+        class_if_imported("torch.distributed.fsdp", "FlatParameter"),
+    )
+    return any(isinstance(part, kinds) for part in parts)
 
 
-def _tensors_in(value: Any, *, depth: int = 0) -> Iterator[torch.Tensor]:
-    """Yield the tensors in a value, within at most ``_MAX_NESTING`` nested containers.
+class _StepHook:
+    """Records the steps of one optimizer, with gradients as results of ``_gradient_version``."""
 
-    Unlike :func:`nested_tensors`, this follows the containers that a checkpoint can store. Its
-    order determines the stored keys of :meth:`Items.contained_tensors`, and must not change.
+    was_called = False  # Whether the optimizer has stepped since the latest `observe`.
+    last_stepped_in: int | None = None
+    after_optimizer_step: object = None
+
+    def __init__(self, optimizer: Optimizer) -> None:
+        # torch.compile may run the hook itself eagerly, and would still compile the functions that
+        # the hook calls.
+        self._read_version = torch.compiler.disable(_gradient_version)
+        self.after_iteration = _gradient_version(optimizer)
+        optimizer.register_step_post_hook(self)
+
+    def __call__(self, optimizer: Optimizer, *_: object) -> None:
+        self.was_called = True
+        if not torch.compiler.is_compiling():  # Reading a value would add a guard.
+            self.after_optimizer_step = self._read_version(optimizer)
+
+
+class OptimizerSteps:
+    """Detects gradients that the optimizers have not applied, without waiting for a device.
+
+    A script may clear its gradients only in the next step, so an existing ``.grad`` does not prove
+    an accumulation. After an optimizer step, a gradient counts as applied until its storage or its
+    version counter changes. The queries reflect the latest :meth:`observe`.
+
+    Attributes:
+        update_step: The step in which any optimizer last stepped, or else the initial step.
+        longest_interval: The most steps between two consecutive steps of one optimizer.
     """
-    if isinstance(value, torch.Tensor):
-        yield value
-    elif isinstance(value, list | tuple | dict | collections.deque) and depth < _MAX_NESTING:
-        elements = value.values() if isinstance(value, dict) else value
-        for element in elements:
-            yield from _tensors_in(element, depth=depth + 1)
+
+    def __init__(self) -> None:
+        # A hook is never removed, because that would recompile a compiled step.
+        self._hooks: weakref.WeakKeyDictionary[Optimizer, _StepHook] = weakref.WeakKeyDictionary()
+        # The optimizers inside other items. The search is too slow for every step.
+        self._nested: list[weakref.ref[Optimizer]] | None = None
+        self._has_observed_step = False
+        self.update_step = 0
+        self.longest_interval = 1
+
+    def search_again(self) -> None:
+        """Search the declared objects for optimizers again, because the script may have more."""
+        self._nested = None
+
+    def start_at(self, step: int) -> None:
+        """Count the steps until the next optimizer step from a training's initial step."""
+        self.update_step = step
+
+    def observe(self, items: Items, step: int) -> None:
+        """Assign the optimizer steps since the previous call to the completed ``step``."""
+        for optimizer, hook in self._hooked(items):
+            if hook.was_called:
+                hook.was_called = False
+                if hook.last_stepped_in is not None:
+                    self.longest_interval = max(self.longest_interval, step - hook.last_stepped_in)
+                hook.last_stepped_in = self.update_step = step
+                hook.after_iteration = _gradient_version(optimizer)
+                self._has_observed_step = True
+
+    def restored(self, items: Items, *, inside_accumulation: bool) -> None:
+        """Record whether the gradients that a resume has just restored are still to be applied."""
+        self.search_again()
+        for optimizer, hook in self._hooked(items):
+            hook.was_called = False
+            hook.last_stepped_in = None
+            hook.after_iteration = None if inside_accumulation else _gradient_version(optimizer)
+
+    def is_first_accumulation(self, items: Items, step: int) -> bool:
+        """Return whether this process has accumulated gradients before its first optimizer step."""
+        return not self._has_observed_step and self.is_accumulating(items, step)
+
+    def is_accumulating(self, items: Items, step: int) -> bool:
+        """Return whether a gradient has not been applied by any of its optimizers.
+
+        A save must not wait for gradients that the script will discard, so this ignores changes
+        within the iteration of the optimizer step.
+        """
+        applied: set[int] = set()
+        pending: set[int] = set()
+        for optimizer, hook in self._hooked(items):
+            is_applied = hook.last_stepped_in == step or hook.after_iteration == _gradient_version(
+                optimizer
+            )
+            (applied if is_applied else pending).update(map(id, _gradients(optimizer)))
+        return bool(pending - applied)
+
+    def applied_gradients(self, items: Items) -> set[torch.Tensor]:
+        """Return the gradients that all of their optimizers have applied and that are unchanged."""
+        applied: set[torch.Tensor] = set()
+        pending: set[torch.Tensor] = set()
+        for optimizer, hook in self._hooked(items):
+            # In a GAN, the generator's backward pass changes the discriminator's gradients after
+            # its optimizer step. The gradients at the end of that iteration were never applied.
+            is_applied = hook.after_optimizer_step == _gradient_version(optimizer)
+            (applied if is_applied else pending).update(_gradients(optimizer))
+        return applied - pending
+
+    def _hooked(self, items: Items) -> Iterator[tuple[Optimizer, _StepHook]]:
+        """Yield the optimizers that the items are or hold, and add a hook to each new one."""
+        if self._nested is None:  # An engine tracks its own accumulation.
+            self._nested = [] if items.engines() else _find_nested_optimizers(items)
+        for item in (*items, *(reference() for reference in self._nested)):
+            if not isinstance(item, Optimizer):
+                continue
+            try:
+                optimizer = item if item in self._hooks else unwrap_optimizer(item)
+                if optimizer not in self._hooks:
+                    self._hooks[optimizer] = _StepHook(optimizer)
+            except (AttributeError, TypeError):
+                continue  # A wrapper may be unhashable, or may not call `Optimizer.__init__`.
+            yield optimizer, self._hooks[optimizer]
+
+
+def _find_nested_optimizers(items: Items) -> list[weakref.ref[Optimizer]]:
+    """Search the items breadth first, without running their properties or the code of a proxy."""
+    found = {}
+    level = [item for item in items if has_state_dict(item) and not is_data_source(item)]
+    for _ in range(_MAX_DEPTH):
+        children = itertools.chain.from_iterable(map(_children, level))
+        level = list(itertools.islice(children, _MAX_OBJECTS))
+        found |= {
+            id(child): weakref.ref(child) for child in level if issubclass(type(child), Optimizer)
+        }
+    return list(found.values())
+
+
+def _children(value: Any) -> Iterable[Any]:
+    """Return the values in a container or a stateful object that may lead to an optimizer."""
+    kind = type(value)
+    if kind in (list, tuple, dict):
+        elements = value.values() if kind is dict else value
+        return itertools.islice(elements, _MAX_CONTAINER_LENGTH)
+    # reknit's adapters refer to a whole Trainer or State, and thus to unrelated objects.
+    if not hasattr(kind, "state_dict") or kind.__module__.startswith("reknit."):
+        return ()
+    return list(getattr(value, "__dict__", {}).values())
+
+
+def _gradients(optimizer: Optimizer) -> Iterator[torch.Tensor]:
+    for group in optimizer.param_groups:
+        for parameter in group["params"]:
+            if parameter.grad is not None:
+                yield parameter.grad
+
+
+def _gradient_version(optimizer: Optimizer) -> object:
+    """Identify the contents of the gradients without reading them or keeping them allocated."""
+    # A script clears the gradients before it accumulates again, so one represents all of them.
+    for gradient in _gradients(optimizer):
+        shard: Any = gradient
+        if type(gradient) is not torch.Tensor or gradient.layout is not torch.strided:
+            with torch.no_grad():  # The shard of a detached DTensor has a new version counter.
+                shard = shard.to_local() if is_dtensor(shard) else shard
+            if not has_plain_data(shard):
+                continue
+        # An in-place operation on a DTensor and one on its shard increment different counters.
+        return weakref.ref(shard.untyped_storage()), *map(
+            torch_internals.tensor_version, (gradient, shard)
+        )
+    return object()  # It equals no other result, so any gradient counts as new.

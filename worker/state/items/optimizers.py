@@ -1,91 +1,77 @@
-"""Inspects the optimizers of a ``State``, and loads them with their saved dtypes and devices.
-
-In this module, ``values`` are the items of the ``State`` by name.
-"""
+"""Inspects optimizers and their hyperparameters, and loads them exactly as they were saved."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+import numbers
+from collections.abc import Collection, Iterator, Mapping
 from typing import Any
 
 import torch
 from torch import nn
+from torch.optim import Optimizer
 
 from reknit._utils.optional_classes import class_if_imported
 from reknit.checkpoint.skeleton import SavedOptimizer
-from reknit.worker.state.items import deepspeed_items
+
+from .frameworks import is_engine, stand_in, unwrap_optimizer
+
+Hyperparameters = dict[str, list[str | None]]
+"""Each option's default, followed by its value in each group, as in ``{"lr": ["0.1", "0.01"]}``.
+
+``load_state_dict()`` overwrites them, so a resume would silently undo an edit of the script. The
+restored values do not reveal the edit, because a scheduler may have changed them. Each process
+therefore saves the values that it had before it trained, and a resume compares those.
+"""
 
 
-def describe(values: Mapping[str, Any]) -> dict[str, SavedOptimizer]:
-    """Return the parameter names of each optimizer among the items of a ``State``.
+def _groups(optimizer: object) -> list[dict[str, Any]]:
+    return list(getattr(optimizer, "param_groups", ()))  # A wrapper may have no groups.
 
-    A state dict only numbers the parameters. A parameter that belongs to no declared module has an
-    empty name, so that the positions of the names still match these numbers.
-    """
-    names: dict[int, str] = {}
+
+def parameters_of(optimizer: Optimizer) -> list[torch.Tensor]:
+    """Return the parameters of all groups."""
+    return [parameter for group in _groups(optimizer) for parameter in group["params"]]
+
+
+def _parameter_names(values: Mapping[str, Any]) -> dict[torch.Tensor, str]:
+    names: dict[torch.Tensor, str] = {}
     for root, module in values.items():
         if isinstance(module, nn.Module):
             for name, parameter in module.named_parameters(root):
-                names.setdefault(id(parameter), name)
-
-    def names_in(group: Mapping[str, Any]) -> list[str]:
-        return [names.get(id(parameter), "") for parameter in group["params"]]
-
-    descriptions = {}
-    for name, item in values.items():
-        if isinstance(item, torch.optim.Optimizer):
-            groups = [names_in(group) for group in getattr(item, "param_groups", ())]
-            descriptions[name] = SavedOptimizer(groups)
-    return descriptions
+                names.setdefault(parameter, name)
+    return names
 
 
-def parameters_of(optimizer: torch.optim.Optimizer) -> Iterator[torch.Tensor]:
-    """Yield the parameters of all groups. A wrapper of an optimizer may have no groups."""
-    for group in getattr(optimizer, "param_groups", ()):
-        yield from group["params"]
+def describe(values: Mapping[str, Any]) -> dict[str, SavedOptimizer]:
+    """Return each optimizer's parameter names, which are empty outside the declared modules."""
+    names = _parameter_names(values)
+    return {
+        name: SavedOptimizer(
+            [[names.get(weight, "") for weight in group["params"]] for group in _groups(item)]
+        )
+        for name, item in values.items()
+        if isinstance(item, Optimizer)
+    }
 
 
-def saved_parameters(values: Mapping[str, Any]) -> set[int]:
-    """Return the IDs of the parameters that are items of a ``State``, or belong to its modules."""
-    ids = {id(item) for item in values.values() if isinstance(item, torch.Tensor)}
-    for item in values.values():
-        if isinstance(item, nn.Module):
-            ids.update(map(id, item.parameters()))
-    return ids
+def saved_parameters(values: Mapping[str, Any]) -> set[torch.Tensor]:
+    """Return the parameters that are items, or belong to a declared module."""
+    return {item for item in values.values() if isinstance(item, torch.Tensor)}.union(
+        _parameter_names(values)
+    )
 
 
 def undeclared_parameters(values: Mapping[str, Any]) -> dict[str, torch.Tensor]:
-    """Return the optimized parameters that are not among :func:`saved_parameters`, by path."""
+    """Return the optimized parameters that neither a module nor an engine saves, by path."""
     saved = saved_parameters(values)
     undeclared = {}
     for name, item in values.items():
-        # This also skips the optimizer of a DeepSpeed engine, which saves its parameters itself.
-        if not isinstance(deepspeed_items.stand_in(item, values.values()), torch.optim.Optimizer):
-            continue
-        for number, group in enumerate(getattr(item, "param_groups", ())):
-            for index, parameter in enumerate(group["params"]):
-                if id(parameter) not in saved:
-                    undeclared[f"{name}.param_groups[{number}]['params'][{index}]"] = parameter
+        if isinstance(stand_in(item, values.values()), Optimizer):
+            for number, group in enumerate(_groups(item)):
+                for index, parameter in enumerate(group["params"]):
+                    if parameter not in saved:
+                        undeclared[f"{name}.param_groups[{number}]['params'][{index}]"] = parameter
     return undeclared
-
-
-def free_state(item: Any) -> None:
-    """Free an optimizer's state before a restore, so that it is not on the device twice.
-
-    The caller must load the optimizer before its next step.
-    """
-    if can_free_state(item):
-        _local_optimizer(item).state.clear()
-
-
-def can_free_state(item: Any) -> bool:
-    """Return whether :func:`free_state` has an effect on an object."""
-    return _replaces_state_on_load(_local_optimizer(item))
-
-
-def _local_optimizer(item: Any) -> Any:
-    """Return a ZeRO optimizer's local optimizer (None if it has none), or else the item."""
-    return getattr(item, "optim", None) if is_zero_redundancy(item) else item
 
 
 def is_zero_redundancy(item: object) -> bool:
@@ -93,129 +79,156 @@ def is_zero_redundancy(item: object) -> bool:
     return isinstance(item, class_if_imported("torch.distributed.optim", "ZeroRedundancyOptimizer"))
 
 
-def _replaces_state_on_load(item: object) -> bool:
-    """Return whether an object is an optimizer that is known to load without its current state."""
-    if not isinstance(item, torch.optim.Optimizer):
+def local_optimizer(item: Any) -> Any:
+    """Return a ZeRO optimizer's local optimizer (None if it has none yet), or else the item."""
+    return getattr(item, "optim", None) if is_zero_redundancy(item) else item
+
+
+def read_partition(optimizer: Any) -> dict[str, Any]:
+    """Return this rank's part of a ZeRO optimizer, whose ``state_dict()`` needs all ranks'."""
+    options = [dict(group) for group in optimizer.param_groups]
+    for group in options:
+        del group["params"]
+    return {"partition": optimizer.optim.state_dict(), "param_groups": options}
+
+
+def load_partition(optimizer: Any, state: dict[str, Any]) -> None:
+    """Restore a ZeRO optimizer, whose state always follows its parameters to their device."""
+    load(optimizer.optim, state["partition"], moved=set(parameters_of(optimizer)))
+    for group, options in zip(optimizer.param_groups, state["param_groups"], strict=True):
+        group.update(options)
+
+
+def can_free_state(item: Any) -> bool:
+    """Return whether an item is an optimizer that is known to load without its current state."""
+    kind = type(local_optimizer(item))
+    if not issubclass(kind, Optimizer):
         return False
-    method = getattr(type(item), "load_state_dict", None)
-    if method is torch.optim.Optimizer.load_state_dict:
-        return True
     # An override may copy into the existing state. That of bitsandbytes is known to replace it.
-    return getattr(method, "__module__", "").startswith("bitsandbytes.")
+    method = kind.load_state_dict
+    return method is Optimizer.load_state_dict or getattr(method, "__module__", "").startswith(
+        "bitsandbytes."
+    )
 
 
-def state_prefixes(paths: Iterable[str]) -> tuple[str, ...]:
-    """Return the prefixes of optimizer state among the paths of a nested or flat state dict.
-
-    For example, the path ``.optim.param_groups.0.lr`` results in the prefix ``.optim.state.``.
-    """
-    owners = {path.partition(".param_groups")[0] for path in paths if ".param_groups" in path}
-    return tuple(f"{owner}.state." for owner in owners)
-
-
-def numbered_parameters(
-    optimizer: torch.optim.Optimizer, state_dict: Mapping[str, Any]
-) -> Iterator[tuple[int, Any]]:
-    """Return each parameter of an optimizer with its key in a state dict."""
-    numbers = (number for group in state_dict["param_groups"] for number in group["params"])
-    return zip(numbers, parameters_of(optimizer), strict=True)
-
-
-def load(
-    optimizer: torch.optim.Optimizer,
-    load_state_dict: Callable[[Any], Any],
-    state_dict: Any,
-    *,
-    moved: set[torch.Tensor],
-) -> None:
-    """Load an optimizer, and correct the dtypes, devices and memory formats of its tensors.
+def load(optimizer: Optimizer, state_dict: Any, *, moved: Collection[torch.Tensor]) -> None:
+    """Load an optimizer with the saved dtypes and devices. This consumes ``state_dict``.
 
     ``load_state_dict()`` converts the state to the dtype and the device of the parameter. That
     would round the fp32 moments of a bf16 parameter, and move offloaded moments to the accelerator.
-    A fused optimizer also needs the parameter's memory format, because it pairs elements by their
-    position in memory.
-
-    Args:
-        optimizer: The optimizer.
-        load_state_dict: The function that loads it, which is usually its own method.
-        state_dict: The saved state. This function consumes it: it replaces entries, and the
-            optimizer keeps the tensors. Even after an exception, it must not be loaded again.
-        moved: The parameters that were saved on the CPU, but are now on an accelerator. Their state
-            follows them.
+    Only the state of the parameters that have ``moved`` there from the CPU follows them.
     """
-    if not isinstance(state_dict, Mapping) or not {"state", "param_groups"} <= state_dict.keys():
-        load_state_dict(state_dict)  # The optimizer has a custom format.
-        return
-
-    withheld = _withhold_from_conversion(optimizer, state_dict, moved)
-    load_state_dict(state_dict)
-    for number, parameter in numbered_parameters(optimizer, state_dict):
-        state = optimizer.state.get(parameter, {})
-        saved = _saved_entries(state_dict, number)
-        was_moved = parameter in moved
-        for key in saved:
-            if (number, key) in withheld:  # Replace the empty tensor that the optimizer has loaded.
-                saved[key] = withheld.pop((number, key))
-                state[key] = saved[key]
-            if isinstance(saved[key], torch.Tensor) and isinstance(state.get(key), torch.Tensor):
-                state[key] = _undo_conversion(
-                    state[key], saved[key], parameter, was_moved=was_moved
-                )
-                saved[key] = state[key]  # Free the saved tensor before the next one is converted.
-
-
-def _saved_entries(state_dict: Mapping[str, Any], number: int) -> dict[str, Any]:
-    """Return a parameter's saved state, or no entries if it has another type, such as a tuple."""
-    saved = state_dict["state"].get(number)
-    return saved if isinstance(saved, dict) else {}
-
-
-def _withhold_from_conversion(
-    optimizer: torch.optim.Optimizer, state_dict: Mapping[str, Any], moved: set[torch.Tensor]
-) -> dict[tuple[int, str], torch.Tensor]:
-    """Replace with empty tensors the entries that torch would needlessly copy on an accelerator.
-
-    These are the offloaded tensors, and those with a different dtype than their parameter. Their
-    copies would be discarded, but could exhaust the device's memory first.
-
-    Returns:
-        The removed tensors by parameter number and key, such as ``(0, "exp_avg")``. The caller must
-        put them into the optimizer after it has loaded ``state_dict``.
-    """
-    if type(optimizer).load_state_dict is not torch.optim.Optimizer.load_state_dict:
-        return {}  # A custom method may need the values.
-    sizes = [len(group["params"]) for group in optimizer.param_groups]
-    saved_sizes = [len(group["params"]) for group in state_dict["param_groups"]]
-    if sizes != saved_sizes:
-        return {}  # `load_state_dict()` reports the mismatch.
-
+    entries = list(_saved_tensors(optimizer, state_dict))
+    # torch's copies would be discarded, but could exhaust the device's memory first, so it gets
+    # empty tensors. A custom method may need the values, and any method may read a scalar.
     withheld = {}
-    for number, parameter in numbered_parameters(optimizer, state_dict):
-        if parameter.is_cpu or parameter in moved:
+    if type(optimizer).load_state_dict is Optimizer.load_state_dict:
+        for parameter, saved, key in entries:
+            tensor = saved[key]
+            is_converted = tensor.is_cpu or tensor.dtype != parameter.dtype
+            if is_converted and tensor.numel() > 1 and not (parameter.is_cpu or parameter in moved):
+                withheld[parameter, key] = tensor
+                saved[key] = torch.empty(0, dtype=tensor.dtype, device="cpu")
+
+    optimizer.load_state_dict(state_dict)
+
+    # A custom method may have changed the entries or the groups.
+    for parameter, saved, key in _saved_tensors(optimizer, state_dict):
+        state = optimizer.state.get(parameter, {})
+        if (parameter, key) in withheld:
+            state[key] = saved[key] = withheld.pop((parameter, key))
+        tensor, loaded = saved[key], state.get(key)
+        if not isinstance(loaded, torch.Tensor):
             continue
-        saved = _saved_entries(state_dict, number)
-        for key, value in saved.items():
-            # A scalar such as `step` is cheap to copy, and the optimizer may read it while loading.
-            if not isinstance(value, torch.Tensor) or value.numel() <= 1:
+        device = tensor.device if tensor.is_cpu and parameter not in moved else loaded.device
+        if loaded.dtype != tensor.dtype or loaded.device != device:
+            loaded = tensor.to(device)
+        if loaded.shape == parameter.shape and not parameter.is_contiguous():
+            # A fused optimizer pairs elements by their position in memory.
+            loaded = torch.empty_like(parameter, dtype=loaded.dtype, device=device).copy_(loaded)
+        state[key] = saved[key] = loaded  # Free the saved tensor before the next is converted.
+
+
+def _saved_tensors(
+    optimizer: Optimizer, state_dict: Any
+) -> Iterator[tuple[torch.Tensor, dict[str, Any], str]]:
+    """Yield each parameter with its saved state and the key of each tensor in that state."""
+    if not isinstance(state_dict, Mapping) or not {"state", "param_groups"} <= state_dict.keys():
+        return  # The optimizer has a custom format.
+    indices = [index for group in state_dict["param_groups"] for index in group["params"]]
+    # `load_state_dict()` reports different lengths.
+    for index, parameter in zip(indices, parameters_of(optimizer), strict=False):
+        saved = state_dict["state"].get(index)
+        if isinstance(saved, dict):
+            for key in saved:
+                if isinstance(saved[key], torch.Tensor):
+                    yield parameter, saved, key
+
+
+def read_hyperparameters(item: object) -> Hyperparameters:
+    """Return the options of an optimizer or an engine. Other items have none."""
+    optimizer = _torch_optimizer(item)
+    defaults = getattr(optimizer, "defaults", None)
+    if not isinstance(defaults, Mapping):
+        return {}
+    # The groups of an optimizer that has been loaded or stepped may be at any point of a schedule.
+    groups = _groups(optimizer) if getattr(optimizer, "state", None) == {} else []
+    return {
+        str(option): [_value(group, option) for group in (defaults, *groups)] for option in defaults
+    }
+
+
+def changed_hyperparameters(
+    name: str, item: object, saved: Hyperparameters, declared: Hyperparameters
+) -> Iterator[tuple[str, bool, str]]:
+    """Yield each edited option, whether the item now uses the new value, and a message."""
+    groups = _groups(_torch_optimizer(item))
+    for option in sorted(saved.keys() & declared.keys()):
+        # Only common groups are compared. They precede the default, which the optimizer ignores
+        # if a group has its own value.
+        default, *by_group = zip(saved[option], declared[option], strict=False)
+        for number, (before, now) in (*enumerate(by_group), (0, default)):
+            if not before or not now or before == now:
                 continue
-            if value.is_cpu or value.dtype != parameter.dtype:
-                withheld[number, key] = value
-                saved[key] = torch.empty(0, dtype=value.dtype, device="cpu")
-    return withheld
+            current = _value(groups[number], option) if number < len(groups) else None
+            owner = f"{name} (parameter group {number})" if number else name
+            change = f"the script has changed {option} of {owner} from {before} to {now}"
+            if current == now:
+                message = f"{change}, and training continues with {now}"
+            else:
+                scheduled = f"the saved value, so {now} applies only if your schedule reads it"
+                message = (
+                    f"warning: {change}, but the resume has restored "
+                    f"{before if current == before else scheduled}; "
+                    'see "Change the learning rate" in docs/how-to/change-a-run.md'
+                )
+            yield option, current == now, message
+            break
 
 
-def _undo_conversion(
-    loaded: torch.Tensor, saved: torch.Tensor, parameter: torch.Tensor, *, was_moved: bool
-) -> torch.Tensor:
-    """Return a state tensor with its saved dtype and its parameter's memory format.
+def _torch_optimizer(item: object) -> Optimizer | None:
+    item = unwrap_optimizer(getattr(item, "basic_optimizer", None) if is_engine(item) else item)
+    return item if isinstance(item, Optimizer) else None
 
-    A tensor that was saved from the CPU returns there, unless its parameter ``was_moved`` from the
-    CPU to an accelerator.
+
+def _value(group: Mapping[str, Any], option: str) -> str | None:
+    if option == "lr" and "initial_lr" in group:  # A scheduler changes `lr` itself.
+        return _format(group["initial_lr"])
+    return _format(group.get(option))
+
+
+def _format(value: object) -> str | None:
+    """Format a flag, a number or a sequence of these, and return None for any other value.
+
+    Six digits hide the rounding of a float32 tensor.
     """
-    stays_on_cpu = saved.is_cpu and not was_moved
-    device = saved.device if stays_on_cpu else loaded.device
-    if (loaded.dtype, loaded.device) != (saved.dtype, device):
-        loaded = saved.to(device)
-    if loaded.shape == parameter.shape and not parameter.is_contiguous():
-        return torch.empty_like(parameter, dtype=loaded.dtype, device=device).copy_(loaded)
-    return loaded
+    if isinstance(value, torch.Tensor) and value.numel() == 1 and not value.is_meta:
+        value = value.item()
+    if isinstance(value, bool):
+        return str(value)
+    if isinstance(value, numbers.Real):
+        return f"{float(value):.6g}"
+    if isinstance(value, list | tuple):
+        elements = ", ".join(str(_format(element)) for element in value)
+        return f"({elements})"
+    return None

@@ -1,14 +1,14 @@
-"""Saves, restores and compares the states of the global random number generators.
-
-The generators belong to the whole process, so a restore also undoes the draws of other threads.
-"""
+"""Saves, restores and compares the states of the global random number generators."""
 
 from __future__ import annotations
 
 import array
+import base64
+import json
 import random
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from typing import Any
 
 import msgspec
 import numpy as np
@@ -17,58 +17,50 @@ import xxhash
 
 
 class RandomState(msgspec.Struct, frozen=True, array_like=True):
-    """The states of the generators of Python, NumPy, torch and the rank's accelerator.
-
-    Checkpoints store the fields by position, so a new field must be last and have a default.
-
-    Attributes:
-        python: The version, the words and the cached Gaussian of ``random.getstate()``.
-        numpy: The state of NumPy's default MT19937 generator: the keys, the position, whether a
-            Gaussian is cached, and that Gaussian.
-        cpu: The state of torch's generator for the CPU.
-        accelerator: Empty if the rank has no accelerator with a generator.
-    """
+    """The states of the generators of Python, NumPy, torch and the rank's accelerator."""
 
     python: tuple[int, bytes, float | None]
-    numpy: tuple[bytes, int, int, float]
+    numpy: str  # JSON, because some bit generators have integers that are too large for msgpack.
     cpu: bytes
     accelerator: bytes = b""
 
 
 def capture(device: torch.device | None) -> RandomState:
-    """Return the states of the global generators, including that of ``device``, if any."""
+    """Return the states of the global generators, including that of ``device``, if it has one."""
     version, words, gauss = random.getstate()
-    _, keys, position, has_gauss, cached = np.random.get_state()
+    backend: Any = device and torch.get_device_module(device)
     return RandomState(
-        python=(version, array.array("I", words).tobytes(), gauss),
-        numpy=(np.asarray(keys).tobytes(), int(position), int(has_gauss), float(cached)),
-        cpu=to_bytes(torch.get_rng_state()),
-        accelerator=_accelerator_state(device),
+        (version, array.array("I", words).tobytes(), gauss),
+        json.dumps(np.random.get_state(legacy=False), default=_encode_array),
+        to_bytes(torch.get_rng_state()),
+        to_bytes(backend.get_rng_state(device)) if hasattr(backend, "get_rng_state") else b"",
     )
 
 
-def _accelerator_state(device: torch.device | None) -> bytes:
-    if device is None:
-        return b""
-    backend = torch.get_device_module(device)
-    if not hasattr(backend, "get_rng_state"):
-        return b""
-    return to_bytes(backend.get_rng_state(device))
-
-
 def restore(state: RandomState, device: torch.device | None) -> None:
-    """Restore the global random number generators to the states that :func:`capture` returned.
-
-    The accelerator's generator is unchanged if ``device`` is None, or the state was saved without
-    one.
-    """
+    """Restore the global generators, which also undoes the draws of other threads."""
     version, words, gauss = state.python
     random.setstate((version, tuple(array.array("I", words)), gauss))
-    keys, position, has_gauss, cached = state.numpy
-    np.random.set_state(("MT19937", np.frombuffer(keys, np.uint32), position, has_gauss, cached))
+    numpy = json.loads(state.numpy, object_hook=_decode_array)
+    kind = numpy["bit_generator"]
+    if kind != np.random.get_state(legacy=False)["bit_generator"]:  # Training has replaced it.
+        np.random.mtrand.set_bit_generator(getattr(np.random, kind)())
+    np.random.set_state(numpy)
     torch.set_rng_state(from_bytes(state.cpu))
-    if state.accelerator and device is not None:
+    if state.accelerator and device:
         torch.get_device_module(device).set_rng_state(from_bytes(state.accelerator), device)
+
+
+def _encode_array(words: Any) -> dict[str, str]:
+    return {"dtype": words.dtype.str, "data": base64.b64encode(words).decode()}
+
+
+def _decode_array(value: dict[str, Any]) -> Any:
+    return (
+        np.frombuffer(base64.b64decode(value["data"]), value["dtype"])
+        if "dtype" in value
+        else value
+    )
 
 
 @contextmanager
@@ -83,28 +75,18 @@ def preserved(device: torch.device | None) -> Iterator[None]:
 
 
 def digests(*states: RandomState) -> dict[str, int]:
-    """Return one digest for each field of :class:`RandomState`, which covers all of ``states``.
-
-    Ranks exchange the digests instead of the much larger states; see :func:`shared_generators`.
-    """
-    by_name = {}
-    for name in RandomState.__struct_fields__:
-        sequence = [getattr(state, name) for state in states]
-        by_name[name] = xxhash.xxh3_64_intdigest(msgspec.msgpack.encode(sequence))
-    return by_name
+    """Return a digest of each generator in all of ``states``, which is cheaper to exchange."""
+    return {
+        name: xxhash.xxh3_64_intdigest(
+            msgspec.msgpack.encode([getattr(state, name) for state in states])
+        )
+        for name in RandomState.__struct_fields__
+    }
 
 
 def shared_generators(by_rank: Sequence[Mapping[str, int]]) -> set[str]:
-    """Return the names of the generators whose :func:`digests` are equal on all ranks.
-
-    The script has seeded these generators identically, so a resize must keep them equal across the
-    ranks, with :func:`merge`. ``by_rank`` must not be empty.
-    """
-    shared = set()
-    for name, digest in by_rank[0].items():
-        if all(other[name] == digest for other in by_rank):
-            shared.add(name)
-    return shared
+    """Return the generators with equal :func:`digests` on all ranks, which a resize keeps equal."""
+    return {name for name in by_rank[0] if len({rank[name] for rank in by_rank}) == 1}
 
 
 def merge(own: RandomState, saved: RandomState, names: Collection[str]) -> RandomState:

@@ -1,325 +1,779 @@
-"""Loads the items of a ``State`` from a snapshot or a checkpoint.
+"""Loads the items from a snapshot or a checkpoint.
 
 A job may fill its accelerator and the host's memory, so a restore avoids holding a tensor twice
-where that is safe. Weights are read directly into the tensors of their module, and tensors that are
-replaced are freed first.
+where that is safe. It frees the tensors that it replaces first, and reads weights directly into
+the live tensors, which are then called *targets*.
+
+A resume restores the items once for each nested loop::
+
+    for epoch in state.loop(range(10)):  # First restore, because the next line uses the state.
+        scheduler.step()
+        for batch in state.loop(loader):  # Final restore, which undoes the repeated call.
+            ...
+
+A tensor of an earlier restore is *intact* if it still has its checksum, and is not read again.
 """
 
 from __future__ import annotations
 
 import collections
 import functools
-import operator
-from collections.abc import Callable, Collection, Iterator, Mapping
-from contextlib import contextmanager
-from typing import Any
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from typing import Any, NamedTuple, Protocol
 
+import numpy as np
 import torch
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
 
 from reknit._utils.errors import StateError
-from reknit.checkpoint.formats.non_tensor_codec import decode
-from reknit.worker.state.items import _torchdata_compat, accelerate_items
-from reknit.worker.state.tensors.load_history import LoadHistory
+from reknit._utils.formatting import format_names
+from reknit.checkpoint.description import Description, StoredTensor
+from reknit.checkpoint.formats.non_tensor_codec import (
+    Encoder,
+    decode,
+    leaves,
+    parse_dtype,
+    tensor_index,
+)
+from reknit.worker.process.accelerator import HOST
+from reknit.worker.process.failure import is_communication_error
+from reknit.worker.state.group import report
+from reknit.worker.state.tensors.blocks import Block
+from reknit.worker.state.tensors.checksums import checksums, device_checksums
+from reknit.worker.state.tensors.dtensors import (
+    is_dtensor,
+    local,
+    own_block,
+    placeholder,
+    resolve_device,
+    shard_identity,
+    sharding,
+)
+from reknit.worker.state.tensors.tensor_bytes import upload
 
-from . import optimizers
-from .encoded_item import EncodedItem, ItemKind
+from . import _compat, modules, optimizers, random_state
+from .capture import EncodedItem
+from .frameworks import EngineState, unwrap_optimizer
 from .held_modules import HeldModules
-from .in_place import update_in_place
-from .items import Items, accessors, is_data_source
-from .live_tensors import LiveTensors, is_transient
-from .module_restorer import ModuleRestorer, has_standard_load
-from .optional_wrapper import with_saved_names
-from .restore_memory import RestoreMemory
-from .tensor_reader import RestoreSource, TensorReader, tensor_indices
+from .items import MUTABLE_CONTAINERS, Items, accessors, is_data_source, members
 
-_LOAD_ERRORS = (ValueError, RuntimeError, LookupError, TypeError, AssertionError)
-"""The exceptions with which ``load_state_dict()`` rejects a mismatched state."""
+# Loading an object allocates a second copy of its tensors. If these copies need more device memory
+# than this in total, the spare tensors are freed first and must be read again. The limit is above
+# 0, so that a gradient scaler or a metric does not cause a second read of the optimizer.
+_MAX_EXTRA_DEVICE_BYTES = 2**20
+_MAX_LISTED_KEYS = 5
+
+_ByIndex = dict[int, torch.Tensor]
+
+
+class RestoreSource(Protocol):
+    """A snapshot, a checkpoint, or the state that a ring worker has received from a peer."""
+
+    description: Description
+    resized: bool  # Whether it was saved with another world size.
+
+    def read_into(self, stored: StoredTensor, target: torch.Tensor) -> None:
+        """Copy a saved tensor into a tensor of the same global shape, on any device."""
+
+
+class _LoadedModule(NamedTuple):
+    module: nn.Module
+    extras: dict[str, Any]  # With indices in place of tensors.
+    buffers: _ByIndex
+    in_place: bool
+    hook_changed_weights: bool
 
 
 class Restorer:
-    """Loads a saved state into the items of a ``State``, regardless of their declared order.
+    """Loads one saved state into the items, once or repeatedly.
 
-    :meth:`restore` frees the optimizers' state, and then loads the modules, the objects with
-    tensors, the plain values, the gradients, the remaining objects and the generators.
-
-    A resume may restore the items several times, each time with a new ``Restorer``::
-
-        for epoch in state.loop(range(10)):  # First restore, because the next line uses the state.
-            scheduler.step()
-            for batch in state.loop(loader):  # Final restore, which undoes the repeated call.
-                ...
-
-    Most tensors do not change in between. The final restore therefore *offers* the live tensors to
-    the ``TensorReader``, which skips reading a saved tensor if the offer still has its checksum.
-    This class determines the order, and :class:`RestoreMemory` determines where tensors are put.
-
-    Args:
-        items: The items.
-        saved: The saved state.
-        unchecked: The items that may intentionally load other values than the saved ones. Their
-            weights are changed only by their own ``load_state_dict()``.
-        history: The checksums of the tensors that were already loaded. Pass the same object to all
-            restores from ``saved``.
+    The ``unchecked`` attributes may intentionally load other values than the saved ones, so only
+    their own ``load_state_dict()`` changes their weights.
     """
 
-    def __init__(
-        self,
-        items: Items,
-        saved: RestoreSource,
-        unchecked: Collection[str] = (),
-        history: LoadHistory | None = None,
-    ) -> None:
-        self._history = LoadHistory() if history is None else history
-        self._reader = TensorReader(items, saved, self._history)
-        self._unchecked_names = unchecked
+    def __init__(self, items: Items, saved: RestoreSource, unchecked: Collection[str] = ()) -> None:
         self._items = items
         self._saved = saved
-        self._live_tensors = LiveTensors(items, saved, self._reader)
-        self._memory = RestoreMemory(saved, self._reader, self._live_tensors, self._history)
-        # The cleared gradients that are views of DDP's buckets and can be refilled, by parameter.
-        self._bucket_views: dict[torch.Tensor, torch.Tensor] = {}
+        self._unchecked = unchecked
+        self._encoded = {name: EncodedItem(*item) for name, item in saved.description.items.items()}
+        self._reader = _Reader(items, saved, {})
+        self._restored: set[str] = set()  # The items that an earlier restore has tried to load.
+        # The containers that it has given to each item, to which the script may refer by now.
+        self._containers: dict[str, dict[str, Any]] = {}
 
     def restore(
         self,
         names: Collection[str],
         *,
         ignore_errors: bool = False,
-        is_final: bool = True,
         is_true_on_all: Callable[[bool], bool] | None = None,
     ) -> None:
-        """Load the named items.
-
-        Pass either ``is_true_on_all`` for the final restore, or ``is_final=False`` for an earlier
-        one. Only an earlier restore may set ``ignore_errors``.
-
-        An object may call torch's ``set_optimizer_state_dict``, which initializes the state of a
-        new optimizer only if no gradients exist. This determines when gradients are restored:
-
-        * Objects with saved tensors load before the gradients, because they need that state.
-        * Objects without tensors load after the gradients, so that an unused optimizer stays empty.
-
-        The items' own methods may run collectives, so all ranks load them in sorted order. Nothing
-        is rolled back: after an error, even an ignored one, items may be partly loaded or empty.
-        Training must not continue until a final restore has succeeded.
+        """Load the named items, or raise ``StateError`` and leave them partly loaded.
 
         Args:
-            names: The items to load, all of which must be in the saved state.
+            names: The items. All ranks load them in sorted order, since they may run collectives.
             ignore_errors: Whether to skip the items that cannot be loaded yet, for example because
-                the script adds a parameter group before it reaches its inner loop. It requires a
-                later restore without this flag, which reports the errors that persist.
-            is_final: False if the items will be restored again.
-            is_true_on_all: A collective that returns whether its argument is true on all ranks. A
-                final restore requires it, and calls it exactly once. A process that restores alone
-                passes ``bool``.
-
-        Raises:
-            StateError: If an item does not exist, or rejects its state. The message names the item.
+                the script adds a parameter group before it reaches its inner loop.
+            is_true_on_all: A collective, or ``bool`` in a single process. Only the final restore
+                receives it, and calls it once.
         """
+        reader = self._reader = _Reader(
+            self._items, self._saved, self._reader.checksums, records=not is_true_on_all
+        )
+        each = functools.partial(_for_each, ignore_errors=ignore_errors)
         objects = self._of_kind(names, "object", "unstarted loader")
-        with_tensors = [name for name in objects if tensor_indices(self._encoded(name).state)]
-        without_tensors = [name for name in objects if name not in with_tensors]
-        plain_values = self._of_kind(names, "value", "declared value")
-        generators = self._of_kind(names, "generator")
+        with_tensors = [name for name in objects if tensor_indices(self._encoded[name].state)]
 
-        with self._reader.restoring(is_final=is_final):
-            freed = self._free_optimizers(objects, ignore_errors=ignore_errors)
-            modules = self._load_modules(names, ignore_errors=ignore_errors)
-            if is_final:
-                assert is_true_on_all is not None, "a final restore requires is_true_on_all"
-                _reload_if_changed(modules, is_true_on_all, ignore_errors=ignore_errors)
+        freed = each(objects, self._free_optimizer)
+        loaded = each(self._of_kind(names, "module"), self._load_module)
+        # One load hook may reset a weight, and a second one may cache its norm, which only another
+        # load corrects. Hooks may run collectives, so either all ranks load again, or none does.
+        has_changed = any(module.hook_changed_weights for module in loaded.values())
+        if is_true_on_all and not is_true_on_all(not has_changed):
+            each(loaded, lambda name: self._reload_module(name, loaded[name]))
+        self._limit_spares([name for name in with_tensors if not freed.get(name)])
 
-            # An object that was not freed holds both its old and its new tensors while it loads.
-            self._memory.reuse_or_free_released(copied_objects=set(with_tensors) - freed)
-            self._load_all(with_tensors + plain_values, ignore_errors=ignore_errors)
+        # `set_optimizer_state_dict` initializes a new optimizer only if no gradients exist. An
+        # object with tensors needs that, whereas an unused optimizer must stay empty.
+        each(with_tensors, self._load_object)
+        each(self._of_kind(names, "value", "declared value"), self._load_plain_value)
+        each(loaded, lambda name: self._load_gradients(loaded[name]))
+        each([name for name in objects if name not in with_tensors], self._load_object)
+        # Generators are last, because loading any other item may draw from them.
+        each(self._of_kind(names, "generator"), self._load_object)
 
-            for name, module in modules.items():
-                with _loading(name, ignore_errors=ignore_errors):
-                    module.load_gradients()
-            # Generators are last, because loading any other item may draw from them.
-            self._load_all(without_tensors + generators, ignore_errors=ignore_errors)
-        self._history.record_names(names)
+        self._restored.update(names)
+        self._reader = _Reader(self._items, self._saved, reader.checksums)  # Free unused tensors.
 
     def restore_generators(self, names: Collection[str]) -> None:
         """Load those of the named items that are random number generators."""
-        self._load_all(self._of_kind(names, "generator"), ignore_errors=False)
-
-    def decode(self, encoded: Any) -> Any:
-        """Deserialize a saved value. Tensors that were shared within that value remain shared."""
-        return decode(encoded, functools.cache(self._reader.read))
+        _for_each(self._of_kind(names, "generator"), self._load_object)
 
     def decode_item(self, name: str) -> Any:
-        """Return the saved state of an item, without loading it into the ``State``."""
-        return self.decode(self._encoded(name).state)
+        """Return the saved state of an item, without loading it."""
+        return self._reader.decode(self._encoded[name].state, {})
 
-    def _encoded(self, name: str) -> EncodedItem:
-        return EncodedItem.parse(self._saved.description.items[name])
-
-    def _of_kind(self, names: Collection[str], *kinds: ItemKind) -> list[str]:
-        return sorted(name for name in names if self._encoded(name).kind in kinds)
-
-    def _free_optimizers(self, names: Collection[str], *, ignore_errors: bool) -> set[str]:
-        """Clear the state of the optimizers that can load without it, and return their names."""
-        freed = set()
-        for name in names:
-            with _loading(name, ignore_errors=ignore_errors):
-                item = accelerate_items.unwrap_optimizer(self._object(name))
-                if optimizers.can_free_state(item):
-                    self._memory.release_optimizer_state(name, item)
-                    freed.add(name)
-        return freed
+    def _of_kind(self, names: Collection[str], *kinds: str) -> list[str]:
+        return sorted(name for name in names if self._encoded[name].kind in kinds)
 
     def _object(self, name: str) -> Any:
-        """Return the object that loads an item's state.
-
-        This is the item, unless DeepSpeed manages it, or a resize has added or removed DDP's
-        wrapper.
-        """
         item = self._items.values.get(name)
         if item is None:
             raise StateError(
                 f"the saved state contains {name}, but the script has not declared it",
                 hint="pass it to State() before the loop",
             )
-        item = self._items.stand_in(item)
-        if self._saved.resized:
-            return with_saved_names(item, self._saved.description.items[name])
-        return item
+        item = unwrap_optimizer(self._items.stand_in(item))
+        return with_saved_names(item, self._encoded[name]) if self._saved.resized else item
 
-    def _load_modules(
-        self, names: Collection[str], *, ignore_errors: bool
-    ) -> dict[str, ModuleRestorer]:
-        """Load the modules among ``names``, and return the restorers of those that succeeded."""
-        modules = {}
-        for name in self._of_kind(names, "module"):
-            with _loading(name, ignore_errors=ignore_errors):
-                modules[name] = self._load_module(name)
-        return modules
+    def _is_checked(self, name: str) -> bool:
+        return name not in self._items.expand(self._unchecked)
 
-    def _load_module(self, name: str) -> ModuleRestorer:
-        """Load a module except for its gradients, which the returned object can load."""
+    def _live_tensors(self, read: Callable[[], Any]) -> dict[str, torch.Tensor]:
+        """Return the tensors in a live state by path, such as ``.state.0.exp_avg``."""
+        tensors: list[torch.Tensor] = []
+
+        def take(tensor: torch.Tensor, _path: str) -> int:
+            tensors.append(tensor)
+            return len(tensors) - 1
+
+        try:
+            with random_state.preserved(self._reader.accelerator):
+                encoded = Encoder(take).encode(read(), "")
+        except Exception as error:
+            if _is_transient(error):
+                raise
+            return {}  # A `state_dict()` may fail before the first update. That costs only memory.
+        return {path: tensors[index] for path, index in tensor_indices(encoded).items()}
+
+    def _loaded_earlier(self, name: str, read: Callable[[], Any]) -> _ByIndex:
+        # `read` may run collectives, so this condition must not depend on this rank's tensors.
+        if name not in self._restored:
+            return {}
+        return self._reader.match(self._encoded[name].state, self._live_tensors(read))
+
+    def _free_optimizer(self, name: str) -> bool:
+        item = self._object(name)
+        if can_free := optimizers.can_free_state(item):
+            self._reader.spares |= self._loaded_earlier(name, accessors(item).read)
+            optimizers.local_optimizer(item).state.clear()
+        return can_free
+
+    def _limit_spares(self, copied: Collection[str]) -> None:
+        """Keep the spare tensors that share no memory, unless the ``copied`` objects need space."""
+        reader = self._reader
+        needed = {
+            index for name in copied for index in reader.on_accelerator(self._encoded[name].state)
+        }
+        if sum(reader.stored[index].size for index in needed) > _MAX_EXTRA_DEVICE_BYTES:
+            reader.spares.clear()
+        if reader.spares:
+            users = collections.Counter(
+                [*map(_storage, reader.spares.values()), *self._declared_storages()]
+            )
+            reader.spares = {
+                index: spare
+                for index, spare in reader.spares.items()
+                if users[_storage(spare)] == 1
+            }
+
+    def _load_module(self, name: str) -> _LoadedModule:
+        """Load everything except gradients, and remove the live gradients if any were saved."""
+        reader = self._reader
         module = self._object(name)
+        _, state, encoded_extras = self._encoded[name]
+        extras = _with_indices(encoded_extras)
         # A custom `load_state_dict()` may need the old weights, which a direct read would destroy.
-        in_place = name not in self._unchecked_names and has_standard_load(module)
-        restorer = ModuleRestorer(
-            module,
-            self._encoded(name),
-            self._reader,
-            in_place=in_place,
-            bucket_views=self._bucket_views,
+        in_place = self._is_checked(name) and _has_standard_load(module)
+        targets = self._module_targets(module, state) if in_place else {}
+        if "grad" in extras:
+            reader.bucket_views |= modules.bucket_views(module)
+            for key, parameter in module.named_parameters():
+                if name in self._restored and parameter.grad is not None:
+                    reader.add_spare(extras["grad"].get(key), parameter.grad)
+                parameter.grad = None
+
+        read = reader.weight_reader(targets, _extra_state(state))
+        with reader.copying_from({} if in_place else self._loaded_earlier(name, module.state_dict)):
+            buffers = modules.load_buffers(
+                module,
+                extras,
+                lambda index, is_new: (
+                    read(index).to(reader.device(index)) if is_new else read(index)
+                ),
+                transient=not self._saved.resized,  # They may depend on the world size.
+            )
+            # As in torch.distributed.checkpoint, the module receives its own tensors, so that its
+            # hooks still run.
+            weights = decode(state, read) if targets else reader.copy_of_weights(state)
+        reader.record(targets)
+        _load_weights(module, weights)
+        # A hook may overwrite a weight, and expect that the saved values are copied afterward.
+        changed = targets.keys() - reader.intact(targets)
+        for index in changed:
+            self._saved.read_into(reader.stored[index], targets[index])
+        modules.load_flags(module, extras)
+        return _LoadedModule(module, extras, buffers, in_place, bool(changed))
+
+    def _module_targets(self, module: nn.Module, state: Any) -> _ByIndex:
+        """Return the parameters and buffers that ``load_state_dict()`` would overwrite anyway."""
+        live = self._live_tensors(module.state_dict)
+        # A new module may register one tensor as `mean` and as a non-persistent `initial_mean`,
+        # although they differed when they were saved, so tied buffers are not targets.
+        buffers = collections.Counter(
+            shard_identity(buffer) for _, buffer in module.named_buffers(remove_duplicate=False)
         )
-        with self._memory.offering(name, None if in_place else module.state_dict):
-            restorer.load(
-                self._live_tensors,
-                was_restored=name in self._history.names,
-                is_resized=self._saved.resized,
-            )
-        return restorer
+        registered = {key for key in buffers if buffers[key] == 1}
+        registered.update(map(shard_identity, module.parameters()))
+        kept = _extra_state(state)
+        targets = {}
+        for index, tensor in self._reader.match(state, live).items():
+            key = shard_identity(tensor)
+            destination = self._reader.contained.get(index, tensor)
+            if key in registered and index not in kept and shard_identity(destination) == key:
+                targets[index] = tensor
+        return targets
 
-    def _load_all(self, names: Collection[str], *, ignore_errors: bool) -> None:
-        for name in names:
-            with _loading(name, ignore_errors=ignore_errors):
-                self._load(name)
+    def _reload_module(self, name: str, loaded: _LoadedModule) -> None:
+        if loaded.in_place:
+            _load_weights(loaded.module, self._reader.copy_of_weights(self._encoded[name].state))
+            modules.load_flags(loaded.module, loaded.extras)
 
-    def _load(self, name: str) -> None:
-        encoded = self._encoded(name)
-        if encoded.kind == "unstarted loader":
-            _torchdata_compat.set_pending_state(self._object(name), self.decode(encoded.state))
-        elif encoded.kind in ("object", "generator"):
-            self._load_object(name, encoded.state)
-        else:
-            self._load_plain_value(name, encoded)
-
-    def _load_plain_value(self, name: str, encoded: EncodedItem) -> None:
-        """Load a value in place if it was the object passed to ``State``, or else replace it."""
-        # Old tensors on an accelerator are freed before the saved ones are allocated. They are not
-        # offered for reuse, because the offer would keep them allocated.
-        free_first = bool(self._memory.accelerator_indices(encoded.state))
-        get_state = None
-        if tensor_indices(encoded.state) and not free_first:
-            get_state = functools.partial(operator.getitem, self._items.values, name)
-
-        with self._memory.offering(name, get_state):
-            if encoded.kind == "declared value" and name in self._items.originals:
-                self._update_original(name, encoded, free_first=free_first)
-            else:
-                if free_first:
-                    self._items.replace(name, None)
-                self._items.replace(name, self.decode(encoded.state))
-
-    def _update_original(self, name: str, encoded: EncodedItem, *, free_first: bool) -> None:
-        """Load a value into the object passed to ``State``, and make that object the item again."""
-        value = encoded.state
-        declared = self._items.originals[name]
-        if free_first and isinstance(declared, dict | list | collections.deque):
-            declared.clear()
-        if isinstance(declared, torch.Tensor):
-            saved = decode(value, functools.partial(self._reader.read, target=declared))
-        else:
-            saved = self.decode(value)
-        self._items.replace(name, update_in_place(declared, saved))
-        if encoded.has_extras:  # The value is a parameter, and its extras are its gradient.
-            declared.grad = None  # This frees the old gradient before the saved one is allocated.
-            declared.grad = self.decode(encoded.extras)
-
-    def _may_reuse_tensors(self, name: str, item: object) -> bool:
-        """Return whether to search an object for tensors that an earlier restore has loaded."""
-        if isinstance(item, HeldModules) or optimizers.can_free_state(item):
-            return False  # Their tensors are overwritten in place, or have been released.
-        # The search calls `state_dict()`, which may have side effects on a data source or on an
-        # unchecked item.
-        kind = self._encoded(name).kind
-        return kind == "object" and name not in self._unchecked_names and not is_data_source(item)
-
-    def _load_object(self, name: str, saved_state: Any) -> None:
-        item = accelerate_items.unwrap_optimizer(self._object(name))
-        get_state = accessors(item).read if self._may_reuse_tensors(name, item) else None
-        with self._memory.offering(name, get_state):
-            state = self._memory.decode_for(name, item, saved_state)
-        if isinstance(item, torch.optim.Optimizer):
-            optimizers.load(
-                item, accessors(item).load, state, moved=self._live_tensors.moved_parameters(item)
-            )
-        else:
-            accessors(item).load(state)
-
-
-def _reload_if_changed(
-    modules: Mapping[str, ModuleRestorer],
-    is_true_on_all: Callable[[bool], bool],
-    *,
-    ignore_errors: bool,
-) -> None:
-    """Load the modules again if a load hook has changed weights on any rank."""
-    # Hooks may run collectives, so either all ranks load their modules again, or none does.
-    are_weights_intact = not any(module.hook_changed_weights for module in modules.values())
-    if not is_true_on_all(are_weights_intact):
-        for name, module in modules.items():
-            with _loading(name, ignore_errors=ignore_errors):
-                module.reload()
-
-
-@contextmanager
-def _loading(name: str, *, ignore_errors: bool) -> Iterator[None]:
-    """Convert an item's rejection of its state to a ``StateError`` that names the item.
-
-    The failure of a device or a peer keeps its type, because it does not indicate a mismatched
-    state. ``ignore_errors`` suppresses ``StateError`` and all ``_LOAD_ERRORS``, including such
-    failures.
-    """
-    try:
-        yield
-    except StateError:
-        if not ignore_errors:
-            raise
-    except _LOAD_ERRORS as error:
-        if ignore_errors:
+    def _load_gradients(self, loaded: _LoadedModule) -> None:
+        reader = self._reader
+        extras = loaded.extras
+        if "grad" not in extras:
             return
-        if is_transient(error):
-            raise
-        raise StateError(
-            f"failed to restore {name}: {type(error).__name__}: {error}",
-            hint=(
-                "create the object as in the run that saved it, or start a new run with "
-                "--resume never"
-            ),
-        ) from error
+        in_buckets = set(extras["in_buckets"])
+        for name, parameter in loaded.module.named_parameters():
+            parameter.grad = None  # Another module may have restored a shared parameter's gradient.
+            if name in extras["sparse_grad"]:
+                indices, values = (
+                    reader.read(index, device=HOST) for index in extras["sparse_grad"][name]
+                )
+                parameter.grad = torch.sparse_coo_tensor(
+                    indices, values, parameter.shape, device="cpu", check_invariants=True
+                ).to(parameter.device)
+            index = extras["grad"].get(name)
+            if index is None:
+                continue
+            view = reader.bucket_views.get(parameter)
+            if name in in_buckets and view is not None and reader.has_layout(view, index):
+                parameter.grad = reader.fill(index, view, earlier=view)
+            elif not is_dtensor(parameter) and not parameter.is_contiguous():
+                # Autograd expects a gradient to have the strides of its parameter.
+                target = torch.empty_like(parameter, dtype=parse_dtype(reader.stored[index].dtype))
+                parameter.grad = reader.fill(index, target, reader.spares.pop(index, None))
+            else:
+                parameter.grad = reader.read(index, loaded.buffers.get(index), parameter.device)
+
+    def _load_plain_value(self, name: str) -> None:
+        items = self._items
+        reader = self._reader
+        kind, state, encoded_extras = self._encoded[name]
+        extras = _with_indices(encoded_extras) or {}
+        original = items.originals.get(name) if kind == "declared value" else None
+        origins = extras.get("origins", {})
+        containers = self._containers.setdefault(name, {})
+        containers |= {
+            path: items.containers[origin]
+            for path, origin in origins.items()
+            if origin in items.containers
+        }
+
+        earlier = {}
+        if reader.on_accelerator(state):  # Free the old tensors before the new ones are allocated.
+            items.replace(name, original)
+            for container in (original, *containers.values()):
+                if isinstance(container, MUTABLE_CONTAINERS):
+                    container.clear()
+        elif tensor_indices(state):
+            earlier = self._loaded_earlier(name, lambda: items.values[name])
+        with reader.copying_from(earlier):
+            target = original if isinstance(original, torch.Tensor) else None
+            saved = decode(state, functools.cache(lambda index: reader.read(index, target)))
+        value = _update_in_place(original, _refill(saved, (name,), containers))
+        items.replace(name, value)
+        # Workers in ring mode must save equal origins, even if their initial values differed.
+        items.containers |= {
+            origins[path]: containers[path] for path in origins.keys() & containers
+        }
+
+        if "grad" in extras and value is original:
+            value.grad = None  # This frees the old gradient before the saved one is allocated.
+            if extras["grad"] is not None:
+                value.grad = reader.read(extras["grad"])
+
+    def _load_object(self, name: str) -> None:
+        item = self._object(name)
+        kind = self._encoded[name].kind
+        if kind == "unstarted loader":
+            _compat.set_pending_state(item, self.decode_item(name))
+            return
+        read, load = accessors(item)
+        # `state_dict()` may have side effects on a data source or on an unchecked item.
+        can_read = kind == "object" and self._is_checked(name) and not is_data_source(item)
+        has_tensors = not isinstance(item, HeldModules) and not optimizers.can_free_state(item)
+        with self._reader.copying_from(
+            self._loaded_earlier(name, read) if can_read and has_tensors else {}
+        ):
+            state = self._decode_object(name, item)
+        if isinstance(item, torch.optim.Optimizer) and not optimizers.is_zero_redundancy(item):
+            optimizers.load(item, state, moved=self._moved_parameters(item))
+        else:
+            load(state)
+
+    def _decode_object(self, name: str, item: Any) -> Any:
+        """Return the argument for a ``load_state_dict()`` that may copy or keep the tensors."""
+        reader = self._reader
+        state = self._encoded[name].state
+        indices = tensor_indices(state)
+        if isinstance(item, EngineState):
+            return reader.copy_of_weights(state)
+        if isinstance(item, HeldModules):
+            live = item.restore_targets()
+            new = {indices[path] for path in indices.keys() - live if path.startswith(".modules.")}
+            return decode(state, reader.weight_reader(reader.match(state, live), new))
+
+        # An object gets new tensors, because its current ones may share memory with anything in
+        # the script. Only sharded parameters and optimizer state, whose owners are known, are
+        # overwritten and passed back, as torch's `set_state_dict` expects.
+        sharded = {index for index in indices.values() if reader.stored[index].sharded_like}
+        large = sharded | reader.on_accelerator(state)
+        indices = {path: index for path, index in indices.items() if index in large}
+        prefixes = tuple(
+            {
+                path.partition(".param_groups")[0] + ".state."
+                for path, _ in leaves(state, "")
+                if ".param_groups" in path
+            }
+        )
+        parameters = set(self._saved.description.parameters)
+        owned = {
+            path: index
+            for path, index in indices.items()
+            if index in parameters or path.startswith(prefixes)
+        }
+        targets = self._claim_targets(item, owned) if sharded.intersection(owned.values()) else {}
+
+        # An `except` block would keep the failed attempt's tensors alive through the traceback.
+        with suppress(torch.OutOfMemoryError):
+            return reader.decode(state, targets)
+        if reader.spares:
+            reader.spares.clear()
+            with suppress(torch.OutOfMemoryError):
+                return reader.decode(state, targets)
+        report(
+            f"warning: the device has no memory for a second copy of {name}, so State overwrites "
+            "its current tensors; if they share memory with another object, create them with "
+            "clone()"
+        )
+        return reader.decode(state, self._claim_targets(item, indices))
+
+    def _claim_targets(self, item: Any, indices: Mapping[str, int]) -> _ByIndex:
+        """Return an object's tensors that can be overwritten without changing another item.
+
+        For example, an average that starts as ``model.weight.detach()`` differs from the weight in
+        the saved state, but shares its memory again in the restarted script.
+        """
+        reader = self._reader
+        live = self._live_tensors(accessors(item).read)
+        if not live:
+            return {}
+        weights = self._weight_indices()
+        saved_weights = set(weights.values())
+        storages = self._declared_storages()
+        targets = {}
+        for path, index in indices.items():
+            tensor = live.get(path)
+            if tensor is None or not reader.can_hold(tensor, index, reader.device(index)):
+                continue
+            key = shard_identity(tensor)
+            if key in weights or index in saved_weights:  # A weight receives only its own values.
+                is_safe = weights.get(key) == index
+            else:  # Undeclared memory belongs to the first saved tensor that claims it.
+                is_safe = (
+                    _storage(tensor) not in storages
+                    and reader.claims.setdefault(key, index) == index
+                )
+            if is_safe:
+                targets[index] = tensor
+        return targets
+
+    def _moved_parameters(self, optimizer: torch.optim.Optimizer) -> set[torch.Tensor]:
+        """Return the parameters that were saved on the CPU, but are no longer there."""
+        stored = self._reader.stored
+        candidates = {weight for weight in optimizers.parameters_of(optimizer) if not weight.is_cpu}
+        # A state from ring mode does not list its parameters, so any tensor may be one.
+        indices = self._saved.description.parameters or range(len(stored))
+        on_host = {index for index in indices if stored[index].device == "cpu"}
+        if not candidates or len(on_host) == len(indices):
+            return candidates
+        weights = self._weight_indices() if on_host else {}
+        return {weight for weight in candidates if weights.get(shard_identity(weight)) in on_host}
+
+    def _weight_indices(self) -> dict[Any, int]:
+        """Return the saved index of each declared parameter and module tensor, by its identity."""
+        indices = {}
+        for name, item in sorted(zip(self._items.values, self._items, strict=True)):
+            if name in self._encoded and isinstance(item, nn.Module | nn.Parameter):
+                live = self._live_tensors(
+                    item.state_dict if isinstance(item, nn.Module) else item.detach
+                )
+                for path, index in tensor_indices(self._encoded[name].state).items():
+                    if path in live and (key := shard_identity(live[path])):
+                        indices[key] = index
+        return indices
+
+    def _declared_storages(self) -> set[torch.UntypedStorage]:
+        return {_storage(tensor) for tensor in self._items.tensors() if shard_identity(tensor)}
+
+
+class _Reader:
+    """Reads the saved tensors for one restore, unless a tensor of an earlier one is intact.
+
+    Attributes:
+        checksums: The checksums of this rank's shards of the tensors that have been loaded. With
+            ``records``, each read adds to them.
+        contained: The tensors that were passed to ``State`` in containers, which are targets.
+        spares: Optimizer state and gradients that were taken from their owners, and can be reused.
+        bucket_views: The removed gradients that are views of DDP's buckets, by parameter.
+        claims: The saved index for which an object's tensor is the target, by its identity.
+    """
+
+    def __init__(
+        self, items: Items, saved: RestoreSource, known: dict[int, int], *, records: bool = False
+    ) -> None:
+        self._items = items
+        self._saved = saved
+        self._records = records
+        self._templates: dict[str, Any] = {}
+        self._earlier: _ByIndex = {}
+        self.checksums = known
+        self.stored = saved.description.tensors
+        self.accelerator = items.device()
+        self.spares: _ByIndex = {}
+        self.bucket_views: dict[torch.Tensor, torch.Tensor] = {}
+        self.claims: dict[Any, int] = {}
+        contained = items.contained_tensors(saved.description.items)
+        self.contained = {
+            index: contained[stored.declared_index]
+            for index, stored in enumerate(self.stored)
+            if stored.declared_index in contained
+        }
+
+    @contextmanager
+    def copying_from(self, earlier: _ByIndex) -> Iterator[None]:
+        """Let the enclosed reads copy the intact tensors that an item still owns."""
+        self._earlier = earlier
+        try:
+            yield
+        finally:
+            earlier.clear()
+
+    def add_spare(self, index: int | None, tensor: torch.Tensor) -> None:
+        if index is not None and self.has_layout(tensor, index):
+            self.spares[index] = tensor
+
+    def decode(self, encoded: Any, targets: _ByIndex) -> Any:
+        # Tied tensors have the same index, and must remain one tensor.
+        return decode(encoded, functools.cache(lambda index: self.read(index, targets.get(index))))
+
+    def weight_reader(self, targets: _ByIndex, kept: set[int]) -> Callable[[int], torch.Tensor]:
+        """Return a reader for a receiver that copies all but the ``kept`` tensors from the host."""
+
+        @functools.cache
+        def read(index: int) -> torch.Tensor:
+            return self.read(
+                index, targets.get(index), None if index in kept else HOST, reuses=False
+            )
+
+        return read
+
+    def copy_of_weights(self, encoded: Any) -> Any:
+        return decode(encoded, self.weight_reader({}, _extra_state(encoded)))
+
+    def read(
+        self,
+        index: int,
+        target: torch.Tensor | None = None,
+        device: torch.device | None = None,
+        *,
+        reuses: bool = True,
+    ) -> torch.Tensor:
+        """Return a saved tensor in its target, or else on ``device`` or its saved device."""
+        target = self.contained.get(index, target)
+        if target is not None:
+            if self.has_layout(target, index):
+                return self.fill(index, target, earlier=target)
+            _update_in_place(target, self.fill(index, self._allocate(index, HOST), None))
+            return target
+        device = device or self.device(index)
+        spare = self.spares.pop(index, None)
+        if reuses and spare is not None and self.can_hold(spare, index, device):
+            if self.intact({index: spare}):
+                return spare
+            spare = None  # The script may refer to it, so it is freed instead of overwritten.
+        return self.fill(index, self._allocate(index, device), self._earlier.pop(index, spare))
+
+    def fill(self, index: int, target: torch.Tensor, earlier: torch.Tensor | None) -> torch.Tensor:
+        """Give ``target`` the values of ``earlier`` if that is intact, or else read them."""
+        if earlier is None or not self.intact({index: earlier}):
+            self._saved.read_into(self.stored[index], target)
+            if self._records:
+                self.record({index: target})
+        elif earlier is not target:
+            local(target).detach().copy_(local(earlier).detach())
+        return target
+
+    def record(self, tensors: _ByIndex) -> None:
+        """Record the checksums of loaded tensors, without hashing if the saved ones apply."""
+        for index, tensor in tensors.items():
+            stored = self.stored[index]
+            has_same_algorithm = stored.device_checksum or tensor.is_cpu
+            if stored.checksum and has_same_algorithm and own_block(tensor) == Block.of(stored):
+                self.checksums[index] = stored.checksum
+        self.checksums.update(
+            self._hash(tensors, [index for index in tensors if index not in self.checksums])
+        )
+
+    def intact(self, tensors: _ByIndex) -> set[int]:
+        current = self._hash(tensors, tensors.keys() & self.checksums.keys())
+        return {index for index, checksum in current if checksum == self.checksums[index]}
+
+    def _hash(self, tensors: _ByIndex, indices: Collection[int]) -> Iterator[tuple[int, int]]:
+        # A tensor that was saved from an accelerator keeps its algorithm, which runs anywhere.
+        for from_device, algorithm in ((True, device_checksums), (False, checksums)):
+            if group := [
+                index for index in indices if self.stored[index].device_checksum == from_device
+            ]:
+                yield from zip(
+                    group, algorithm([local(tensors[index]) for index in group]), strict=True
+                )
+
+    def match(self, encoded: Any, live: Mapping[str, torch.Tensor]) -> _ByIndex:
+        """Return the live tensors that have the path and the layout of a saved one."""
+        by_memory: dict[Any, _ByIndex] = collections.defaultdict(dict)
+        for path, index in tensor_indices(encoded).items():
+            if path in live:
+                by_memory[shard_identity(live[path])][index] = live[path]
+        # Two paths may share one tensor in a restarted script, although training had untied them.
+        pairs = (tied.popitem() for tied in by_memory.values() if len(tied) == 1)
+        return {index: tensor for index, tensor in pairs if self.has_layout(tensor, index)}
+
+    def has_layout(self, tensor: torch.Tensor, index: int) -> bool:
+        """Return whether a tensor is writable, and has the saved shape, dtype and sharding."""
+        stored = self.stored[index]
+        return (
+            modules.is_writable(local(tensor))
+            and tensor.shape == (stored.global_shape if stored.sharded_like else stored.shape)
+            and tensor.dtype == parse_dtype(stored.dtype)
+            and sharding(tensor) == sharding(self._template(stored))
+        )
+
+    def can_hold(self, tensor: torch.Tensor, index: int, device: torch.device) -> bool:
+        """Return whether a tensor can take the place of a newly allocated one."""
+        shard = local(tensor)
+        return self.has_layout(tensor, index) and shard.is_contiguous() and shard.device == device
+
+    def device(self, index: int) -> torch.device:
+        return resolve_device(self.stored[index], self.accelerator)
+
+    def on_accelerator(self, encoded: Any) -> set[int]:
+        indices = tensor_indices(encoded).values()
+        return {index for index in indices if self.stored[index].device != "cpu"}
+
+    def _allocate(self, index: int, device: torch.device) -> torch.Tensor:
+        stored = self.stored[index]
+        if stored.sharded_like:
+            return torch.empty_like(placeholder(stored, self._template(stored)), device=device)
+        return torch.empty(stored.shape, dtype=parse_dtype(stored.dtype), device=device)
+
+    def _template(self, stored: StoredTensor) -> Any:
+        """Return the live DTensor whose sharding a saved shard adopts, if any."""
+        if stored.sharded_like and stored.sharded_like not in self._templates:
+            self._templates = dict(self._items.sharded_tensors())
+        return self._templates.get(stored.sharded_like)
+
+
+def _for_each(
+    names: Collection[str], load: Callable[[str], Any], *, ignore_errors: bool = False
+) -> dict[str, Any]:
+    """Return the results of ``load`` by name, and name an item that rejects its state."""
+    results = {}
+    for name in names:
+        try:
+            results[name] = load(name)
+        except (
+            StateError,
+            ValueError,
+            RuntimeError,
+            LookupError,
+            TypeError,
+            AssertionError,
+        ) as error:
+            if ignore_errors:
+                continue
+            if isinstance(error, StateError) or _is_transient(error):
+                raise
+            raise StateError(
+                f"failed to restore {name}: {type(error).__name__}: {error}",
+                hint="create the object as in the run that saved it, or start a new run with "
+                "--resume never",
+            ) from error
+    return results
+
+
+def _is_transient(error: Exception) -> bool:
+    """Return whether an error is due to a device or a peer, and not to a mismatched state."""
+    is_device_error = isinstance(error, torch.OutOfMemoryError | torch.AcceleratorError)
+    return is_device_error or is_communication_error(error)
+
+
+def tensor_indices(encoded: Any) -> dict[str, int]:
+    """Return the index of each tensor in a saved value by path, as in ``{".linear.bias": 1}``."""
+    return {
+        path: index
+        for path, leaf in leaves(encoded, "")
+        if (index := tensor_index(leaf)) is not None
+    }
+
+
+def _with_indices(encoded: Any) -> Any:
+    """Decode a value that has no arrays, but leave the indices in place of its tensors."""
+    keep_index: Any = int
+    return decode(encoded, keep_index)
+
+
+def _extra_state(encoded: Any) -> set[int]:
+    """Return the tensors that ``set_extra_state()`` or an engine may keep instead of copying."""
+    return {
+        index
+        for path, index in tensor_indices(encoded).items()
+        if "._extra_state" in path or path.startswith(".extras.")
+    }
+
+
+def _storage(tensor: torch.Tensor) -> torch.UntypedStorage:
+    return local(tensor).untyped_storage()
+
+
+def with_saved_names(item: Any, encoded: Sequence[Any]) -> Any:
+    """Return a view of a module whose keys have DDP's prefix only if the saved keys do.
+
+    Accelerate uses DDP on CPUs only if there are several ranks, so a resize can add or remove it.
+    """
+    kind, state, *_ = encoded
+    if kind != "module" or not isinstance(item, nn.Module):
+        return item
+    paths = tensor_indices(state)
+    was_wrapped = paths and all(path.startswith(".module.") for path in paths)
+    if isinstance(item, DistributedDataParallel):
+        return item if was_wrapped else item.module
+    # A model with its own `module` attribute, such as DataParallel, already has the prefix.
+    return nn.ModuleDict({"module": item}) if was_wrapped and not hasattr(item, "module") else item
+
+
+def _has_standard_load(module: nn.Module) -> bool:
+    return type(module).load_state_dict is nn.Module.load_state_dict
+
+
+def _load_weights(module: nn.Module, state: dict[str, Any]) -> None:
+    if not _has_standard_load(module):
+        module.load_state_dict(state)  # An override may not accept `strict` or return the keys.
+        return
+    missing, unexpected = module.load_state_dict(state, strict=False)
+    if unexpected:  # A quantized layer saves keys that it cannot load.
+        unexpected = sorted(set(unexpected) - module.state_dict().keys())
+    problems = []
+    for adjective, keys in (("Missing", missing), ("Unexpected", unexpected)):
+        if keys:
+            listed = format_names([f'"{key}"' for key in keys], _MAX_LISTED_KEYS)
+            problems.append(f"{adjective} key(s) in state_dict: {listed}")
+    if problems:
+        raise RuntimeError("; ".join(problems))
+
+
+def _refill(saved: Any, keys: tuple[Any, ...], containers: dict[str, Any]) -> Any:
+    """Move a decoded value into the ``containers`` for its keys, and add those that are new."""
+    if type(saved) is tuple:
+        return tuple(_refill(element, (*keys, key), containers) for key, element in members(saved))
+    if type(saved) is not np.ndarray and not issubclass(type(saved), MUTABLE_CONTAINERS):
+        return saved
+    for key, element in list(members(saved)):
+        if (refilled := _refill(element, (*keys, key), containers)) is not element:
+            saved[key] = refilled
+    live = containers.get(repr(keys))
+    form = "__class__", "shape", "dtype", "maxlen"
+    if all(getattr(live, field, None) == getattr(saved, field, None) for field in form):
+        return _update_in_place(live, saved)
+    containers[repr(keys)] = saved
+    return saved
+
+
+def _update_in_place(live: Any, saved: Any) -> Any:
+    """Copy a saved value into a live one and return that, or return ``saved`` if it cannot."""
+    if live is saved:
+        return live
+    if isinstance(live, torch.Tensor):
+        with torch.no_grad():
+            if live.shape != saved.shape:
+                live.resize_(saved.shape)
+            copy = torch.Tensor.copy_ if is_dtensor(live) else upload
+            copy(live, saved)
+    elif isinstance(live, np.ndarray):
+        if live.flags.writeable:
+            live[...] = saved
+        elif live.shape != saved.shape or live.tobytes() != saved.tobytes():
+            raise ValueError(
+                "a read-only array differs from its saved values; pass a writable array to State"
+            )
+    elif isinstance(live, MUTABLE_CONTAINERS):
+        live.clear()
+        add = live.update if isinstance(live, dict | set) else live.extend
+        add(saved)
+    else:
+        return saved
+    return live

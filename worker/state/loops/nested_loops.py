@@ -18,7 +18,7 @@ import torch
 
 from reknit._utils.errors import UsageError
 from reknit.worker.state.checks.changes import ScriptChanges
-from reknit.worker.state.items import framework_checks, random_state
+from reknit.worker.state.items import random_state
 from reknit.worker.state.items.items import Items
 from reknit.worker.state.options import Options
 from reknit.worker.state.session import Session
@@ -143,7 +143,7 @@ class Loops:
             self._group.report(
                 "warning: State has a trainable model but no optimizer, whose state would be lost"
             )
-        if framework_checks.lacks_accelerator(self._items.values):
+        if self._items.lacks_accelerator():
             self._group.report(
                 "warning: State has an optimizer of Accelerate but not the Accelerator, so the "
                 "accumulation counter, the gradient scaler and the epochs of the loaders would "

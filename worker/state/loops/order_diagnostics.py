@@ -15,8 +15,6 @@ variable is *unclaimed* until a loop of the restarted script starts with a match
 
 from __future__ import annotations
 
-from reknit.worker.state.items import framework_checks
-
 from . import accelerate_loaders
 from .loop_site import LoopStart
 from .order_context import OrderContext
@@ -153,7 +151,7 @@ class OrderDiagnostics:
         """Return whether an earlier loop has changed a variable that no item saves."""
         context = self._context
         is_prepared = accelerate_loaders.is_prepared(self._iterable)
-        if is_prepared and framework_checks.declares_accelerator(context.items.values):
+        if is_prepared and context.items.accelerators():
             return False  # A declared Accelerator restores the loaders that it has prepared.
 
         for reading in readings:

@@ -23,7 +23,6 @@ from reknit.worker.state.options import Options
 from reknit.worker.state.session import Session
 from reknit.worker.state.snapshots.saved import SavedState
 from reknit.worker.state.tensors import dtensors
-from reknit.worker.state.tensors.load_history import LoadHistory
 
 from . import skipping
 from .data_order import DataOrder
@@ -81,8 +80,8 @@ class LoopResume:
         self._session = session
         self.options = options
         self._device = device
-        # All restores share this record, so that a later one does not read unchanged tensors again.
-        self._load_history = LoadHistory()
+        # All restores share this object, so that a later one does not read unchanged tensors again.
+        self._restorer = Restorer(items, saved, options.skip_restore_check)
         # The global generators that are equal on all ranks. It stays empty unless the job has
         # grown.
         self._shared_generators: set[str] = set()
@@ -91,7 +90,7 @@ class LoopResume:
         items.check_saved(description.items)
         self._position: LoopPosition = msgpack_codec.decode(description.position, LoopPosition)
         self.frames: list[Frame] = self._position.frames
-        self.values: LoopValues = Restorer(items, saved).decode_item(LOOP_STATE_KEY)
+        self.values: LoopValues = self._restorer.decode_item(LOOP_STATE_KEY)
 
     def is_innermost(self, depth: int) -> bool:
         """Return whether the state was saved in the loop at this depth."""
@@ -105,7 +104,7 @@ class LoopResume:
     def restore_before_loops(self, names: Collection[str]) -> None:
         """Restore the named items before the first loop starts."""
         self.items.check_saved(self.saved.description.items, names)
-        self._restorer().restore(names, is_final=False)
+        self._restorer.restore(names)
 
     def enter_loop(self, order: DataOrder, depth: int) -> None:
         """Return the data pipeline and the generators to the start of a saved loop.
@@ -132,7 +131,7 @@ class LoopResume:
             # `PositionTransfer.position_to_load` decides what to load when its loop starts.
             names -= set(self.values.get("iterable_names", ()))
         # The script may still add objects or parameter groups before it reaches the inner loop.
-        self._restorer().restore(names, ignore_errors=True, is_final=False)
+        self._restorer.restore(names, ignore_errors=True)
         iteration_start = self.values["iterations"][depth]
         self._return_to(iteration_start)
 
@@ -165,10 +164,13 @@ class LoopResume:
             not_iterated -= self._names_of(loop.iterable)
 
         self._restore_ddp_buckets(early=False)
-        restorer = self._restorer()
+        restorer = self._restorer
         restorer.restore(names, is_true_on_all=group.is_true_on_all)
         check_restored(
-            self.items, self.saved, not_iterated - self.options.skip_restore_check, group
+            self.items,
+            self.saved,
+            not_iterated - self.items.expand(self.options.skip_restore_check),
+            group,
         )
         restorer.restore_generators(names)  # Reading an item back may have drawn from them.
         self.restore_random(self._position.random)
@@ -218,9 +220,6 @@ class LoopResume:
 
     def _names_of(self, iterable: object) -> set[str]:
         return {name for name, item in self.items.values.items() if item is iterable}
-
-    def _restorer(self) -> Restorer:
-        return Restorer(self.items, self.saved, self.options.skip_restore_check, self._load_history)
 
     def _restore_ddp_buckets(self, *, early: bool) -> None:
         """Restore the layout of DDP's gradient buckets, which determines the rounding of sums.

@@ -1,8 +1,7 @@
-"""Describes the shards of a DTensor, and copies blocks of data into a rank's shard.
+"""Locates the data of a tensor or a DTensor: its shard, its memory and its device.
 
-Importing ``torch.distributed.tensor`` is slow, so this module annotates DTensors as ``Any``. It
-accesses that package only when it has received a DTensor, which implies that the script has
-imported it. No function here runs a collective.
+Importing ``torch.distributed.tensor`` is slow, so this module annotates DTensors as ``Any``, and
+accesses that package only when it has received one.
 """
 
 from __future__ import annotations
@@ -14,7 +13,7 @@ import torch
 from reknit._utils.errors import StateError
 from reknit._utils.optional_classes import class_if_imported
 from reknit.checkpoint.description import ShardGrid, StoredTensor
-from reknit.checkpoint.formats.non_tensor_codec import parse_dtype
+from reknit.checkpoint.formats.non_tensor_codec import has_plain_data, parse_dtype
 
 from . import tensor_bytes
 from .blocks import Block
@@ -34,11 +33,37 @@ def local(tensor: Any) -> torch.Tensor:
     return shard
 
 
-def shard_offset(tensor: Any) -> tuple[int, ...]:
-    """Return the position of this rank's shard within a DTensor."""
-    # The protocol that torch.distributed.checkpoint uses.
-    (chunk,) = tensor.__create_chunk_list__()
-    return tuple(chunk.offsets)
+def sharding(tensor: Any) -> tuple[Any, Any] | None:
+    """Return the mesh and the placements of a DTensor, or None for any other value."""
+    return (tensor.device_mesh, tensor.placements) if is_dtensor(tensor) else None
+
+
+def identity(tensor: torch.Tensor) -> tuple[Any, ...]:
+    """Return a key that is equal for tied tensors, even if they are distinct objects."""
+    # Addresses would not do, because empty tensors and those of some devices have none.
+    return (
+        tensor.untyped_storage(),
+        tensor.storage_offset(),
+        tensor.shape,
+        tensor.stride(),
+        tensor.dtype,
+        tensor.is_conj(),
+        tensor.is_neg(),
+    )
+
+
+def shard_identity(tensor: torch.Tensor) -> tuple[Any, ...] | None:
+    """Return the :func:`identity` of this rank's shard, or None if it has no plain data."""
+    shard = local(tensor)
+    return identity(shard) if has_plain_data(shard) else None
+
+
+def own_block(tensor: Any) -> Block:
+    """Return this rank's shard of a DTensor, or the whole of a plain tensor, as a block."""
+    if not is_dtensor(tensor):
+        return Block.whole(tuple(tensor.shape))
+    (chunk,) = tensor.__create_chunk_list__()  # The protocol of torch.distributed.checkpoint.
+    return Block(tuple(chunk.offsets), tuple(local(tensor).shape))
 
 
 def shard_grid(tensor: Any) -> ShardGrid:
@@ -67,18 +92,8 @@ def shard_grid(tensor: Any) -> ShardGrid:
 
 
 def placeholder(entry: StoredTensor, template: Any) -> torch.Tensor:
-    """Return a saved DTensor on the meta device, with the mesh and the placements of ``template``.
-
-    The factory functions of DTensor would allocate on the mesh's device, even for a tensor that
-    belongs on the CPU.
-
-    Args:
-        entry: The saved shard, which provides the global shape and the dtype.
-        template: The current DTensor at the path ``entry.sharded_like``, or None if there is none.
-
-    Raises:
-        StateError: If ``template`` is None.
-    """
+    """Return a saved DTensor on the meta device, sharded like the live ``template``."""
+    # The factory functions of DTensor would allocate on the mesh's device.
     if template is None:
         raise StateError(
             f"{entry.sharded_like} was sharded in the saved state, but is not sharded now"
@@ -101,27 +116,10 @@ def placeholder(entry: StoredTensor, template: Any) -> torch.Tensor:
     return tensor
 
 
-def sharding(tensor: Any) -> tuple[Any, Any] | None:
-    """Return the mesh and the placements of a DTensor, or None for any other value."""
-    return (tensor.device_mesh, tensor.placements) if is_dtensor(tensor) else None
-
-
-def own_block(tensor: Any) -> Block:
-    """Return this rank's shard of a DTensor, or the whole of a plain tensor, as a block."""
-    shape = tuple(local(tensor).shape)
-    if is_dtensor(tensor):
-        return Block(shard_offset(tensor), shape)
-    return Block.whole(shape)
-
-
 def copy_overlap(
     target: torch.Tensor, target_block: Block, source: torch.Tensor, source_block: Block
 ) -> None:
-    """Copy the elements that two blocks of one global tensor have in common, if any.
-
-    ``target`` and ``source`` are plain tensors with the shapes of their blocks. The elements of
-    ``target`` outside the overlap remain unchanged.
-    """
+    """Copy the elements that two blocks of one global tensor have in common, if any."""
     if target_block == source_block:
         tensor_bytes.upload(target.detach(), source)
         return
@@ -130,3 +128,20 @@ def copy_overlap(
     if overlap.numel:
         destination = target.detach()[overlap.within(target_block)]
         tensor_bytes.upload(destination, source[overlap.within(source_block)])
+
+
+def device_offset(device: torch.device, accelerator: torch.device | None) -> int:
+    """Return a device's index relative to the rank's accelerator, which a restart may change."""
+    if device.type == "cpu":
+        return 0
+    return (device.index or 0) - (getattr(accelerator, "index", 0) or 0)
+
+
+def resolve_device(stored: StoredTensor, accelerator: torch.device | None) -> torch.device:
+    """Return the device of a restored tensor. Its index wraps around on a node with fewer."""
+    if stored.device == "cpu" or accelerator is None:
+        accelerator = torch.device(stored.device)
+    if not stored.device_offset:
+        return accelerator
+    count = max(1, torch.get_device_module(accelerator).device_count())
+    return torch.device(accelerator.type, ((accelerator.index or 0) + stored.device_offset) % count)

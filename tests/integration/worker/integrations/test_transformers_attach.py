@@ -14,7 +14,7 @@ import torch
 
 import reknit
 from reknit._utils.errors import UsageError
-from reknit.worker.state.items import _accelerate_compat
+from reknit.worker.state.items import _compat as items_compat
 from support.documentation import ROOT
 
 pytestmark = pytest.mark.slow  # Importing transformers takes several seconds.
@@ -62,13 +62,13 @@ def test_probes_accept_the_installed_versions_and_reject_changed_ones(
     trainer.train()
     _compat.probe(trainer)
     _compat.probe_attributes(trainer)
-    assert len(_accelerate_compat.prepared_loaders(trainer.accelerator)) == 1
-    assert _accelerate_compat.prepared_schedulers(trainer.accelerator) == []
+    assert len(items_compat.prepared_loaders(trainer.accelerator)) == 1
+    assert items_compat.prepared_schedulers(trainer.accelerator) == []
     monkeypatch.setattr(type(trainer), "_run_epoch", lambda self, epoch: None)
     with pytest.raises(UsageError, match="_run_epoch is missing or has other parameters"):
         _compat.probe(trainer)
     with pytest.raises(UsageError, match="has no list _dataloaders"):
-        _accelerate_compat.prepared_loaders(object())
+        items_compat.prepared_loaders(object())
 
 
 @pytest.mark.parametrize(("name", "older"), [("transformers", "5.4.9"), ("accelerate", "1.10.1")])

@@ -16,8 +16,7 @@ import reknit
 from reknit._utils.errors import UsageError
 from reknit.worker.state.batch_watcher import BatchWatcher
 from reknit.worker.state.group import Group
-from reknit.worker.state.items.items import Items
-from reknit.worker.state.items.optimizer_steps import OptimizerSteps
+from reknit.worker.state.items.items import Items, OptimizerSteps
 from reknit.worker.state.loops.wrapped_loaders import WrappedLoader, find
 from reknit.worker.state.resizing import convert
 

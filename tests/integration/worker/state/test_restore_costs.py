@@ -22,7 +22,6 @@ from reknit.worker.state.snapshots.parts import Part
 from reknit.worker.state.snapshots.saved import SavedState
 from reknit.worker.state.tensors.blocks import Block
 from reknit.worker.state.tensors.checksums import RunningChecksum, device_checksums
-from reknit.worker.state.tensors.load_history import LoadHistory
 
 PIECE_BYTES = 256
 
@@ -140,12 +139,12 @@ def test_repeated_restore_reads_only_changed_tensors(
 ) -> None:
     original, values = trained(), trained()
     source = snapshot_of(**original)
-    arguments = Items(values), SavedState(source, 0, 1), unchecked, LoadHistory()
-    Restorer(*arguments).restore(values, is_final=False)
+    restorer = Restorer(Items(values), SavedState(source, 0, 1), unchecked)
+    restorer.restore(values)
     if changed:
         tensors_of(values)[changed].data.neg_()
     source.reads.clear()
-    Restorer(*arguments).restore(values, is_true_on_all=bool)
+    restorer.restore(values, is_true_on_all=bool)
     assert sum(size for _, size in source.reads) == (
         tensors_of(values)[changed].nbytes if changed else 0
     )
@@ -166,14 +165,12 @@ def test_ranks_load_equally_often_when_hook_changes_weights_on_one(changes_weigh
     calls: list[object] = []
     original, model = nn.Linear(4, 4), nn.Linear(4, 4)
     model.register_load_state_dict_pre_hook(hook)
-    arguments = (
+    restorer = Restorer(
         Items({"model": model}),
         SavedState(snapshot_of(model=original), 0, 1),
-        (),
-        LoadHistory(),
     )
-    for is_final in (False, True):
-        Restorer(*arguments).restore(["model"], is_final=is_final, is_true_on_all=is_true_on_all)
+    for agree in (None, is_true_on_all):
+        restorer.restore(["model"], is_true_on_all=agree)
         assert torch.equal(model.weight, original.weight)
     assert calls == ["load", "load", not changes_weights, "load"]
 

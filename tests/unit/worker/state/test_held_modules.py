@@ -6,15 +6,15 @@ from __future__ import annotations
 
 import copy
 from types import SimpleNamespace
+from typing import Any
 
 import pytest
 import torch
 from torch import nn
 
-from reknit.worker.state.items.capture import capture
+from reknit.worker.state.items.capture import capture, describe_unsaved
 from reknit.worker.state.items.held_modules import HeldModules
 from reknit.worker.state.items.items import Items
-from reknit.worker.state.items.unsaved_parameters import describe_unsaved
 
 
 def start(seed: int = 0) -> tuple[SimpleNamespace, HeldModules, list[str]]:
@@ -131,3 +131,21 @@ def test_expanded_buffer_is_restored_only_through_its_base() -> None:
     module.expanded = torch.zeros(2).expand(3, 2)
     with pytest.raises(ValueError, match=r"trainer\.module\.expanded has changed"):
         held.load_state_dict(saved)
+
+
+def test_loss_with_non_persistent_buffers_resumes_without_a_warning() -> None:
+    def create() -> tuple[Any, HeldModules]:
+        loss: Any = nn.ModuleDict({"model": nn.Linear(2, 2)})
+        loss.model.register_buffer("positions", torch.arange(2), persistent=False)
+        loss.register_buffer("mask", None, persistent=False)
+        owners = {"trainer": SimpleNamespace(loss=loss)}
+        return loss, HeldModules(owners, {"model": loss.model}, pytest.fail, pytest.fail)
+
+    loss, held = create()
+    # Sentence Transformers gives its loss the wrapped model in the first step.
+    loss.model = nn.ModuleDict({"module": loss.model})
+    loss.mask = torch.ones(3)
+    restarted, restarted_held = create()
+    restarted_held.load_state_dict(held.state_dict())
+    assert torch.equal(restarted.mask, loss.mask)
+    assert "mask" not in restarted.state_dict()

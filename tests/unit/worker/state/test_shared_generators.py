@@ -8,7 +8,7 @@ from reknit.worker.state.items.random_state import RandomState, digests, merge, 
 
 
 def state(host: bytes, accelerator: bytes) -> RandomState:
-    return RandomState((3, host, None), (host, 0, 0, 0.0), host, accelerator)
+    return RandomState((3, host, None), host.hex(), host, accelerator)
 
 
 @pytest.mark.parametrize(

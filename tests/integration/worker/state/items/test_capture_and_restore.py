@@ -26,12 +26,10 @@ from reknit._utils.errors import StateError, UsageError
 from reknit.worker.state.checks import step_digests
 from reknit.worker.state.checks.restore_check import check_restored
 from reknit.worker.state.group import Group
-from reknit.worker.state.items import bucket_views
+from reknit.worker.state.items import ddp
 from reknit.worker.state.items.capture import capture
 from reknit.worker.state.items.items import Items
-from reknit.worker.state.items.restore import Restorer
-from reknit.worker.state.items.restore_memory import RestoreMemory
-from reknit.worker.state.items.tensor_reader import tensor_indices
+from reknit.worker.state.items.restore import Restorer, _Reader, tensor_indices
 from reknit.worker.state.snapshots.contents import PartContents
 from reknit.worker.state.snapshots.parts import Part
 from reknit.worker.state.snapshots.saved import SavedState
@@ -148,9 +146,9 @@ def test_gradients_remain_bucket_views_through_a_rebuild_and_a_restore() -> None
     )
     source(torch.tensor([2.0, 3.0])).backward()
     for _ in range(2):  # DDP rebuilds its buckets only the first time.
-        bucket_views.rebuild(source)
+        ddp.rebuild(source)
         assert_in_one_bucket(source)
-    assert bucket_views.set_order(target, "1 0")
+    assert ddp.set_order(target, "1 0")
     transfer({"model": source}, {"model": target})
     assert_in_one_bucket(target)
 
@@ -161,7 +159,7 @@ def test_gradients_survive_a_failed_bucket_rebuild(monkeypatch: pytest.MonkeyPat
     model(torch.tensor([2.0, 3.0])).backward()
     monkeypatch.delattr("reknit._compat.torch_internals.rebuild_buckets")
     with pytest.raises(AttributeError):
-        bucket_views.rebuild(model)
+        ddp.rebuild(model)
     assert model.module.weight.grad.tolist() == [[2.0, 3.0]]
 
 
@@ -209,7 +207,7 @@ def as_on_accelerator(single_rank_group: None, monkeypatch: pytest.MonkeyPatch) 
     accelerator.
     """
     monkeypatch.setattr(
-        RestoreMemory, "accelerator_indices", lambda _, encoded: tensor_indices(encoded)
+        _Reader, "on_accelerator", lambda _, encoded: set(tensor_indices(encoded).values())
     )
 
 
@@ -218,11 +216,11 @@ def full_device(as_on_accelerator: None, monkeypatch: pytest.MonkeyPatch) -> Non
     """Fail the first attempt to deserialize an object."""
 
     def fail_once(*_: object) -> None:
-        monkeypatch.setattr(RestoreMemory, "_decode_into", original)
+        monkeypatch.setattr(_Reader, "decode", original)
         raise torch.OutOfMemoryError
 
-    original = RestoreMemory._decode_into
-    monkeypatch.setattr(RestoreMemory, "_decode_into", fail_once)
+    original = _Reader.decode
+    monkeypatch.setattr(_Reader, "decode", fail_once)
 
 
 @pytest.mark.usefixtures("as_on_accelerator")

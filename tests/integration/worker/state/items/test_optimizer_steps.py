@@ -12,8 +12,7 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-from reknit.worker.state.items.items import Items
-from reknit.worker.state.items.optimizer_steps import OptimizerSteps
+from reknit.worker.state.items.items import Items, OptimizerSteps
 
 ALL = [1, 2, 3, 4, 5, 6]
 
@@ -183,3 +182,8 @@ def test_compiled_optimizer_step_has_same_graphs_and_result() -> None:
         return sizes, model.weight.tolist()
 
     assert train(is_declared=True) == train(is_declared=False)
+
+
+def test_optimizer_in_a_collection_is_followed() -> None:
+    model, optimizer = create()
+    assert boundaries(accumulating(model, optimizer), {"all": [optimizer]}) == [3, 6]

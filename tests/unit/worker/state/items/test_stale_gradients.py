@@ -5,10 +5,8 @@ from __future__ import annotations
 import pytest
 import torch
 
-from reknit.worker.state.items.capture import capture
-from reknit.worker.state.items.items import Items
-from reknit.worker.state.items.optimizer_steps import OptimizerSteps
-from reknit.worker.state.items.stale_gradients import describe_stale
+from reknit.worker.state.items.capture import capture, describe_stale
+from reknit.worker.state.items.items import Items, OptimizerSteps
 
 
 def advice(

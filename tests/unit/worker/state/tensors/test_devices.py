@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from reknit.checkpoint.description import StoredTensor
-from reknit.worker.state.tensors import devices
+from reknit.worker.state.tensors.dtensors import device_offset, resolve_device
 
 
 @pytest.mark.parametrize(
@@ -28,6 +28,6 @@ def test_device_is_relative_to_the_accelerator_of_the_rank(
 ) -> None:
     monkeypatch.setattr(torch.cuda, "device_count", lambda: 4)
     device = torch.device(saved)
-    offset = devices.offset(device, torch.device(old_accelerator))
+    offset = device_offset(device, torch.device(old_accelerator))
     stored = StoredTensor("tensor", "float32", (), device.type, 4, device_offset=offset)
-    assert devices.resolve(stored, torch.device(new_accelerator)) == torch.device(expected)
+    assert resolve_device(stored, torch.device(new_accelerator)) == torch.device(expected)

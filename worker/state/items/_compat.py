@@ -1,59 +1,120 @@
-"""Private APIs of DeepSpeed that reknit uses. Importing this module does not import DeepSpeed.
+"""The private APIs of Accelerate, DeepSpeed and torchdata. This module imports none of them.
 
-DeepSpeed documents neither the attributes of its optimizers nor the keys of their state dicts.
-Check :func:`is_known_optimizer` and then :func:`probe` before accessing an engine or its optimizer.
-Otherwise, an unsupported class or version raises ``AttributeError`` or ``KeyError``.
-
-An ``optimizer`` here is DeepSpeed's wrapper, whose attribute ``optimizer`` is the torch optimizer.
-It updates the *master weights*, which are flat fp32 copies that are partitioned among the ranks.
+Check :func:`is_known_optimizer` and then :func:`probe` before accessing an engine. An ``optimizer``
+here is DeepSpeed's wrapper of a torch optimizer. It updates the *master weights*, which are flat
+fp32 copies that are partitioned among the ranks.
 """
 
 # ruff: noqa: SLF001
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import torch
 
+from reknit._utils.errors import UsageError
+from reknit._utils.optional_classes import class_if_imported
+
+_UNSPECIFIED_PROCESSES = -1  # Accelerate's value if a configuration file omits `num_processes`.
+
+
+def prepared_loaders(accelerator: Any) -> list[Any]:
+    """Return the loaders that an ``Accelerator`` has prepared, in that order."""
+    return _prepared(accelerator, "_dataloaders")
+
+
+def prepared_schedulers(accelerator: Any) -> list[Any]:
+    """Return the learning rate schedulers that an ``Accelerator`` has prepared."""
+    return _prepared(accelerator, "_schedulers")
+
+
+def _prepared(accelerator: Any, name: str) -> list[Any]:
+    objects = getattr(accelerator, name, None)
+    if not isinstance(objects, list):
+        raise UsageError(
+            "State cannot save an Accelerator with this version of Accelerate, because it has no "
+            f"list {name}",
+            hint="upgrade reknit, or install an earlier version of Accelerate",
+        )
+    return objects
+
+
+def launch_arguments(launch: Any, path: str) -> tuple[Any, Any]:
+    """Return the arguments of ``accelerate launch`` for a configuration file, and its contents."""
+    for name in ("launch_command_parser", "load_config_from_file", "_validate_launch_command"):
+        if not hasattr(launch, name):
+            raise UsageError(
+                f"this version of Accelerate has no {name}; upgrade reknit, or downgrade Accelerate"
+            )
+
+    # The parser requires the name of a script, which is never opened.
+    args = launch.launch_command_parser().parse_args([f"--config_file={path}", "script"])
+    if getattr(launch.load_config_from_file(path), "num_processes", None) == _UNSPECIFIED_PROCESSES:
+        # Accelerate requires a number, and divides the CPU threads by it.
+        args.num_processes = os.cpu_count()
+
+    args, config, has_mixed_precision = launch._validate_launch_command(args)
+    if args.use_deepspeed:
+        # Accelerate uses this list to detect conflicts with a separate DeepSpeed configuration
+        # file.
+        fields = list(config.deepspeed_config)
+        if has_mixed_precision:
+            fields.append("mixed_precision")
+        args.deepspeed_fields_from_accelerate_config = ",".join(fields)
+    return args, config
+
+
+def is_unstarted_loader(item: object) -> bool:
+    """Return whether an object is a ``StatefulDataLoader`` that has no iterator yet."""
+    return isinstance(item, _loader_class()) and getattr(item, "_iterator", True) is None
+
+
+def pending_state(loader: Any) -> dict[str, Any]:
+    """Return the state from which a loader will start, without creating its iterator."""
+    return loader.next_iter_state or {}
+
+
+def set_pending_state(loader: Any, state: dict[str, Any]) -> None:
+    """Restore the result of :func:`pending_state`, which may be empty.
+
+    The state has the format of ``StatefulDataLoader`` itself. A subclass's ``load_state_dict()``
+    may expect a different format, so it is bypassed.
+    """
+    _loader_class().load_state_dict(loader, state)
+
+
+def _loader_class() -> Any:
+    return class_if_imported("torchdata.stateful_dataloader", "StatefulDataLoader")
+
 
 class _Optimizer(NamedTuple):
-    """What differs between DeepSpeed's optimizer classes.
-
-    Attributes:
-        masters: The attribute with this rank's partitions of the master weights.
-        keys: The entries of the state dict that hold tensors.
-        has_gradients: Whether a backward pass has run since the last optimizer step.
-    """
-
-    masters: str
-    keys: tuple[str, ...]
+    masters: str  # The attribute with this rank's partitions of the master weights.
+    keys: tuple[str, ...]  # The entries of the state dict that hold tensors.
     has_gradients: Callable[[Any], bool]
 
 
 _FLAT_KEYS = ("base_optimizer_state", "single_partition_of_fp32_groups")
-# The keys are class names, so that DeepSpeed need not be imported.
 _OPTIMIZERS = {
     # ZeRO stages 1 and 2. An optimizer step resets `micro_step_id` to -1.
     "DeepSpeedZeroOptimizer": _Optimizer(
-        masters="single_partition_of_fp32_groups",
-        keys=_FLAT_KEYS,
-        has_gradients=lambda optimizer: optimizer.micro_step_id >= 0,
+        "single_partition_of_fp32_groups",
+        _FLAT_KEYS,
+        lambda optimizer: optimizer.micro_step_id >= 0,
     ),
     # This class keeps a list for each parameter group, with a flag for each parameter.
     "BF16_Optimizer": _Optimizer(
-        masters="fp32_groups_flat_partition",
-        keys=_FLAT_KEYS,
-        has_gradients=lambda optimizer: any(map(any, optimizer.fp32_groups_has_gradients)),
+        "fp32_groups_flat_partition",
+        _FLAT_KEYS,
+        lambda optimizer: any(map(any, optimizer.fp32_groups_has_gradients)),
     ),
     # Here an optimizer step resets `micro_step_id` to 0. The flag marks a recent backward pass.
     "DeepSpeedZeroOptimizer_Stage3": _Optimizer(
-        masters="fp32_partitioned_groups_flat",
-        keys=("optimizer_state_dict", "fp32_flat_groups"),
-        has_gradients=lambda optimizer: (
-            optimizer.micro_step_id > 0 or optimizer._epilogue_ran_this_backward
-        ),
+        "fp32_partitioned_groups_flat",
+        ("optimizer_state_dict", "fp32_flat_groups"),
+        lambda optimizer: optimizer.micro_step_id > 0 or optimizer._epilogue_ran_this_backward,
     ),
 }
 # The attributes of a dynamic loss scaler that change during training.
@@ -114,11 +175,7 @@ def forced_boundary(engine: Any) -> bool | None:
 
 
 def read_optimizer(optimizer: Any) -> dict[str, Any]:
-    """Return the parts of an optimizer's state that change during training.
-
-    The result has no objects that need pickle, and its tensors are not copies. Checkpoints store
-    its keys. The entry of a scaler is empty if the optimizer has none, or if its scale is constant.
-    """
+    """Return the parts of an optimizer's state that change during training."""
     state = optimizer.state_dict()
     partitions = {key: state[key] for key in _kind(optimizer).keys}
     saved = {"partitions": partitions, "loss_scaler": {}, "autocast_scaler": {}}
@@ -132,10 +189,7 @@ def read_optimizer(optimizer: Any) -> dict[str, Any]:
 
 
 def load_optimizer(optimizer: Any, saved: dict[str, Any]) -> None:
-    """Restore the result of :func:`read_optimizer` with the same world size.
-
-    Its tensors may be on the CPU.
-    """
+    """Restore the result of :func:`read_optimizer` with the same world size."""
     # The live state supplies the constant entries that were not saved, and the loss scaler object.
     state = optimizer.state_dict() | saved["partitions"]
     for name, value in saved["loss_scaler"].items():
