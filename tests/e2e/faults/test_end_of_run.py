@@ -41,7 +41,8 @@ def test_run_completes_quietly_when_workers_finish_late(sandbox: Sandbox) -> Non
 
     notices = [line for line in run.err if line.startswith("reknit: ")]
     assert any("samples/s" in line for line in notices), run.shown
-    # The number of progress lines depends on the speed of the machine.
-    progress = [line for line in notices if line.startswith(("reknit: starting", "reknit: step "))]
+    # These lines depend on the speed of the machine. Only a long run reports its goodput.
+    prefixes = ("reknit: starting", "reknit: step ", "reknit:   goodput")
+    progress = [line for line in notices if line.startswith(prefixes)]
     assert len(notices) - len(progress) <= 7, run.shown
     assert "\x1b" not in run.shown
