@@ -1,23 +1,36 @@
-"""The checkpoint service's process.
+"""The checkpoint service's process, which removes interrupted saves and expired checkpoints.
 
-It runs the decision logic, and deletes checkpoints in storage.
+A directory without a manifest is either a save in progress or the remains of an interrupted one.
+For the current run, `Catalog.is_abandoned` decides which. The directory of any other run is deleted
+only if that run is known to have ended.
 """
 
 from __future__ import annotations
 
+import contextlib
+import dataclasses
 from functools import cache
 
 from reknit._utils import log
 from reknit._utils.errors import CheckpointError, StoreUnreachable
 from reknit.bus.bus import Bus
 from reknit.bus.service_runner.service import Service, run_process, run_service
-from reknit.checkpoint.deadline import in_thread
-from reknit.checkpoint.object_store import storage_path
-from reknit.checkpoint.run_record import Fenced
+from reknit.checkpoint.commit import Fenced, RunRecords, sync_and_clean
+from reknit.checkpoint.directory import (
+    delete,
+    delete_uncommitted,
+    has_manifest,
+    list_manifests,
+    remove_reports,
+)
+from reknit.checkpoint.lineage import Listed, ancestry, readable_manifests
+from reknit.checkpoint.manifest import PIN, parse_directory, run_of
+from reknit.checkpoint.policy import find_deletable
+from reknit.checkpoint.ring_format import run_of_saver_claim
+from reknit.checkpoint.storage import StoragePath, exists, in_thread, storage_path
 from reknit.events import CheckpointDeleted
 
-from . import cleanup
-from .decide import CheckpointState, Cleanup, decide
+from .decide import Catalog, CheckpointState, Cleanup, decide
 
 NAME = "checkpoint"
 _log = log.get(NAME)
@@ -46,7 +59,7 @@ async def act(bus: Bus, job: str, action: Cleanup) -> None:
     root = _directory(action.directory)
     try:
         deleted = await in_thread(
-            cleanup.clean_up_checkpoints,
+            clean_up_checkpoints,
             root,
             job,
             action.run,
@@ -69,3 +82,86 @@ async def act(bus: Bus, job: str, action: Cleanup) -> None:
         await bus.publish(
             job, CheckpointDeleted(checkpoint=checkpoint, reason=reason), id=f"{checkpoint}-deleted"
         )
+
+
+def clean_up_checkpoints(
+    root: StoragePath,
+    job: str,
+    run: str,
+    *,
+    keep: int,
+    catalog: Catalog,
+    keep_every: float = 0.0,
+    event_log: str = "",
+) -> dict[str, str]:
+    """Delete the files of interrupted saves and apply the retention policy, or raise `Fenced`.
+
+    Returns:
+        The IDs of the committed checkpoints that were deleted or are missing, each with the cause.
+    """
+    try:
+        entries: list[StoragePath] = [*(root / job).iterdir()]
+    except FileNotFoundError:
+        return {}
+    directories = {name: path for path in entries if (name := parse_directory(path.name))}
+    claims = {path: owner for path in entries if (owner := run_of_saver_claim(path.name))}
+    listed = list_manifests(root, job)
+    committed = {item.name.checkpoint for item in listed}
+    unlisted = {
+        name: run_of(name.checkpoint) for name in directories if name.checkpoint not in committed
+    }
+
+    # Check the ownership after the listing. If another run takes over later, the listing contains
+    # none of its files, and it can still resume from the checkpoints that this cleanup keeps.
+    records = RunRecords(root, job)
+    term = records.held_term(run, event_log)
+    # `run` has no known ancestors until its first commit, and they may still be saving until then.
+    ended_runs = ancestry(readable_manifests(listed), run) - {run}
+    if term is not None:
+        # Runs of earlier terms can no longer commit, and their files may have filled the disk.
+        owners = {*unlisted.values(), *claims.values()}
+        ended_runs |= records.runs_before(term, owners - ended_runs - {run})
+
+    for path, owner in claims.items():
+        if owner in ended_runs:
+            path.unlink(missing_ok=True)
+    for name, owner in unlisted.items():
+        is_abandoned = owner == run and catalog.is_abandoned(name.checkpoint, name.step)
+        if has_manifest(directories[name]):  # The listing has missed a recent commit.
+            committed.add(name.checkpoint)
+        elif is_abandoned or owner in ended_runs:
+            delete_uncommitted(directories[name])
+
+    deleted = {kept: "its files are missing" for kept in catalog.kept if kept not in committed}
+    deleted |= _apply_retention(listed, run, catalog, keep, keep_every)
+    for name, path in directories.items():
+        if name.checkpoint in catalog.kept:
+            remove_reports(path)
+    return deleted
+
+
+def _apply_retention(
+    listed: list[Listed], run: str, catalog: Catalog, keep: int, keep_every: float
+) -> dict[str, str]:
+    # The ranks save when they stop for a rollback, which must not make its target expire.
+    targets = {request.rollback_to for request in catalog.history.pending}
+    listed = [
+        dataclasses.replace(item, pinned=True) if item.name.step in targets else item
+        for item in listed
+    ]
+    expired = find_deletable(listed, run=run, keep=keep, keep_every=keep_every)
+    if not expired:
+        return {}
+
+    # The latest checkpoints must survive a power failure before their predecessors are deleted.
+    for item in listed[:keep]:
+        if item.manifest and not item.problem:
+            sync_and_clean(item.path, item.manifest)
+    deleted = {}
+    for path, manifest, reason in expired:
+        # It may have been pinned since the listing, or be a link to the files of another job.
+        if not exists(path / PIN) and manifest.job == path.parent.name:
+            with contextlib.suppress(CheckpointError):  # Another instance was faster.
+                delete(path)
+            deleted[manifest.checkpoint] = reason
+    return deleted

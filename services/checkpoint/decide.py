@@ -1,15 +1,17 @@
-"""Decides when the checkpoint service cleans up or repeats a request.
-
-Its state is derived from the event log. Checkpoints are written by the workers, or by a *saver*: a
-process that stores an in-memory snapshot without running the script.
-"""
+"""Decides from the event log when the checkpoint service cleans up or repeats a request."""
 
 from __future__ import annotations
 
 import dataclasses
+from dataclasses import replace
 
 from reknit.bus.service_runner.reducer_types import Decision, Publication, ReducerInput
-from reknit.checkpoint.naming import generation_of, is_final_checkpoint, is_saver_checkpoint, run_of
+from reknit.checkpoint.manifest import (
+    generation_of,
+    is_final_checkpoint,
+    is_saver_checkpoint,
+    run_of,
+)
 from reknit.events import (
     CheckpointCommitted,
     CheckpointDeleted,
@@ -75,28 +77,6 @@ class Catalog:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class CheckpointState:
-    """The checkpoint service's state for one job.
-
-    Attributes:
-        spec: The submission of the current run.
-        over: Whether that run has finished.
-        needs_cleanup: Whether the next input after the replay triggers a cleanup.
-        request: The latest request, until a commit fulfills it.
-        pending_republication: A copy of `request` that must still be published for workers that
-            have restarted.
-    """
-
-    job: str
-    spec: JobSubmitted | None = None
-    over: bool = False
-    catalog: Catalog = Catalog()
-    needs_cleanup: bool = True
-    request: CheckpointRequested | None = None
-    pending_republication: Publication | None = None
-
-
-@dataclasses.dataclass(frozen=True, slots=True)
 class Cleanup:
     """An action that deletes the files of interrupted saves and applies the retention policy."""
 
@@ -107,91 +87,70 @@ class Cleanup:
     keep_every: float  # The seconds of `--keep-every`.
 
 
+@dataclasses.dataclass
+class CheckpointState:
+    """The checkpoint service's state for the current run of one job."""
+
+    job: str
+    spec: JobSubmitted | None = None
+    over: bool = False
+    catalog: Catalog = dataclasses.field(default_factory=Catalog)
+    needs_cleanup: bool = True  # A cleanup follows the replay of the log, and each checkpoint.
+    request: CheckpointRequested | None = None  # The latest request, until a commit fulfills it.
+    unpublished: tuple[Publication, ...] = ()  # The repetition of that request, if one is due.
+
+    def apply(self, run: str, event: Event, seq: int) -> None:
+        """Update the state with an event of the log."""
+        catalog = self.catalog
+        match event:
+            case JobFinished() if lifecycle.is_run_end(event, run, over=self.over):
+                self.over = True
+            case CheckpointRequested():
+                self.request = event
+                self.unpublished = ()
+            case CheckpointRestored() | MilestoneReached(milestone="restore") if (
+                self.request and event.run == run
+            ):
+                # The workers have restarted, so they do not know about the request.
+                at_step = max(self.request.at_step, event.step + 1)
+                repeated = CheckpointRequested(at_step=at_step, reason=self.request.reason)
+                self.unpublished = (Publication(repeated, id=f"request/{run}/{seq}"),)
+            case CheckpointCommitted(checkpoint=checkpoint) if run_of(checkpoint) == run:
+                if self.request and event.step >= self.request.at_step:
+                    self.request = None
+                    self.unpublished = ()
+                if checkpoint not in catalog.kept:
+                    kept = (*catalog.kept, checkpoint)
+                    catalog = replace(catalog, kept=kept, committed=event, failed=None)
+                    self.needs_cleanup = True
+            case CheckpointFailed(checkpoint=checkpoint) if run_of(checkpoint) == run:
+                # Each writer reports its own failure.
+                if catalog.failed is None or catalog.failed.checkpoint != checkpoint:
+                    catalog = replace(catalog, failed=event)
+                    self.needs_cleanup = True
+            case CheckpointDeleted():
+                kept = tuple(other for other in catalog.kept if other != event.checkpoint)
+                catalog = replace(catalog, kept=kept)
+        self.catalog = replace(catalog, history=history.with_event(catalog.history, run, event))
+
+
 def decide(state: CheckpointState, input_: ReducerInput) -> Decision[CheckpointState]:
-    """Apply one input to a job's state, and repeat a request that restarted workers have lost.
-
-    A cleanup follows the replay of the event log, and each checkpoint.
-    """
-    state = _apply(state, input_.event)
-    spec = state.spec
-    if spec is None or not spec.checkpoint_dir:
-        return Decision(state)
-
-    state = _track_request(state, spec.run, input_)
-    if isinstance(input_.event, Event):
-        changed = history.with_event(state.catalog.history, spec.run, input_.event)
-        state = dataclasses.replace(
-            state, catalog=dataclasses.replace(state.catalog, history=changed)
-        )
-    if not input_.live:
-        return Decision(state)
-
-    publications: tuple[Publication, ...] = ()
-    if state.pending_republication is not None and not state.over:
-        publications = (state.pending_republication,)
-    actions = (_cleanup_of(spec, state.catalog),) if state.needs_cleanup else ()
-    state = dataclasses.replace(state, needs_cleanup=False, pending_republication=None)
-    return Decision(state, publications=publications, actions=actions)
-
-
-def _cleanup_of(spec: JobSubmitted, catalog: Catalog) -> Cleanup:
-    return Cleanup(
-        directory=spec.checkpoint_dir,
-        run=spec.run,
-        keep=spec.checkpoint_keep,
-        catalog=catalog,
-        keep_every=spec.keep_every,
-    )
-
-
-def _track_request(state: CheckpointState, run: str, input_: ReducerInput) -> CheckpointState:
-    """Remember a checkpoint request until a commit fulfills it, and repeat it after a restart.
-
-    For example, a user requests a checkpoint, and a rank crashes before it is written. The new
-    workers do not know about the request. When they report that they have restored step 40, the
-    service publishes the request again, for step 41 or the requested step, whichever is later.
-    """
+    """Apply one input to a job's state. What is due during the replay waits for its end."""
     event = input_.event
-    if isinstance(event, CheckpointRequested):
-        return dataclasses.replace(state, request=event, pending_republication=None)
-    if (request := state.request) is None:
-        return state
-    match event:
-        case CheckpointCommitted() if run_of(event.checkpoint) == run:
-            if event.step >= request.at_step:
-                return dataclasses.replace(state, request=None, pending_republication=None)
-        case CheckpointRestored() | MilestoneReached(milestone="restore") if event.run == run:
-            repeated = CheckpointRequested(
-                at_step=max(request.at_step, event.step + 1), reason=request.reason
-            )
-            return dataclasses.replace(
-                state, pending_republication=Publication(repeated, id=f"request/{run}/{input_.seq}")
-            )
-    return state
+    run = state.spec.run if state.spec else ""
+    if isinstance(event, JobSubmitted) and lifecycle.is_run_start(event, run, over=state.over):
+        state = CheckpointState(state.job, event)
+    spec = state.spec
+    if spec and isinstance(event, Event):
+        state.apply(spec.run, event, input_.seq)
+    if not (spec and spec.checkpoint_dir and input_.live):
+        return Decision(state)
 
-
-def _apply(state: CheckpointState, event: object) -> CheckpointState:
-    """Track the start and end of runs, and update the catalog with a checkpoint event."""
-    run = "" if state.spec is None else state.spec.run
-    catalog = state.catalog
-    match event:
-        case JobSubmitted() if lifecycle.is_run_start(event, run, over=state.over):
-            return CheckpointState(state.job, event)
-        case JobFinished() if lifecycle.is_run_end(event, run, over=state.over):
-            return dataclasses.replace(state, over=True)
-        case CheckpointCommitted() if run_of(event.checkpoint) == run:
-            if event.checkpoint not in catalog.kept:
-                kept = (*catalog.kept, event.checkpoint)
-                catalog = dataclasses.replace(catalog, kept=kept, committed=event, failed=None)
-                return dataclasses.replace(state, catalog=catalog, needs_cleanup=True)
-        case CheckpointFailed() if run_of(event.checkpoint) == run:
-            # Each writer reports its own failure.
-            if catalog.failed is None or catalog.failed.checkpoint != event.checkpoint:
-                catalog = dataclasses.replace(catalog, failed=event)
-                return dataclasses.replace(state, catalog=catalog, needs_cleanup=True)
-        case CheckpointDeleted():
-            kept = tuple(
-                checkpoint for checkpoint in catalog.kept if checkpoint != event.checkpoint
-            )
-            return dataclasses.replace(state, catalog=dataclasses.replace(catalog, kept=kept))
-    return state
+    cleanup = Cleanup(
+        spec.checkpoint_dir, spec.run, spec.checkpoint_keep, state.catalog, spec.keep_every
+    )
+    actions = (cleanup,) if state.needs_cleanup else ()
+    publications = () if state.over else state.unpublished
+    state.needs_cleanup = False
+    state.unpublished = ()
+    return Decision(state, publications, actions=actions)

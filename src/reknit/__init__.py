@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 from . import errors
 
 if TYPE_CHECKING:
-    from .checkpoint.formats.state_dicts import load
+    from .checkpoint.export import load
     from .launcher.subscription import subscribe
     from .worker.leases.api import lease
     from .worker.leases.file_cache.open_file import open as open  # noqa: A004
@@ -40,7 +40,7 @@ _LAZY_IMPORTS = {
     "GradientNoise": "reknit.worker.ring.gradients.accumulation_schedule",
     "join": "reknit.worker.ring.training.ring_api",
     "lease": "reknit.worker.leases.api",
-    "load": "reknit.checkpoint.formats.state_dicts",
+    "load": "reknit.checkpoint.export",
     "log": "reknit.worker.process.metrics",
     "open": "reknit.worker.leases.file_cache.open_file",
     "Ring": "reknit.worker.ring.training.ring_api",

@@ -10,10 +10,10 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from reknit.checkpoint.chunks import verify
-from reknit.checkpoint.listing import Listed, list_manifests
-from reknit.checkpoint.manifest import Manifest, StoredFile, write_manifest
-from reknit.checkpoint.naming import is_final_checkpoint
-from reknit.checkpoint.object_store import storage_path
+from reknit.checkpoint.directory import list_manifests, write_manifest
+from reknit.checkpoint.lineage import Listed
+from reknit.checkpoint.manifest import Manifest, StoredFile, is_final_checkpoint
+from reknit.checkpoint.storage import storage_path
 
 COMMIT_FILE = "manifest"
 """A part of the name of the file whose creation commits a checkpoint."""

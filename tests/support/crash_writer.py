@@ -19,11 +19,11 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
-from reknit.checkpoint.latest import RunSelection
+from reknit.checkpoint.lineage import RunSelection
 from reknit.checkpoint.manifest import MANIFEST, is_checkpoint_file
-from reknit.checkpoint.restore import open_latest
+from reknit.checkpoint.ring_format import open_latest
 from reknit.events import CheckpointFailed
-from reknit.services.checkpoint import cleanup
+from reknit.services.checkpoint.app import clean_up_checkpoints
 from reknit.services.checkpoint.decide import Catalog
 from reknit.worker.ring.replica.serialization import load
 from reknit.worker.ring.replica.tracked import Tracked
@@ -42,7 +42,7 @@ def write_forever(root: Path, step: int, pipe: int) -> None:
         pending = first.reach(first.save(step, "ab"))
         assert pending.is_committed, pending.last_error
         os.write(pipe, step.to_bytes(4, "big"))
-        cleanup.clean_up_checkpoints(
+        clean_up_checkpoints(
             root, JOB, RUN, keep=KEEP, catalog=catalog_after(pending.checkpoint, step)
         )
         step += 1
@@ -90,7 +90,7 @@ def one_round(root: Path, first: int, seconds: float) -> tuple[int, int, list[st
     ]
     ids = tuple(f"{RUN}-g1n{step}" for step in range(1, found + 1))
     failed = CheckpointFailed(checkpoint=f"{RUN}-g2n1", reason="")
-    cleanup.clean_up_checkpoints(root, JOB, RUN, keep=KEEP, catalog=Catalog(ids, failed=failed))
+    clean_up_checkpoints(root, JOB, RUN, keep=KEEP, catalog=Catalog(ids, failed=failed))
     for path in (root / JOB).iterdir():
         assert (path / MANIFEST).exists(), f"{path} is left over"
         for file in path.iterdir():

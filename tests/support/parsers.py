@@ -45,9 +45,8 @@ with (
     from reknit._utils.errors import MALFORMED, ReknitError
     from reknit.bus import jetstream
     from reknit.bus.envelope import decode_event
-    from reknit.checkpoint import chunks, manifest, restore
-    from reknit.checkpoint.formats import state_dicts
-    from reknit.checkpoint.tensor_layout import Index
+    from reknit.checkpoint import chunks, export, manifest
+    from reknit.checkpoint.ring_format import Index
     from reknit.config import address, home, host_list, labels, resolve, scaling_goal
     from reknit.events import AREAS
     from reknit.launcher import preemption
@@ -286,15 +285,15 @@ PART = {
 }
 
 
-def checkpoint(index: bytes = INDEX, *, has_parts: bool = False) -> restore.Restored:
+def checkpoint(index: bytes = INDEX, *, has_parts: bool = False) -> export.LoadedCheckpoint:
     stored = manifest.StoredFile(
         manifest.INDEX_NUMBER, len(index), xxhash.xxh3_128_hexdigest(index), "w"
     )
     file(f"step-00000001-c/{stored.file}", index)
     chunk = manifest.StoredFile(0, chunks.file_size(len(DATA)), CHUNK_HASH, "w")
     about = manifest.Manifest("c", 1, "j", "r", 1, stored, (chunk,), has_parts=has_parts)
-    return restore.read_checkpoint(
-        file("step-00000001-c/manifest.json", manifest.encode_manifest(about)).parent
+    return export.read(
+        file("step-00000001-c/manifest.json", manifest.encode_manifest(about)).parent, export.ALL
     )
 
 
@@ -303,13 +302,12 @@ RESTORED = checkpoint()
 
 def skeleton(data: bytes) -> None:
     layout = msgspec.structs.replace(LAYOUT, skeleton=data)
-    state_dicts.module_entries(layout)
-    state_dicts.state_dicts(restore.Restored(RESTORED.manifest, layout, RESTORED.memory))
+    checkpoint(Index(layout=layout).encode())
 
 
 def state(data: bytes) -> None:
     layout = msgspec.structs.replace(LAYOUT, skeleton=data)
-    serialization.load(Tracked(model=torch.nn.BatchNorm1d(2)), layout, RESTORED.memory)
+    serialization.load(Tracked(model=torch.nn.BatchNorm1d(2)), layout, DATA)
 
 
 def hashed_manifest(data: bytes) -> None:
@@ -326,7 +324,7 @@ def key(data: bytes) -> None:
 
 
 add("manifest", hashed_manifest, msgspec.json.encode(RESTORED.manifest))
-add("index", lambda data: state_dicts.state_dicts(checkpoint(index=data)), INDEX)
+add("index", checkpoint, INDEX)
 add("parts", lambda data: checkpoint(data, has_parts=True), msgspec.msgpack.encode([PART]))
 add("skeleton", skeleton, LAYOUT.skeleton)
 # A script's own load_state_dict may raise these errors too.

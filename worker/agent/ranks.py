@@ -11,7 +11,7 @@ import socket
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import closing, suppress
 
-from reknit.checkpoint.naming import generation_of, run_of
+from reknit.checkpoint.manifest import generation_of, run_of
 from reknit.config.child_process_env import AgentContext
 from reknit.events import (
     CheckpointCommitted,

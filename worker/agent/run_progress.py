@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from reknit.checkpoint.naming import generation_of, run_of
+from reknit.checkpoint.manifest import generation_of, run_of
 from reknit.events import (
     CheckpointCommitted,
     Event,

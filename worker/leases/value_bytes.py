@@ -8,13 +8,7 @@ import torch
 
 from reknit._utils import msgpack_codec
 from reknit._utils.errors import parsing
-from reknit.checkpoint.formats.non_tensor_codec import (
-    Encoder,
-    check_tensor,
-    decode,
-    dtype_name,
-    parse_dtype,
-)
+from reknit.checkpoint.codec import Encoder, check_tensor, decode, dtype_name, parse_dtype
 
 
 def to_bytes(value: Any, description: str) -> bytes:

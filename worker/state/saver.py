@@ -30,7 +30,7 @@ from concurrent.futures import ThreadPoolExecutor, wait
 import torch.distributed as dist
 
 from reknit._utils.errors import CheckpointError
-from reknit.checkpoint.deadline import LISTING_TIMEOUT
+from reknit.checkpoint.storage import LISTING_TIMEOUT
 from reknit.config.address import split
 from reknit.events import History
 

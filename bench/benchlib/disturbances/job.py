@@ -18,7 +18,7 @@ from harness.hosts import Hosts
 from harness.job import TORCHRUN
 from harness.sandbox import REKNIT, Command, Sandbox
 from harness.step_log import Step, StepLog
-from reknit.checkpoint.listing import list_manifests
+from reknit.checkpoint.directory import list_manifests
 from support.faulty_file_system import FaultyFileSystem
 
 RENDEZVOUS_PORT = 29400

@@ -33,7 +33,8 @@ from benchlib.scale import model
 from benchlib.scale.cost import Cost
 from reknit._utils import msgpack_codec
 from reknit.checkpoint.chunks import file_size
-from reknit.checkpoint.manifest import MANIFEST, read_manifest, write_manifest
+from reknit.checkpoint.directory import read_manifest, write_manifest
+from reknit.checkpoint.manifest import MANIFEST
 from reknit.config.child_process_env import Endpoint, RunContext
 from reknit.worker.process import agent_channel
 from reknit.worker.state.checkpoints import writer

@@ -10,9 +10,7 @@ import math
 import xxhash
 
 from reknit._utils import msgpack_codec
-from reknit.checkpoint.description import Description, StoredTensor
-from reknit.checkpoint.part_layout import Slice
-from reknit.checkpoint.tensor_layout import aligned
+from reknit.checkpoint.description import Description, Slice, StoredTensor, aligned
 from reknit.worker.state.snapshots.parts import Part
 
 LAYERS = 80

@@ -16,8 +16,8 @@ from benchlib.soak.commands import wait_for
 from benchlib.soak.machine import Machine
 from harness.hosts import LOCAL_ADDRESS
 from harness.sandbox import Sandbox
-from reknit.checkpoint.listing import list_manifests
-from reknit.checkpoint.object_store import storage_path
+from reknit.checkpoint.directory import list_manifests
+from reknit.checkpoint.storage import storage_path
 
 TAG = "s3-server"
 _BUCKET = "soak"

@@ -1,34 +1,49 @@
-"""The interface of checkpoint storage, and the commit order in object stores.
+"""Access to a directory or an object store that may fail or hang.
 
-This module performs I/O only through the paths that it is given.
+Callers treat an unreadable file as damaged and fall back to an older checkpoint, which must not
+happen because of an outage. An outage therefore ends in `StoreUnreachable`, which is deliberately
+not an `OSError`.
 
-Code that lists, reads, commits or deletes checkpoints uses only `StoragePath`, which both
-`pathlib.Path` and `ObjectPath` implement. On disk, `_utils.atomic_file` makes a file durable. In
-an object store, each write is atomic.
-
-An object store has no locks, and its listings may omit recent writes. Before its manifest is
-written, each checkpoint therefore claims the next free number with a conditional put:
-
-    <address>/<job>/numbers/00000012      contains the name of the checkpoint's directory
-
-Two services thus never assign the same number, and a reader finds unlisted checkpoints by reading
-the next numbers.
+A call to a file system that hangs cannot be interrupted. It runs on a daemon thread, which the
+caller abandons at its deadline. The threads of a pool would be joined when the process exits.
 """
 
 from __future__ import annotations
 
+import asyncio
+import concurrent.futures
+import contextlib
+import dataclasses
 import errno
-from collections.abc import Iterable, Iterator
-from typing import Protocol
+import random
+import secrets
+import threading
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any, NamedTuple, TypeAlias, TypeVar
+
+from reknit._utils import log
+from reknit._utils.atomic_file import DurableFile, make_directory, sync_directory
+from reknit._utils.background_writer import resolve
+from reknit._utils.errors import CheckpointError, StoreUnreachable, UsageError
+
+T = TypeVar("T")
+
+LISTING_TIMEOUT = 5.0  # Seconds to wait for storage if the caller can continue without it.
+RETRY_TIMEOUT = 120.0  # Seconds for which an operation is retried otherwise.
+RETRY_PAUSE = 1.0  # Seconds between two attempts to use a directory that returns errors.
+_FIRST_PAUSE = 0.2  # The pauses between requests to an object store double up to the maximum.
+_MAX_PAUSE = 10.0
+_WARN_AFTER = 5.0
 
 CHECKPOINT_DIR_HINT = (
     "set --checkpoint-dir to a writable directory that supports renaming, or to an object store "
     "URL such as s3://bucket/path"
 )
-CLAIMS_DIRECTORY = "numbers"
-# Number of reserved checkpoint numbers to keep. This is more than a stale listing is expected to
-# omit.
-KEPT_CLAIMS = 64
+OUTAGE_HINT = "check that the checkpoint storage is available on this node"
+_URL_HINT = "use a local directory or an s3:// or gs:// URL"
+
 # The errors with which NFS, Lustre and FUSE report that their server is unavailable.
 _OUTAGE_ERRORS = frozenset(
     {
@@ -41,6 +56,201 @@ _OUTAGE_ERRORS = frozenset(
         errno.ESHUTDOWN,
     }
 )
+_EXTRAS = {"s3": "s3", "s3a": "s3", "gs": "gcs", "gcs": "gcs"}
+_S3_CONFIG = {"connect_timeout": 10, "read_timeout": 60, "retries": {"max_attempts": 1}}
+_log = log.get("checkpoint")
+
+
+class ObjectStat(NamedTuple):
+    """The part of `os.stat_result` that is known for an object."""
+
+    st_size: int
+
+
+@dataclasses.dataclass(unsafe_hash=True)
+class ObjectPath:
+    """A path in an object store, with the methods of `pathlib.Path` that checkpoints need.
+
+    A missing object raises `FileNotFoundError`, and every other failure `StoreUnreachable`.
+    Credentials, endpoint and region come from the store's library and fsspec's configuration.
+    """
+
+    address: str
+    filesystem: Any = dataclasses.field(compare=False)
+    key: str  # The URL without its scheme, as fsspec expects it.
+    timeout: float = dataclasses.field(compare=False)
+    cached_size: int | None = dataclasses.field(default=None, compare=False)
+
+    @classmethod
+    def at(cls, address: str, timeout: float = RETRY_TIMEOUT) -> ObjectPath:
+        """Create a path from a URL such as `s3://bucket/prefix`, without contacting the store."""
+        import fsspec  # noqa: PLC0415 - slow import that only object stores need
+
+        address = address.rstrip("/")
+        scheme = address.partition("://")[0]
+        options = {}
+        if scheme in ("s3", "s3a"):
+            # An explicit argument replaces the user's configured value, so merge the two.
+            configured = fsspec.config.conf.get("s3", {}).get("config_kwargs")
+            inherited = configured if isinstance(configured, dict) else {}
+            options["config_kwargs"] = {**inherited, **_S3_CONFIG}
+        try:
+            filesystem, path = fsspec.url_to_fs(address, use_listings_cache=False, **options)
+        except ImportError as error:
+            if scheme in _EXTRAS:
+                hint = f"pip install 'reknit[{_EXTRAS[scheme]}]'"
+            else:
+                hint = f"install the package that fsspec requires: {error}"
+            raise UsageError(
+                f"storing checkpoints in {address} requires a library that is not installed",
+                hint=hint,
+            ) from error
+        except ValueError as error:
+            raise UsageError(
+                f"invalid object store URL {address}: {error}", hint=_URL_HINT
+            ) from error
+        # This class retries. Nested retries would hide an outage for minutes.
+        filesystem.retries = 1
+        return cls(address, filesystem, path, timeout)
+
+    def __str__(self) -> str:
+        return self.address
+
+    def __truediv__(self, name: str, /) -> ObjectPath:
+        return ObjectPath(f"{self}/{name}", self.filesystem, f"{self.key}/{name}", self.timeout)
+
+    @property
+    def name(self) -> str:
+        """The last component of the path."""
+        return self.key.rpartition("/")[2]
+
+    @property
+    def parent(self) -> ObjectPath:
+        """The path without its last component."""
+        address = self.address.rpartition("/")[0]
+        return ObjectPath(address, self.filesystem, self.key.rpartition("/")[0], self.timeout)
+
+    def stat(self) -> ObjectStat:
+        """Return the object's size. It is cached until this instance changes the object."""
+        if self.cached_size is None:
+            self.cached_size = int(self._call("info").get("size") or 0)
+        return ObjectStat(self.cached_size)
+
+    def exists(self) -> bool:
+        """Return whether an object exists at this path or under this prefix."""
+        self.cached_size = None
+        return exists(self)
+
+    def iterdir(self) -> Iterator[ObjectPath]:
+        """Yield the paths under this prefix. The listing may not reflect recent changes."""
+        for entry in self._call("ls", detail=True):
+            key = entry["name"].rstrip("/")
+            if key != self.key:
+                child = self / key.rpartition("/")[2]
+                if entry["type"] == "file":
+                    child.cached_size = int(entry.get("size") or 0)
+                yield child
+
+    def read_bytes(self) -> bytes:
+        """Download the object."""
+        return bytes(self._call("cat_file"))
+
+    def read_range(self, start: int, size: int) -> bytes:
+        """Download a byte range of the object. The result is shorter if the object ends earlier."""
+        # Clamp the range, because the store's error for an invalid one would be retried.
+        end = min(start + size, self.stat().st_size)
+        return bytes(self._call("cat_file", start=start, end=end)) if start < end else b""
+
+    def write_bytes(self, data: bytes, /) -> None:
+        """Upload the object atomically and durably."""
+        self.cached_size = None
+        self._call("pipe_file", data)
+
+    def create(self, data: bytes) -> bool:
+        """Upload the object unless it exists, and return whether it now has these contents.
+
+        Only one concurrent writer succeeds, provided that the store has conditional writes.
+        """
+        if not self.exists():
+            with contextlib.suppress(FileExistsError):
+                try:
+                    self._call("pipe_file", data, mode="create")
+                except NotImplementedError:
+                    self.write_bytes(data)
+                return True
+        # Equal if our own earlier attempt succeeded but its reply was lost.
+        return self.read_bytes() == data
+
+    def unlink(self, missing_ok: bool = False) -> None:
+        """Delete the object."""
+        self.cached_size = None
+        try:
+            self._call("rm_file")
+        except FileNotFoundError:
+            if not missing_ok:
+                raise
+
+    def _call(self, method: str, *args: Any, **kwargs: Any) -> Any:
+        """Call an fsspec method on this path, and retry transient errors until the timeout."""
+        started = time.monotonic()
+        pause = _FIRST_PAUSE
+        has_warned = False
+        while True:
+            try:
+                return getattr(self.filesystem, method)(self.key, *args, **kwargs)
+            except Exception as error:
+                text = " ".join(str(error).split()) or type(error).__name__
+                if permanent := self._permanent_error(error, text, is_conditional="mode" in kwargs):
+                    raise permanent from error
+                elapsed = time.monotonic() - started
+                if elapsed >= self.timeout:
+                    raise StoreUnreachable(
+                        f"{self} cannot be reached: {text}",
+                        hint="check that the store is available and that its address and region "
+                        "are correct",
+                    ) from error
+            if elapsed > _WARN_AFTER and not has_warned:
+                has_warned = True
+                _log.warning(
+                    "the object store is not responding; retrying", address=self.address, error=text
+                )
+            time.sleep(min(pause * random.uniform(0.5, 1.5), self.timeout))
+            pause = min(2 * pause, _MAX_PAUSE)
+
+    def _permanent_error(
+        self, error: Exception, text: str, *, is_conditional: bool
+    ) -> Exception | None:
+        """Convert a store's exception to a common type, or return None if a retry may succeed."""
+        is_unsupported = isinstance(error, TypeError | NotImplementedError)
+        if is_unsupported or getattr(error, "errno", None) == errno.ENOSYS:
+            if is_conditional:
+                return NotImplementedError(text)
+            return StoreUnreachable(
+                f"the object store at {self} does not support a required operation: {text}",
+                hint=_URL_HINT,
+            )
+        if isinstance(error, FileNotFoundError):
+            # Only the message distinguishes a missing bucket from a missing object.
+            if "bucket does not exist" not in text.lower():
+                return FileNotFoundError(errno.ENOENT, "no such object", self.address)
+            hint = "create the bucket or correct its name"
+        elif "Credential" in type(error).__name__:  # For example, NoCredentialsError.
+            hint = (
+                "provide credentials as for the store's own tools: environment variables "
+                "such as AWS_ACCESS_KEY_ID, a configuration file, or a role"
+            )
+        elif isinstance(error, PermissionError):
+            hint = (
+                "the credentials need permission to list, read, write and delete objects at "
+                "this address"
+            )
+        else:
+            is_conflict = isinstance(error, FileExistsError) or "precondition" in text.lower()
+            return FileExistsError(text) if is_conditional and is_conflict else None
+        return StoreUnreachable(f"failed to access {self}: {text}", hint=hint)
+
+
+StoragePath: TypeAlias = Path | ObjectPath
 
 
 def is_address(text: str) -> bool:
@@ -48,11 +258,9 @@ def is_address(text: str) -> bool:
     return "://" in text
 
 
-def is_outage(error: BaseException) -> bool:
-    """Return whether an error or its cause indicates an unavailable file system, not a bad file."""
-    if isinstance(error, OSError):
-        return error.errno in _OUTAGE_ERRORS
-    return error.__cause__ is not None and is_outage(error.__cause__)
+def storage_path(text: str, *, timeout: float = RETRY_TIMEOUT) -> StoragePath:
+    """Return an `ObjectPath` for a URL, or an absolute `Path` otherwise."""
+    return ObjectPath.at(text, timeout) if is_address(text) else Path(text).expanduser().absolute()
 
 
 def exists(path: StoragePath) -> bool:
@@ -68,104 +276,118 @@ def exists(path: StoragePath) -> bool:
     return True
 
 
-class Size(Protocol):
-    """The part of a `stat` result that checkpoints need."""
-
-    @property
-    def st_size(self) -> int:
-        """File size in bytes."""
-        ...
-
-
-class StoragePath(Protocol):
-    """A path to a file or directory, on disk or in an object store. The path need not exist."""
-
-    @property
-    def name(self) -> str:
-        """The last component of the path."""
-        ...
-
-    @property
-    def parent(self) -> StoragePath:
-        """The parent directory."""
-        ...
-
-    def __truediv__(self, name: str, /) -> StoragePath:
-        """Return the path of the entry `name` in this directory."""
-        ...
-
-    def exists(self) -> bool:
-        """Return whether the file or directory exists.
-
-        In an object store, empty directories do not exist.
-        """
-        ...
-
-    def iterdir(self) -> Iterable[StoragePath]:
-        """Yield the directory's entries.
-
-        Raise `FileNotFoundError` if the directory does not exist.
-        """
-        ...
-
-    def stat(self) -> Size:
-        """Return the file's status, whose `st_size` attribute is the size in bytes."""
-        ...
-
-    def read_bytes(self) -> bytes:
-        """Return the contents of the file."""
-        ...
-
-    def write_bytes(self, data: bytes, /) -> int:
-        """Write the contents of the file. On disk, this does not fsync."""
-        ...
-
-    def unlink(self, missing_ok: bool = False) -> None:
-        """Remove the file."""
-        ...
+def children(directory: StoragePath) -> list[StoragePath]:
+    """Return the entries of a directory. A missing directory has none."""
+    try:
+        return [*directory.iterdir()]
+    except FileNotFoundError:
+        return []
 
 
-class Objects(StoragePath, Protocol):
-    """A path in an object store that supports conditional writes."""
-
-    def __truediv__(self, name: str, /) -> Objects:
-        """Return the path of the entry `name` in this directory."""
-        ...
-
-    def create(self, data: bytes) -> bool:
-        """Write the file if it does not exist.
-
-        Return False if it exists with different contents.
-        """
-        ...
+def read_if_exists(path: StoragePath) -> bytes | None:
+    """Return the contents of a file, or None if it is missing."""
+    try:
+        return path.read_bytes()
+    except (FileNotFoundError, NotADirectoryError):
+        return None
 
 
-def claim(job: Objects, directory: str, first: int) -> int:
-    """Reserve a sequence number for a checkpoint in an object store, and return it.
+def write_record(
+    path: StoragePath, data: bytes, *, overwrite: bool, require_links: bool = False
+) -> None:
+    """Atomically and durably write a file that several machines may write at the same time.
 
-    The first free number from `first` onward is used. A number that `directory` has already
-    reserved counts as free.
+    Without `overwrite`, an existing file is left unchanged. On a file system without hard links,
+    such as a mounted bucket, two calls can both create it, unless `require_links` makes them fail.
     """
-    number = first
-    while not _entry(job, number).create(directory.encode()):
-        number += 1
-    if number > KEPT_CLAIMS:
-        _entry(job, number - KEPT_CLAIMS).unlink(missing_ok=True)
-    return number
-
-
-def find_unlisted(job: StoragePath, latest: int) -> Iterator[str]:
-    """Yield the directory names of checkpoints numbered above `latest`, which a listing may omit.
-
-    Some of these checkpoints may not have been committed yet.
-    """
-    while True:
-        latest += 1
+    if isinstance(path, ObjectPath):
+        write = path.write_bytes if overwrite else path.create
+        write(data)
+        return
+    make_directory(path.parent)
+    # The name is random, because launchers in different containers can have the same PID.
+    draft = path.with_name(f".{path.name}.{secrets.token_hex(4)}")
+    with DurableFile(draft) as file:
+        file.write(data)
+    if overwrite:
+        draft.replace(path)
+    else:
         try:
-            yield (job / CLAIMS_DIRECTORY / f"{latest:08d}").read_bytes().decode()
-        except FileNotFoundError:
-            return
+            path.hardlink_to(draft)
+        except FileExistsError:
+            pass
+        except OSError:
+            if require_links:
+                raise
+            if not exists(path):
+                draft.replace(path)
+        finally:
+            draft.unlink(missing_ok=True)
+    sync_directory(path.parent)
 
 
-def _entry(job: Objects, number: int) -> Objects:
-    return job / CLAIMS_DIRECTORY / f"{number:08d}"
+@contextlib.contextmanager
+def trying_to(action: str, hint: str = "") -> Iterator[None]:
+    """Convert an `OSError` to a `CheckpointError` that names the action."""
+    try:
+        yield
+    except OSError as error:
+        raise CheckpointError(
+            f"failed to {action}: {error.strerror or error}", hint=hint
+        ) from error
+
+
+def is_outage(error: BaseException) -> bool:
+    """Return whether an error or its cause indicates an unavailable file system, not a bad file."""
+    if isinstance(error, OSError):
+        return error.errno in _OUTAGE_ERRORS
+    return error.__cause__ is not None and is_outage(error.__cause__)
+
+
+def in_background(work: Callable[[], T]) -> concurrent.futures.Future[T]:
+    """Start `work` on a thread that does not keep the process from exiting."""
+    future: concurrent.futures.Future[T] = concurrent.futures.Future()
+    future.set_running_or_notify_cancel()
+    threading.Thread(
+        target=resolve, args=(future, work), name="checkpoint-storage", daemon=True
+    ).start()
+    return future
+
+
+async def in_thread(work: Callable[..., T], *args: object, **kwargs: object) -> T:
+    """Like `asyncio.to_thread`, but a call that hangs does not keep the process from exiting."""
+    return await asyncio.wrap_future(in_background(lambda: work(*args, **kwargs)))
+
+
+def call_within(work: Callable[[], T], where: object, timeout: float = LISTING_TIMEOUT) -> T:
+    """Return the result of `work`, or leave it running and raise `StoreUnreachable`."""
+    future = in_background(work)
+    if not concurrent.futures.wait([future], timeout).done:
+        raise StoreUnreachable(f"{where} did not respond within {timeout:g} s", hint=OUTAGE_HINT)
+    return future.result()
+
+
+def call_with_retries(work: Callable[[], T], where: object, timeout: float = RETRY_TIMEOUT) -> T:
+    """Like `call_within`, but retry while the file system at `where` has an outage."""
+    if is_address(str(where)):
+        return work()  # `ObjectPath` has its own timeouts and retries.
+    deadline = time.monotonic() + timeout
+    has_warned = False
+    while True:
+        try:
+            return call_within(work, where, timeout)
+        except (CheckpointError, OSError) as error:
+            if not is_outage(error):
+                raise
+            if time.monotonic() >= deadline:
+                raise StoreUnreachable(
+                    f"failed to access {where} for {timeout:g} s: {error}",
+                    hint=f"{OUTAGE_HINT}; if only one checkpoint is unreadable, move its "
+                    "directory away",
+                ) from error
+            if not has_warned:
+                _log.warning(
+                    "failed to access the checkpoint directory; retrying", error=str(error)
+                )
+            has_warned = True
+        time.sleep(min(RETRY_PAUSE, timeout))

@@ -12,10 +12,10 @@ import msgspec
 
 from reknit._utils import output
 from reknit._utils.formatting import format_bytes, format_count
-from reknit.checkpoint.listing import Listed
+from reknit.checkpoint.description import StoredTensor
+from reknit.checkpoint.lineage import Listed
 from reknit.checkpoint.local_cache import describe_location
 from reknit.checkpoint.manifest import Manifest
-from reknit.checkpoint.tensor_layout import Entry
 
 State = Literal["committed", "verified", "abandoned", "damaged"]
 
@@ -92,15 +92,15 @@ def _format_time(unix_time: float) -> str:
     return time.strftime("%F %T", time.localtime(unix_time))
 
 
-def summarize_objects(entries: Iterable[Entry]) -> list[dict[str, Any]]:
+def summarize_objects(entries: Iterable[StoredTensor]) -> list[dict[str, Any]]:
     """Return one row for each saved object, such as the model or the optimizer."""
-    objects: dict[str, list[Entry]] = {}
+    objects: dict[str, list[StoredTensor]] = {}
     for entry in entries:
         objects.setdefault(_object_name(entry.path), []).append(entry)
     return [_object_row(name, tensors) for name, tensors in objects.items()]
 
 
-def _object_row(name: str, entries: list[Entry]) -> dict[str, Any]:
+def _object_row(name: str, entries: list[StoredTensor]) -> dict[str, Any]:
     return {
         "object": name,
         "tensors": len({entry.path for entry in entries}),  # The shards of a tensor share its path.

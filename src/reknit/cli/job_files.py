@@ -12,13 +12,18 @@ from pathlib import Path
 
 from reknit._utils.errors import StoreUnreachable, UnsupportedFormat
 from reknit._utils.formatting import format_bytes
-from reknit.checkpoint.deadline import call_within
-from reknit.checkpoint.delete import delete, delete_uncommitted, has_manifest, remove_directory
-from reknit.checkpoint.history_file import RUN_RECORDS
+from reknit.checkpoint.directory import (
+    CLAIMS_DIRECTORY,
+    RUN_RECORDS,
+    delete,
+    delete_uncommitted,
+    has_manifest,
+    remove_directory,
+)
 from reknit.checkpoint.local_cache import local_directory
-from reknit.checkpoint.naming import parse_directory, run_of_saver_claim
-from reknit.checkpoint.object_store import storage_path
-from reknit.checkpoint.storage import CLAIMS_DIRECTORY, StoragePath, is_address
+from reknit.checkpoint.manifest import parse_directory
+from reknit.checkpoint.ring_format import run_of_saver_claim
+from reknit.checkpoint.storage import StoragePath, call_within, is_address, storage_path
 from reknit.config.home import JobDirectory
 from reknit.deploy.dashboard_reader import DASHBOARD_PORT_FILE
 from reknit.security.dashboard_token import TOKEN_FILE

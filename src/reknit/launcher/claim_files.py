@@ -13,8 +13,7 @@ from pathlib import Path
 
 import msgspec
 
-from reknit.checkpoint.record_file import write_record
-from reknit.checkpoint.storage import StoragePath
+from reknit.checkpoint.storage import StoragePath, write_record
 from reknit.config.home import ProcessId
 from reknit.config.settings import Settings
 from reknit.config.torchrun_flags import Rendezvous

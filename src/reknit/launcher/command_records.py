@@ -7,8 +7,8 @@ import hashlib
 
 from reknit._utils import output
 from reknit._utils.errors import ReknitError, RunFailed
-from reknit.checkpoint.deadline import call_within
 from reknit.checkpoint.local_cache import list_checkpoints
+from reknit.checkpoint.storage import call_within
 from reknit.config.home import Home, JobDirectory
 from reknit.config.settings import Settings
 

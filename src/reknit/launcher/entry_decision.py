@@ -18,7 +18,7 @@ import time
 
 from reknit._utils.errors import ControlPlaneUnreachable
 from reknit.bus.bus import Bus
-from reknit.checkpoint.deadline import in_thread
+from reknit.checkpoint.storage import in_thread
 from reknit.config.home import JobDirectory
 from reknit.deploy.pings import ACTIVE_RUN, responding_nodes, run_service
 from reknit.job.run import join_policy, lifecycle, resume

@@ -10,9 +10,9 @@ from reknit._utils.errors import ReknitError
 from reknit._utils.formatting import format_bytes, format_count
 from reknit._utils.output import Screen
 from reknit.bus.bus import Bus
-from reknit.checkpoint.deadline import in_thread, list_within
-from reknit.checkpoint.latest import RunSelection, candidates
-from reknit.checkpoint.listing import Listed, readable_manifests
+from reknit.checkpoint.lineage import Listed, RunSelection, candidates, readable_manifests
+from reknit.checkpoint.local_cache import list_within
+from reknit.checkpoint.storage import in_thread
 from reknit.deploy.job_reader import read_timeline
 from reknit.events import (
     JobFinished,

@@ -22,11 +22,9 @@ from collections.abc import Collection, Sequence
 from msgspec.structs import replace
 
 from reknit._utils.errors import UsageError
-from reknit.checkpoint.deadline import call_with_retries
-from reknit.checkpoint.history_file import read_changes
-from reknit.checkpoint.latest import Resume, RunSelection, candidates, rollback_target
-from reknit.checkpoint.listing import Listed
-from reknit.checkpoint.object_store import storage_path
+from reknit.checkpoint.directory import read_changes
+from reknit.checkpoint.lineage import Listed, Resume, RunSelection, candidates, rollback_target
+from reknit.checkpoint.storage import call_with_retries, storage_path
 from reknit.events import History, HistoryRequest, JobSubmitted, StepRanges
 from reknit.job.run import history
 from reknit.job.run.resume import RunRecord

@@ -24,7 +24,7 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from reknit._utils.errors import UsageError
-from reknit.checkpoint.deadline import in_thread
+from reknit.checkpoint.storage import in_thread
 from reknit.config import host_list
 from reknit.config.host_discovery import HostSource
 from reknit.events import ListedHost

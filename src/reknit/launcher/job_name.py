@@ -14,8 +14,7 @@ from pathlib import Path
 import msgspec
 
 from reknit._utils import output
-from reknit.checkpoint.deadline import call_with_retries
-from reknit.checkpoint.object_store import storage_path
+from reknit.checkpoint.storage import call_with_retries, storage_path
 from reknit.config.home import Home, JobDirectory
 from reknit.config.settings import Settings
 from reknit.config.torchrun_flags import Rendezvous, TorchrunConfig, name_from

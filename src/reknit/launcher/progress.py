@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from reknit._utils.formatting import format_count
 from reknit._utils.output import Color
-from reknit.checkpoint import naming
+from reknit.checkpoint.manifest import run_of
 from reknit.events import (
     Alert,
     CheckpointCommitted,
@@ -406,7 +406,7 @@ def _restored_line(event: CheckpointRestored, committed: int) -> tuple[str, Colo
     skipped = "".join(f"; skipped {reason}" for reason in event.skipped)
     if event.checkpoint:
         details = f"step {event.step}"
-        run = naming.run_of(event.checkpoint)
+        run = run_of(event.checkpoint)
         if run and run != event.run:
             details += f", from run {run}"
         has_different_batch_size = event.counted >= 0

@@ -17,8 +17,8 @@ from collections.abc import Callable
 import msgspec
 
 from reknit._utils.errors import CheckpointError
-from reknit.checkpoint.deadline import call_with_retries, in_thread
-from reknit.checkpoint.run_record import RunRecords
+from reknit.checkpoint.commit import RunRecords
+from reknit.checkpoint.storage import call_with_retries, in_thread
 from reknit.events import JobSubmitted
 from reknit.job.run import lifecycle, resume
 from reknit.job.run.join_policy import StartDecision

@@ -18,8 +18,7 @@ import time
 import msgspec
 
 from reknit._utils.errors import UsageError
-from reknit.checkpoint.object_store import storage_path
-from reknit.checkpoint.storage import CHECKPOINT_DIR_HINT
+from reknit.checkpoint.storage import CHECKPOINT_DIR_HINT, storage_path
 from reknit.config import child_process_env, labels
 from reknit.config.child_process_env import RankOptions
 from reknit.config.home import JobDirectory, secret_check

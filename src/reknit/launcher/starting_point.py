@@ -8,16 +8,20 @@ import msgspec
 
 from reknit._utils.errors import CheckpointError, StoreUnreachable, UsageError
 from reknit._utils.formatting import format_count, format_names
-from reknit.checkpoint.deadline import call_with_retries, list_within
-from reknit.checkpoint.latest import (
+from reknit.checkpoint.lineage import (
+    Lineage,
+    Listed,
     RunSelection,
     candidates,
     check_formats,
+    group_lineages,
+    readable_manifests,
     run_of_listed,
+    select_lineage,
+    usable_manifests,
 )
-from reknit.checkpoint.lineage import Lineage, group_lineages, select_lineage
-from reknit.checkpoint.listing import Listed, readable_manifests, usable_manifests
-from reknit.checkpoint.local_cache import list_checkpoints
+from reknit.checkpoint.local_cache import list_checkpoints, list_within
+from reknit.checkpoint.storage import call_with_retries
 from reknit.events import JobSubmitted
 from reknit.job.run import resume
 from reknit.job.run.resume import RunRecord

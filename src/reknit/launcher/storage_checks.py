@@ -27,10 +27,15 @@ from reknit._utils import output
 from reknit._utils.atomic_file import make_directory, own_directory
 from reknit._utils.errors import CheckpointError, StoreUnreachable, UsageError
 from reknit._utils.state_files import is_out_of_space
-from reknit.checkpoint.deadline import call_with_retries, call_within
 from reknit.checkpoint.local_cache import CACHE_PERMISSIONS, local_directory
-from reknit.checkpoint.object_store import ObjectPath
-from reknit.checkpoint.storage import CHECKPOINT_DIR_HINT, is_address, is_outage
+from reknit.checkpoint.storage import (
+    CHECKPOINT_DIR_HINT,
+    ObjectPath,
+    call_with_retries,
+    call_within,
+    is_address,
+    is_outage,
+)
 from reknit.config.home import Home, JobDirectory, lock
 
 HOME_HINT = "set REKNIT_HOME to a writable directory that supports file locks and renaming"

@@ -22,9 +22,10 @@ from reknit._utils import log
 from reknit._utils.errors import LogReplaced, StoreUnreachable, UsageError
 from reknit._utils.output import Screen
 from reknit.bus.bus import Bus, Received
-from reknit.checkpoint.deadline import call_within, in_thread, list_within
-from reknit.checkpoint.latest import RunSelection, candidates
-from reknit.checkpoint.run_record import RunRecords
+from reknit.checkpoint.commit import RunRecords
+from reknit.checkpoint.lineage import RunSelection, candidates
+from reknit.checkpoint.local_cache import list_within
+from reknit.checkpoint.storage import call_within, in_thread
 from reknit.config.home import JobDirectory
 from reknit.events import JobFinished, JobScaled, JobSubmitted, RunRequested, subscriptions
 from reknit.job.run import history, lifecycle

@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping
 
 from reknit._utils.formatting import format_count, format_duration, format_names
 from reknit._utils.output import Color
-from reknit.checkpoint.naming import run_of
+from reknit.checkpoint.manifest import run_of
 from reknit.events import HistoryRequest, StepRanges
 from reknit.job.leases.progress import progress_of, summary_lines
 from reknit.job.ledger.report import Proof

@@ -29,8 +29,8 @@ from typing import Literal, NamedTuple
 from urllib.parse import urlsplit
 
 from reknit._utils.errors import ReknitError, UsageError
-from reknit.checkpoint.deadline import LISTING_TIMEOUT, RETRY_PAUSE, call_with_retries, in_thread
-from reknit.checkpoint.run_record import RunRecords
+from reknit.checkpoint.commit import RunRecords
+from reknit.checkpoint.storage import LISTING_TIMEOUT, RETRY_PAUSE, call_with_retries, in_thread
 from reknit.config.home import ProcessId
 from reknit.deploy.local_addresses import is_loopback
 from reknit.deploy.notify import Notify

@@ -8,7 +8,8 @@ import pytest
 
 from reknit._utils.errors import CheckpointError
 from reknit.checkpoint.chunks import verify
-from reknit.checkpoint.latest import RunSelection, read_latest_on_all_ranks
+from reknit.checkpoint.lineage import RunSelection
+from reknit.checkpoint.lookup import read_latest_on_all_ranks
 from support.checkpoints import JOB, RUN, save
 
 

@@ -12,10 +12,12 @@ import pytest
 from harness.waiting import TIMEOUT
 from reknit._utils.errors import CheckpointError, StoreUnreachable
 from reknit.checkpoint.chunks import verify
-from reknit.checkpoint.deadline import call_with_retries, list_within
-from reknit.checkpoint.latest import RunSelection, read_latest
-from reknit.checkpoint.listing import list_manifests
-from reknit.checkpoint.manifest import MANIFEST, read_manifest
+from reknit.checkpoint.directory import list_manifests, read_manifest
+from reknit.checkpoint.lineage import RunSelection
+from reknit.checkpoint.local_cache import list_within
+from reknit.checkpoint.lookup import read_latest
+from reknit.checkpoint.manifest import MANIFEST
+from reknit.checkpoint.storage import call_with_retries
 from support.checkpoints import JOB, RUN, save
 
 
@@ -29,7 +31,7 @@ def test_listing_that_hangs_does_not_keep_the_process_from_exiting(tmp_path: Pat
     manifest.unlink()
     os.mkfifo(manifest)
     code = (
-        f"from reknit.checkpoint.deadline import list_within; list_within({str(tmp_path)!r}, "
+        f"from reknit.checkpoint.local_cache import list_within; list_within({str(tmp_path)!r}, "
         f"{JOB!r}, 0.01)"
     )
     done = subprocess.run(

@@ -15,25 +15,21 @@ import msgspec
 import pytest
 
 from reknit._utils.errors import CheckpointError, StoreUnreachable, UsageError
-from reknit.checkpoint.chunks import verify
+from reknit.checkpoint.chunks import StoredData, fetch, verify
 from reknit.checkpoint.commit import commit
-from reknit.checkpoint.latest import read_latest
-from reknit.checkpoint.listing import list_manifests
+from reknit.checkpoint.directory import KEPT_CLAIMS, claim, list_manifests, read_manifest
 from reknit.checkpoint.local_cache import (
     commit_locally,
     describe_location,
-    fetch,
     list_checkpoints,
     local_directory,
     mark_uploaded,
     prune_cache,
 )
-from reknit.checkpoint.lookup import find
-from reknit.checkpoint.manifest import Manifest, read_manifest
-from reknit.checkpoint.object_store import ObjectPath, storage_path
-from reknit.checkpoint.storage import KEPT_CLAIMS, claim
-from reknit.checkpoint.stored_data import StoredData
-from reknit.services.checkpoint import cleanup
+from reknit.checkpoint.lookup import find, read_latest
+from reknit.checkpoint.manifest import Manifest
+from reknit.checkpoint.storage import ObjectPath, storage_path
+from reknit.services.checkpoint.app import clean_up_checkpoints
 from reknit.services.checkpoint.decide import Catalog
 from support.checkpoints import JOB, RUN, Saver, save, snapshot, write_files
 
@@ -57,7 +53,7 @@ def server(
     for name, value in shared_server.env.items():
         monkeypatch.setenv(name, value)
     monkeypatch.setenv("REKNIT_HOME", str(tmp_path / "home"))
-    files = ObjectPath.at(f"s3://{BUCKET}")._filesystem
+    files = ObjectPath.at(f"s3://{BUCKET}").filesystem
     files.mkdir(BUCKET)
     yield shared_server
     shared_server.fail_every, shared_server.unavailable, shared_server.refused = (
@@ -270,7 +266,7 @@ def draft(step: int) -> Manifest:
 @pytest.mark.slow
 def test_commit_is_idempotent_and_retention_follows_commit_order(server: ObjectServer) -> None:
     root = storage_path(ADDRESS)
-    assert cleanup.clean_up_checkpoints(root, JOB, RUN, keep=2, catalog=Catalog()) == {}
+    assert clean_up_checkpoints(root, JOB, RUN, keep=2, catalog=Catalog()) == {}
     drafts = [draft(step) for step in (10, 20, 30)]
     committed = [commit(root, one, event_log=None) for one in drafts]
     assert [manifest.number for manifest in committed] == [1, 2, 3]
@@ -279,7 +275,7 @@ def test_commit_is_idempotent_and_retention_follows_commit_order(server: ObjectS
     list_manifests(root, JOB)
     assert commit(root, draft(40), event_log=None).number == 4
     ids = [f"{RUN}-{step}" for step in (10, 20, 30, 40)]
-    swept = cleanup.clean_up_checkpoints(root, JOB, RUN, keep=2, catalog=Catalog(tuple(ids)))
+    swept = clean_up_checkpoints(root, JOB, RUN, keep=2, catalog=Catalog(tuple(ids)))
     assert list(swept) == ids[:2], (
         "retention must count the latest checkpoint even if it is not listed yet"
     )
@@ -360,4 +356,4 @@ def test_checkpoint_of_two_writers_is_usable_even_if_its_upload_fails(
 
 def test_configured_s3_client_options_are_kept(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(fsspec.config.conf, "s3", {"config_kwargs": {"signature_version": "s3v4"}})
-    assert ObjectPath.at(ADDRESS)._filesystem.config_kwargs["signature_version"] == "s3v4"
+    assert ObjectPath.at(ADDRESS).filesystem.config_kwargs["signature_version"] == "s3v4"

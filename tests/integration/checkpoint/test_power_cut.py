@@ -12,9 +12,9 @@ from pathlib import Path
 import pytest
 
 from reknit.checkpoint.commit import commit
-from reknit.checkpoint.latest import RunSelection
-from reknit.checkpoint.restore import open_latest
-from reknit.services.checkpoint import cleanup
+from reknit.checkpoint.lineage import RunSelection
+from reknit.checkpoint.ring_format import open_latest
+from reknit.services.checkpoint.app import clean_up_checkpoints
 from reknit.worker.ring.replica.serialization import load
 from reknit.worker.ring.replica.tracked import Tracked
 from support.checkpoints import JOB, RUN, Model, catalog_after, write_files
@@ -25,9 +25,7 @@ CHUNK = 16384
 
 
 def clean_up(root: Path, step: int) -> None:
-    cleanup.clean_up_checkpoints(
-        root, JOB, RUN, keep=1, catalog=catalog_after(f"{RUN}-{step}", step)
-    )
+    clean_up_checkpoints(root, JOB, RUN, keep=1, catalog=catalog_after(f"{RUN}-{step}", step))
 
 
 def save(root: Path, recorder: Recorder, step: int) -> None:

@@ -10,18 +10,16 @@ import msgspec
 import pytest
 
 from reknit._utils.errors import CheckpointError, UnsupportedFormat, UsageError
-from reknit.checkpoint import run_record
-from reknit.checkpoint.commit import commit
-from reknit.checkpoint.latest import RunSelection, candidates
-from reknit.checkpoint.listing import list_manifests
-from reknit.checkpoint.manifest import FORMAT, INDEX_NUMBER, Manifest, StoredFile, write_manifest
-from reknit.checkpoint.object_store import storage_path
-from reknit.checkpoint.run_record import Fenced, RunRecords
+from reknit.checkpoint.commit import Fenced, RunRecords, commit
+from reknit.checkpoint.directory import list_manifests, write_manifest
+from reknit.checkpoint.lineage import RunSelection, candidates
+from reknit.checkpoint.manifest import FORMAT, INDEX_NUMBER, Manifest, StoredFile
+from reknit.checkpoint.storage import storage_path
 from reknit.events import Continuation, JobSubmitted
 from reknit.job.run.resume import RunRecord, run_to_resume
 from reknit.job.run.terms import LauncherLease, decide_registration
 from reknit.launcher.starting_point import choose_starting_point
-from reknit.services.checkpoint.cleanup import clean_up_checkpoints
+from reknit.services.checkpoint.app import clean_up_checkpoints
 from reknit.services.checkpoint.decide import Catalog
 
 
@@ -69,7 +67,7 @@ class Job:
 def job(
     request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> Iterator[Job]:
-    monkeypatch.setattr(run_record, "_CLAIM_PAUSES", ())
+    monkeypatch.setattr("reknit.checkpoint.commit._CLAIM_PAUSES", ())
     if request.param == "disk":
         yield Job(str(tmp_path))
     else:

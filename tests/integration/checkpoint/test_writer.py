@@ -11,10 +11,10 @@ import pytest
 from safetensors.numpy import load_file
 
 from reknit._utils.atomic_file import DurableFile, make_directory
-from reknit.checkpoint.restore import read_checkpoint
-from reknit.checkpoint.tensor_layout import Index, chunk_count
+from reknit.checkpoint.chunks import chunk_count
+from reknit.checkpoint.ring_format import Index
 from reknit.worker.ring.replica.tracked import Tracked
-from support.checkpoints import CHUNK, JOB, Model, latest_verified, save, snapshot
+from support.checkpoints import CHUNK, JOB, Model, latest_verified, save, snapshot, stored_bytes
 
 
 def test_chunks_are_safetensors_files(tmp_path: Path) -> None:
@@ -31,12 +31,11 @@ def test_chunks_are_safetensors_files(tmp_path: Path) -> None:
 @pytest.mark.parametrize("workers", [1, 2, 3, 7, 20])
 def test_saved_state_is_independent_of_writer_count(tmp_path: Path, workers: int) -> None:
     path = save(tmp_path, 5, workers=[f"w{i}" for i in range(workers)])
-    restored = read_checkpoint(path)
-    assert bytes(restored.memory) == bytes(snapshot(5).memory)
+    assert stored_bytes(path) == bytes(snapshot(5).memory)
 
 
 def test_empty_state_has_index_and_one_chunk(tmp_path: Path) -> None:
-    assert len(read_checkpoint(save(tmp_path, 0, tracked=Tracked())).memory) == 0
+    assert stored_bytes(save(tmp_path, 0, tracked=Tracked())) == b""
 
 
 # --- Durable files ---
@@ -98,7 +97,7 @@ mounted = subprocess.run(command, capture_output=True, text=True)
 if mounted.returncode:
     print("SKIP", mounted.stderr.strip()); sys.exit()
 from reknit.checkpoint.commit import commit
-from reknit.checkpoint.delete import delete
+from reknit.checkpoint.directory import delete
 from support.checkpoints import JOB, Saver, latest_verified
 from support.ring.rings import wait_until
 

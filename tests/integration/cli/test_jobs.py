@@ -10,8 +10,8 @@ import pytest
 from typer.testing import CliRunner
 
 from reknit._utils.errors import UsageError
+from reknit.checkpoint.commit import RunRecords
 from reknit.checkpoint.manifest import MANIFEST, PIN
-from reknit.checkpoint.run_record import RunRecords
 from reknit.cli.app import application
 from reknit.config.child_process_env import Endpoint
 from reknit.config.home import Home, NodeRun, ProcessId

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from reknit._utils.errors import UsageError
-from reknit.checkpoint.run_record import RunRecords
+from reknit.checkpoint.commit import RunRecords
 from reknit.events import JobSubmitted
 from reknit.job.run.terms import LauncherLease
 from reknit.launcher.storage_checks import check_checkpoint_dir, probe_directory

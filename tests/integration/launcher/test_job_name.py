@@ -10,7 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from reknit.checkpoint.manifest import Manifest, StoredFile, write_manifest
+from reknit.checkpoint.directory import write_manifest
+from reknit.checkpoint.manifest import Manifest, StoredFile
 from reknit.config.home import Home
 from reknit.config.resolve import resolve
 from reknit.config.torchrun_flags import interpret

@@ -13,7 +13,7 @@ import pytest
 from harness.waiting import TIMEOUT
 from reknit._utils.errors import UsageError
 from reknit._utils.output import Screen
-from reknit.checkpoint.run_record import RunRecords
+from reknit.checkpoint.commit import RunRecords
 from reknit.config.child_process_env import Endpoint
 from reknit.config.home import Home, JobDirectory
 from reknit.config.resolve import resolve

@@ -5,7 +5,7 @@ tensors.
 from __future__ import annotations
 
 from reknit._utils.errors import StateError
-from reknit.checkpoint.tensor_layout import Layout
+from reknit.checkpoint.ring_format import Layout
 from reknit.worker.ring.replica.flat_state import write
 from reknit.worker.ring.replica.serialization import Memory, capture
 from reknit.worker.ring.replica.tracked import Tracked

@@ -7,7 +7,7 @@ from typing import Any
 import torch
 from torch import nn
 
-from reknit.checkpoint.tensor_layout import Layout
+from reknit.checkpoint.ring_format import Layout
 from reknit.worker.ring.replica.serialization import load
 from reknit.worker.ring.replica.tracked import Tracked
 from support.worker.flat_state import copy_out, describe

@@ -8,7 +8,7 @@ import msgspec
 import pytest
 import torch
 
-from reknit.checkpoint.manifest import read_manifest, write_manifest
+from reknit.checkpoint.directory import read_manifest, write_manifest
 from reknit.worker.ring.replica.flat_state import weights_are_finite
 from support.checkpoints import JOB, Model, latest_verified, save, snapshot
 

@@ -9,12 +9,11 @@ import msgspec
 import pytest
 
 from reknit._utils.errors import UsageError
-from reknit.checkpoint.history_file import change_path
-from reknit.checkpoint.latest import candidates
-from reknit.checkpoint.listing import list_manifests
+from reknit.checkpoint.directory import change_path, list_manifests, write_manifest
+from reknit.checkpoint.lineage import candidates
 from reknit.checkpoint.lookup import find_listed
-from reknit.checkpoint.manifest import Manifest, StoredFile, write_manifest
-from reknit.checkpoint.record_file import write_record
+from reknit.checkpoint.manifest import Manifest, StoredFile
+from reknit.checkpoint.storage import write_record
 from reknit.cli.commands.checkpoints import ls
 from reknit.config.settings import CheckpointSettings
 from reknit.config.value_types import InvalidValueError, convert
@@ -35,7 +34,7 @@ from reknit.job.status.status import SavingStatus, Status
 from reknit.launcher.history_options import create_request
 from reknit.launcher.starting_point import choose_starting_point
 from reknit.launcher.summary import advise_resubmission, rollback_flags
-from reknit.services.checkpoint.cleanup import clean_up_checkpoints
+from reknit.services.checkpoint.app import clean_up_checkpoints
 from reknit.services.checkpoint.decide import Catalog
 
 SKIPPED = StepRanges.parse("25")

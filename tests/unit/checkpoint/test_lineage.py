@@ -8,17 +8,24 @@ import pytest
 from msgspec.structs import replace
 
 from reknit._utils.errors import CheckpointError, UsageError
-from reknit.checkpoint.latest import Resume, RunSelection, candidates, read_latest
-from reknit.checkpoint.lineage import ancestry, group_lineages, select_lineage
-from reknit.checkpoint.listing import Listed, list_manifests
-from reknit.checkpoint.lookup import find, find_listed
-from reknit.checkpoint.manifest import Manifest, StoredFile, write_manifest
-from reknit.checkpoint.run_record import RunRecords
+from reknit.checkpoint.commit import RunRecords
+from reknit.checkpoint.directory import list_manifests, write_manifest
+from reknit.checkpoint.lineage import (
+    Listed,
+    Resume,
+    RunSelection,
+    ancestry,
+    candidates,
+    group_lineages,
+    select_lineage,
+)
+from reknit.checkpoint.lookup import find, find_listed, read_latest
+from reknit.checkpoint.manifest import Manifest, StoredFile
 from reknit.events import JobSubmitted
 from reknit.job.run.resume import RunRecord
 from reknit.launcher.final_report import describe_stored
 from reknit.launcher.starting_point import check_previous_directory, choose_starting_point
-from reknit.services.checkpoint.cleanup import clean_up_checkpoints
+from reknit.services.checkpoint.app import clean_up_checkpoints
 from reknit.services.checkpoint.decide import Catalog
 
 INDEX = StoredFile(number=-1, bytes=0, hash="", worker="w")

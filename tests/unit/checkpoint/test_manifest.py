@@ -13,22 +13,17 @@ import pytest
 
 from reknit._utils.errors import CheckpointError, UnsupportedFormat
 from reknit.checkpoint.chunks import verify
-from reknit.checkpoint.delete import delete
-from reknit.checkpoint.latest import RunSelection
-from reknit.checkpoint.listing import list_manifests
+from reknit.checkpoint.directory import delete, list_manifests, read_manifest, write_manifest
+from reknit.checkpoint.lineage import RunSelection
 from reknit.checkpoint.manifest import (
     FORMAT,
     MANIFEST,
     Manifest,
     StoredFile,
-    assign,
     decode_manifest,
     encode_manifest,
-    file_numbers,
-    read_manifest,
-    write_manifest,
 )
-from reknit.checkpoint.restore import open_latest, read_checkpoint
+from reknit.checkpoint.ring_format import assign, file_numbers, open_latest, open_verified
 from reknit.worker.ring.replica.serialization import load
 from reknit.worker.ring.replica.tracked import Tracked
 from support.checkpoints import JOB, Model, latest_verified, save
@@ -299,7 +294,7 @@ def test_checkpoint_of_another_format_is_neither_skipped_nor_deleted(
 
 def test_written_checkpoint_verifies_and_manifest_is_json(tmp_path: Path) -> None:
     path = save(tmp_path, 10)
-    assert verify(path) == read_manifest(path) == read_checkpoint(path).manifest
+    assert verify(path) == read_manifest(path) == open_verified(path).manifest
     assert json.loads((path / MANIFEST).read_text())["manifest"]["step"] == 10
 
 

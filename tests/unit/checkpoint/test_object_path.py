@@ -9,7 +9,7 @@ from unittest.mock import Mock
 import pytest
 
 from reknit._utils.errors import StoreUnreachable
-from reknit.checkpoint.object_store import ObjectPath
+from reknit.checkpoint.storage import ObjectPath
 
 
 def test_range_covers_an_object_that_has_grown(tmp_path: Path) -> None:

@@ -12,10 +12,9 @@ import msgspec
 import pytest
 from hypothesis import given
 
-from reknit.checkpoint.listing import CheckpointStatus, Listed
+from reknit.checkpoint.lineage import CheckpointStatus, Listed
 from reknit.checkpoint.manifest import Manifest, StoredFile
-from reknit.checkpoint.policy import latest_regular
-from reknit.checkpoint.retention import find_deletable, find_dependent_run, find_expired_abandoned
+from reknit.checkpoint.policy import find_deletable, find_dependent_run, latest_regular
 
 INDEX = StoredFile(number=-1, bytes=1, hash="", worker="w")
 CHUNK = StoredFile(number=0, bytes=1, hash="", worker="w")
@@ -206,6 +205,4 @@ def test_abandoned_checkpoint_is_kept_while_another_branch_requires_it() -> None
         for step in (30, 20)
     ]
     listed = [item(60), requiring(item(40, run="branch"), 30), *abandoned]
-    assert [
-        manifest.step for _, manifest, _ in find_expired_abandoned(listed, run="r", keep=1)
-    ] == [20]
+    assert [manifest.step for _, manifest, _ in find_deletable(listed, run="r", keep=1)] == [20]

@@ -6,11 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from reknit.checkpoint.delete import delete
+from reknit.checkpoint.directory import STEP_RECORD, delete, read_step_record, write_step_record
 from reknit.checkpoint.manifest import MANIFEST
-from reknit.checkpoint.object_store import storage_path
-from reknit.checkpoint.step_record import STEP_RECORD, read_step_record, write_step_record
-from reknit.checkpoint.storage import StoragePath
+from reknit.checkpoint.storage import StoragePath, storage_path
 
 
 @pytest.fixture(params=["", "memory:/"])

@@ -11,15 +11,9 @@ from typer.testing import CliRunner
 
 from reknit._utils import msgpack_codec
 from reknit.checkpoint.chunks import file_size, write_chunk
-from reknit.checkpoint.description import Description, StoredTensor
-from reknit.checkpoint.manifest import (
-    INDEX_NUMBER,
-    Manifest,
-    StoredFile,
-    chunk_file,
-    write_manifest,
-)
-from reknit.checkpoint.part_layout import Slice, StoredPart
+from reknit.checkpoint.description import Description, ShardGrid, Slice, StoredPart, StoredTensor
+from reknit.checkpoint.directory import write_manifest
+from reknit.checkpoint.manifest import INDEX_NUMBER, Manifest, StoredFile, chunk_file
 from reknit.cli.app import application
 
 SHARD = 64  # Bytes and elements in each shard.
@@ -41,7 +35,9 @@ def write_part(path: Path, rank: int) -> tuple[StoredPart, StoredFile]:
         )
         for number, name in enumerate(("model.weight", "model.grad.weight"))
     )
-    description = msgpack_codec.encode(Description(tensors=tensors, items={}))
+    description = msgpack_codec.encode(
+        Description(tensors=tensors, items={}, grids={"model.weight": ShardGrid(((0, 2),), (0, 1))})
+    )
     data = (bytes(2 * SHARD) + description).ljust(1024)
     part = StoredPart(
         slices=(Slice(rank, 0, len(data), 0),),

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from reknit._utils.errors import UsageError
-from reknit.checkpoint.run_record import RunRecords
+from reknit.checkpoint.commit import RunRecords
 from reknit.cli.commands.restart import _check_target
 from reknit.events import JobSubmitted
 

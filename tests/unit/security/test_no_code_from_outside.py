@@ -11,7 +11,7 @@ import torch
 from reknit._utils import msgpack_codec
 from reknit._utils.atomic_file import own_directory
 from reknit._utils.errors import StateError, UsageError, WireError
-from reknit.checkpoint.formats import export, non_tensor_codec
+from reknit.checkpoint import codec, export
 from reknit.config.settings import MonitorSettings
 from reknit.services.monitor.providers.provision import Provisioner
 from reknit.worker.reduction import flat_layout
@@ -39,7 +39,7 @@ def test_enum_decoding_does_not_trigger_module_getattr(monkeypatch) -> None:
     module.__getattr__ = pytest.fail
     monkeypatch.setitem(sys.modules, "lazy", module)
     with pytest.raises(StateError):
-        non_tensor_codec.decode(["enum", "lazy", "imports.something", "A"], print)
+        codec.decode(["enum", "lazy", "imports.something", "A"], print)
 
 
 def test_decompressed_schema_size_is_limited(monkeypatch) -> None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from dataclasses import dataclass, replace
 
-from reknit.checkpoint.naming import run_of
+from reknit.checkpoint.manifest import run_of
 from reknit.events import (
     CheckpointCommitted,
     CheckpointRestored,

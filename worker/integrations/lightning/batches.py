@@ -20,7 +20,7 @@ from typing import Any
 import torch
 
 from reknit._utils.errors import StateError
-from reknit.checkpoint.formats.non_tensor_codec import Encoder
+from reknit.checkpoint.codec import Encoder
 from reknit.worker.state.tensors.checksums import checksums
 
 

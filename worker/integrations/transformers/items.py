@@ -11,7 +11,7 @@ import torch
 from transformers import TrainerCallback, trainer_callback
 
 from reknit._utils.errors import NEW_RUN_HINT, StateError, UsageError
-from reknit.checkpoint.formats.non_tensor_codec import Encoder
+from reknit.checkpoint.codec import Encoder
 from reknit.worker.state.items.frameworks import unwrap_optimizer
 from reknit.worker.state.items.held_modules import name_by_class
 from reknit.worker.state.items.items import accessors, has_state_dict, is_data_source

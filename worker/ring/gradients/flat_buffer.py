@@ -19,7 +19,7 @@ import torch
 from reknit._compat import torch_internals
 from reknit._utils.errors import StateError, UsageError
 from reknit._utils.large_buffers import Buffer
-from reknit.checkpoint.formats.non_tensor_codec import dtype_name
+from reknit.checkpoint.codec import dtype_name
 from reknit.events import GradientDtype
 from reknit.worker.process.accelerator import HOST
 from reknit.worker.reduction import flat_layout

@@ -23,7 +23,7 @@ import torch
 
 from reknit._compat import torch_internals
 from reknit._utils.errors import UnsupportedInRingMode
-from reknit.checkpoint.formats.non_tensor_codec import dtype_name, parse_dtype
+from reknit.checkpoint.codec import dtype_name, parse_dtype
 from reknit.worker.process.accelerator import Downloads, common_device
 from reknit.worker.process.global_generators import preserve_rng
 from reknit.worker.reduction.flat_layout import TensorSpec

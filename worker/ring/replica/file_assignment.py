@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from reknit.checkpoint.manifest import INDEX_NUMBER, assign, file_numbers
-from reknit.checkpoint.tensor_layout import chunk_count, chunk_span
+from reknit.checkpoint.chunks import chunk_count, chunk_span
+from reknit.checkpoint.manifest import INDEX_NUMBER
+from reknit.checkpoint.ring_format import assign, file_numbers
 from reknit.worker.state.checkpoints.writer import Writer
 
 

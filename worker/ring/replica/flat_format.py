@@ -13,12 +13,18 @@ import numpy as np
 import torch
 
 from reknit._utils.errors import StateError, parsing
-from reknit.checkpoint.description import Description, StoredTensor
-from reknit.checkpoint.formats.non_tensor_codec import parse_dtype
+from reknit.checkpoint.chunks import chunk_span
+from reknit.checkpoint.codec import parse_dtype
+from reknit.checkpoint.description import Description, StoredTensor, aligned
 from reknit.checkpoint.manifest import INDEX_NUMBER
-from reknit.checkpoint.part_layout import encode_skeleton
-from reknit.checkpoint.skeleton import SavedTensor, Skeleton
-from reknit.checkpoint.tensor_layout import Entry, Index, Layout, aligned, chunk_span
+from reknit.checkpoint.ring_format import (
+    Entry,
+    Index,
+    Layout,
+    SavedTensor,
+    Skeleton,
+    encode_skeleton,
+)
 from reknit.worker.state.tensors import dtensors
 from reknit.worker.state.tensors.blocks import Block
 

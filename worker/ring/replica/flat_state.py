@@ -9,9 +9,9 @@ import torch
 
 from reknit._utils.errors import StateError
 from reknit._utils.large_buffers import Buffer
-from reknit.checkpoint.formats.non_tensor_codec import parse_dtype
-from reknit.checkpoint.part_layout import Slice
-from reknit.checkpoint.tensor_layout import Entry, Layout, aligned
+from reknit.checkpoint.codec import parse_dtype
+from reknit.checkpoint.description import Slice, aligned
+from reknit.checkpoint.ring_format import Entry, Layout
 from reknit.worker.state.snapshots.memory import copy_pieces
 from reknit.worker.state.snapshots.placement import Piece, piece_within
 from reknit.worker.state.tensors import tensor_bytes

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from concurrent.futures import Future
 
 from reknit._utils.errors import StateError
-from reknit.checkpoint.naming import checkpoint_id
+from reknit.checkpoint.manifest import checkpoint_id
 from reknit.events import CheckpointFailed
 from reknit.worker.ring.collective.step_agreement import Committed, SaveActivity
 from reknit.worker.ring.runtime.driver import RingDriver

@@ -15,8 +15,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from reknit._utils.errors import ReknitError
-from reknit.checkpoint.object_store import ObjectPath
-from reknit.checkpoint.storage import StoragePath
+from reknit.checkpoint.storage import ObjectPath, StoragePath
 
 _RENEWAL_INTERVAL = 2.0  # Some object stores allow only one write to an object per second.
 _POLL_INTERVAL = 0.5

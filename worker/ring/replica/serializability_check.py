@@ -15,7 +15,7 @@ from typing import Any
 import torch
 
 from reknit._utils.errors import StateError
-from reknit.checkpoint.formats.non_tensor_codec import Encoder, check_tensor
+from reknit.checkpoint.codec import Encoder, check_tensor
 from reknit.worker.state.items.items import has_state_dict
 
 from .tracked import Tracked

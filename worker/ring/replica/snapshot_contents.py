@@ -15,7 +15,7 @@ import xxhash
 
 from reknit._utils import memfd, msgpack_codec
 from reknit._utils.errors import CheckpointError
-from reknit.checkpoint.tensor_layout import Layout
+from reknit.checkpoint.ring_format import Layout
 from reknit.worker.state.snapshots.memory import SnapshotFile
 from reknit.worker.state.snapshots.parts import Part
 from reknit.worker.state.snapshots.protocol import DATA_OFFSET

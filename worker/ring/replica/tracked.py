@@ -16,7 +16,7 @@ import torch
 
 from reknit._compat import torch_internals
 from reknit._utils.errors import StateError
-from reknit.checkpoint.formats.non_tensor_codec import check_tensor, dtype_name
+from reknit.checkpoint.codec import check_tensor, dtype_name
 from reknit.worker.state.items import optimizers
 from reknit.worker.state.items.items import Items, has_state_dict, is_rng
 

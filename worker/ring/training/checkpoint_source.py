@@ -7,11 +7,11 @@ from collections.abc import Callable
 
 from reknit._utils import log
 from reknit._utils.errors import CheckpointError, StoreUnreachable
-from reknit.checkpoint import restore
-from reknit.checkpoint.deadline import list_within
-from reknit.checkpoint.latest import RunSelection, candidates
+from reknit.checkpoint import ring_format
+from reknit.checkpoint.lineage import RunSelection, candidates
+from reknit.checkpoint.local_cache import list_within
 from reknit.checkpoint.manifest import Manifest
-from reknit.checkpoint.restore import CheckpointReader
+from reknit.checkpoint.ring_format import FlatCheckpoint
 from reknit.checkpoint.storage import is_outage
 from reknit.config.child_process_env import WorkerContext
 
@@ -43,7 +43,7 @@ class CheckpointSource:
                 return candidate.manifest
         return None
 
-    def read(self, checkpoint: CheckpointReader, offset: int, target: memoryview) -> None:
+    def read(self, checkpoint: FlatCheckpoint, offset: int, target: memoryview) -> None:
         """Read from a verified checkpoint, and retry for as long as the storage is unavailable."""
         while True:
             try:
@@ -59,7 +59,7 @@ class CheckpointSource:
 
     def wait_for_latest(
         self, earlier_error: str | None
-    ) -> tuple[CheckpointReader | None, tuple[str, ...]]:
+    ) -> tuple[FlatCheckpoint | None, tuple[str, ...]]:
         """Call ``wait_for_latest_state``, and keep ``error`` up to date meanwhile.
 
         ``earlier_error`` is reported immediately, because an attempt can take minutes to fail.
@@ -86,7 +86,7 @@ class CheckpointSource:
 
 def wait_for_latest_state(
     directory: str, job: str, selection: RunSelection, *, on_error: Callable[[str], None]
-) -> tuple[CheckpointReader | None, tuple[str, ...]]:
+) -> tuple[FlatCheckpoint | None, tuple[str, ...]]:
     """Call ``open_latest``, and retry while the store is unreachable or the local cache is full.
 
     An exception would reach the script and count as its failure, which can fail the run.
@@ -94,7 +94,7 @@ def wait_for_latest_state(
     """
     while True:
         try:
-            return restore.open_latest(directory, job, selection)
+            return ring_format.open_latest(directory, job, selection)
         except StoreUnreachable as error:
             _log.warning(
                 "failed to restore the latest checkpoint; retrying",

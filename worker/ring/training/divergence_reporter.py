@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from reknit._utils.errors import RefusedByJob
-from reknit.checkpoint.tensor_layout import Layout
+from reknit.checkpoint.ring_format import Layout
 from reknit.worker.process.script_misuse import print_notice
 from reknit.worker.ring.protocol.verification import UPDATE_HINT
 from reknit.worker.ring.replica.serialization import differences

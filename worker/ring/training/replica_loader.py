@@ -9,7 +9,7 @@ from typing import NoReturn
 
 from reknit._utils import msgpack_codec
 from reknit._utils.errors import RefusedByJob, StateError
-from reknit.checkpoint.tensor_layout import Layout
+from reknit.checkpoint.ring_format import Layout
 from reknit.worker.ring.data.batches import Batches
 from reknit.worker.ring.gradients.flat_buffer import FlatPacker
 from reknit.worker.ring.protocol import events as ev

@@ -16,7 +16,7 @@ import msgspec
 from reknit._utils.errors import ControlPlaneUnreachable, StateError, StoreUnreachable
 from reknit.bus.bus_thread import BusThread
 from reknit.checkpoint.manifest import Manifest
-from reknit.checkpoint.restore import CheckpointReader
+from reknit.checkpoint.ring_format import FlatCheckpoint
 from reknit.events import CheckpointRestored, RunConfiguration
 from reknit.job.sampling.sample_order import SampleSchedule
 from reknit.worker.ring.gradients.flat_buffer import FlatPacker
@@ -212,7 +212,7 @@ class ReplicaRestorer:
         return step
 
     def _restore_checkpoint(
-        self, checkpoint: CheckpointReader, step: int, skipped: tuple[str, ...]
+        self, checkpoint: FlatCheckpoint, step: int, skipped: tuple[str, ...]
     ) -> RestoredState:
         manifest = checkpoint.manifest
         read = functools.partial(self._checkpoints.read, checkpoint)

@@ -15,10 +15,8 @@ from concurrent.futures import Future
 
 from reknit._utils import log, msgpack_codec
 from reknit._utils.errors import ReknitError
-from reknit.checkpoint.deadline import call_within, in_background
-from reknit.checkpoint.object_store import storage_path
-from reknit.checkpoint.step_record import read_step_record, write_step_record
-from reknit.checkpoint.storage import StoragePath
+from reknit.checkpoint.directory import read_step_record, write_step_record
+from reknit.checkpoint.storage import StoragePath, call_within, in_background, storage_path
 from reknit.config.child_process_env import RunContext
 from reknit.worker.state.group import Group
 from reknit.worker.state.snapshots.parts import StepDigests

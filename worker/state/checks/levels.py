@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Sequence
 
 import torch
 
-from reknit.checkpoint.formats.non_tensor_codec import has_plain_data
+from reknit.checkpoint.codec import has_plain_data
 from reknit.worker.process.accelerator import Downloads
 from reknit.worker.state.tensors import tensor_bytes
 from reknit.worker.state.tensors.dtensors import local

@@ -13,7 +13,7 @@ from contextlib import suppress
 from msgspec.structs import replace
 
 from reknit._utils.errors import ReknitError
-from reknit.checkpoint.deadline import LISTING_TIMEOUT, in_background
+from reknit.checkpoint.storage import LISTING_TIMEOUT, in_background
 from reknit.events import LossSpike, LossSpikesChanged
 from reknit.worker.process import agent_channel
 from reknit.worker.process.metrics import recorder

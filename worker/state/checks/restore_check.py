@@ -19,8 +19,8 @@ import msgspec
 
 from reknit._utils import msgpack_codec
 from reknit._utils.errors import StateError
+from reknit.checkpoint.codec import leaves, tensor_index
 from reknit.checkpoint.description import Description, StoredTensor
-from reknit.checkpoint.formats.non_tensor_codec import leaves, tensor_index
 from reknit.worker.state.group import Group
 from reknit.worker.state.items.capture import CapturedState, EncodedItem, capture
 from reknit.worker.state.items.items import Items, is_data_source

@@ -20,7 +20,7 @@ import numpy as np
 import torch
 import xxhash
 
-from reknit.checkpoint.formats.non_tensor_codec import has_plain_data
+from reknit.checkpoint.codec import has_plain_data
 from reknit.worker.state.checks import levels
 from reknit.worker.state.checks.rules import Level
 from reknit.worker.state.items import random_state

@@ -17,14 +17,9 @@ from torch.optim.optimizer import (
 
 from reknit._utils.errors import StateError
 from reknit._utils.formatting import format_count, format_names
+from reknit.checkpoint.codec import Encoder, check_tensor, dtype_name, has_plain_data
 from reknit.checkpoint.description import Description, ShardGrid, StoredTensor
-from reknit.checkpoint.formats.model_config import config_files, is_parallel
-from reknit.checkpoint.formats.non_tensor_codec import (
-    Encoder,
-    check_tensor,
-    dtype_name,
-    has_plain_data,
-)
+from reknit.checkpoint.export import config_files, is_parallel
 from reknit.worker.state.tensors.checksums import checksums
 from reknit.worker.state.tensors.dtensors import (
     device_offset,

@@ -22,7 +22,7 @@ import xxhash
 from torch import nn
 
 from reknit._utils.optional_classes import class_if_imported
-from reknit.checkpoint.formats.non_tensor_codec import has_plain_data
+from reknit.checkpoint.codec import has_plain_data
 from reknit.worker.state.tensors.checksums import checksums
 from reknit.worker.state.tensors.dtensors import is_dtensor, local
 

@@ -10,7 +10,7 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 from reknit._compat import torch_internals
-from reknit.checkpoint.formats.non_tensor_codec import has_plain_data
+from reknit.checkpoint.codec import has_plain_data
 
 
 def read_extras(module: nn.Module, *, gradients: bool) -> dict[str, Any]:

@@ -11,7 +11,7 @@ from torch import nn
 from torch.optim import Optimizer
 
 from reknit._utils.optional_classes import class_if_imported
-from reknit.checkpoint.skeleton import SavedOptimizer
+from reknit.checkpoint.description import SavedOptimizer
 
 from .frameworks import is_engine, stand_in, unwrap_optimizer
 

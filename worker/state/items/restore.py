@@ -29,14 +29,8 @@ from torch.nn.parallel import DistributedDataParallel
 
 from reknit._utils.errors import StateError
 from reknit._utils.formatting import format_names
+from reknit.checkpoint.codec import Encoder, decode, leaves, parse_dtype, tensor_index
 from reknit.checkpoint.description import Description, StoredTensor
-from reknit.checkpoint.formats.non_tensor_codec import (
-    Encoder,
-    decode,
-    leaves,
-    parse_dtype,
-    tensor_index,
-)
 from reknit.worker.process.accelerator import HOST
 from reknit.worker.process.failure import is_communication_error
 from reknit.worker.state.group import report

@@ -12,9 +12,7 @@ from msgspec.structs import replace
 
 from reknit._utils import msgpack_codec
 from reknit._utils.large_buffers import Buffer
-from reknit.checkpoint.description import Description
-from reknit.checkpoint.part_layout import Slice
-from reknit.checkpoint.tensor_layout import aligned
+from reknit.checkpoint.description import Description, Slice, aligned
 from reknit.worker.state.group import Group
 from reknit.worker.state.tensors import shard_table
 from reknit.worker.state.tensors.checksums import checksums, uses_device_checksum

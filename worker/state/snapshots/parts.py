@@ -8,8 +8,8 @@ from typing import NamedTuple
 
 import msgspec
 
+from reknit.checkpoint.description import Slice, StoredPart
 from reknit.checkpoint.manifest import Manifest
-from reknit.checkpoint.part_layout import Slice, StoredPart
 from reknit.events import CheckpointRestored
 from reknit.worker.state.batch_plan import BatchPlan
 from reknit.worker.state.loss_history import LossHistory

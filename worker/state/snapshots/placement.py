@@ -15,9 +15,7 @@ from typing import NamedTuple
 import xxhash
 from msgspec.structs import replace
 
-from reknit.checkpoint.description import StoredTensor
-from reknit.checkpoint.part_layout import Slice
-from reknit.checkpoint.tensor_layout import aligned
+from reknit.checkpoint.description import Slice, StoredTensor, aligned
 
 # Two snapshots alternate. A third copy exists while a replica arrives, or while a slow checkpoint
 # is being written.

@@ -22,8 +22,8 @@ import xxhash
 from reknit._utils import msgpack_codec
 from reknit._utils.errors import CheckpointError, StateError
 from reknit._utils.large_buffers import Buffer
+from reknit.checkpoint.codec import parse_dtype
 from reknit.checkpoint.description import Description, StoredTensor
-from reknit.checkpoint.formats.non_tensor_codec import parse_dtype
 from reknit.config.child_process_env import RunContext
 from reknit.worker.state.tensors import shard_table
 from reknit.worker.state.tensors.blocks import Block, expected_holders

@@ -12,8 +12,8 @@ import torch
 
 from reknit._utils.errors import StateError
 from reknit._utils.optional_classes import class_if_imported
+from reknit.checkpoint.codec import has_plain_data, parse_dtype
 from reknit.checkpoint.description import ShardGrid, StoredTensor
-from reknit.checkpoint.formats.non_tensor_codec import has_plain_data, parse_dtype
 
 from . import tensor_bytes
 from .blocks import Block

@@ -14,14 +14,14 @@ from reknit._utils import output
 from reknit._utils.atomic_file import sync_directory
 from reknit._utils.errors import CheckpointError, UsageError
 from reknit._utils.formatting import format_bytes, format_names
+from reknit.checkpoint.chunks import fetch
 from reknit.checkpoint.chunks import verify as verify_files
-from reknit.checkpoint.delete import delete
-from reknit.checkpoint.listing import Listed, list_manifests
-from reknit.checkpoint.local_cache import fetch, list_checkpoints
+from reknit.checkpoint.directory import delete, list_manifests
+from reknit.checkpoint.lineage import Listed
+from reknit.checkpoint.local_cache import list_checkpoints
 from reknit.checkpoint.lookup import LATEST, JobLocation, find, find_listed
-from reknit.checkpoint.manifest import MANIFEST, PIN
-from reknit.checkpoint.naming import parse_directory
-from reknit.checkpoint.retention import find_dependent_run, find_kept_for_spikes
+from reknit.checkpoint.manifest import MANIFEST, PIN, parse_directory
+from reknit.checkpoint.policy import find_dependent_run, find_kept_for_spikes
 from reknit.checkpoint.storage import is_address
 from reknit.cli import checkpoint_tables, options
 from reknit.cli.app import app, command_handler
@@ -223,11 +223,11 @@ def show(
 
     The tensor data is not read.
     """
-    from reknit.checkpoint.restore import CheckpointReader
+    from reknit.checkpoint.reader import CheckpointReader
 
     reader = CheckpointReader(find_listed(checkpoint, locate_job).path)
     manifest = reader.manifest
-    entries = reader.index.layout.entries
+    entries = [shard for shards in reader.shards for shard in shards]
     rows = checkpoint_tables.summarize_objects(entries)
     if as_json:
         tensors = [
@@ -300,15 +300,23 @@ def export(
             ),
         ),
     ] = "model",
+    rank: Annotated[
+        int | None,
+        typer.Option(
+            "--rank",
+            metavar="N",
+            help="Rank whose state is exported. Required if parameters differ between ranks.",
+        ),
+    ] = None,
     as_json: options.JsonFlag = False,
 ) -> None:
     """Export a model as safetensors, .pt, Hugging Face or DCP."""
-    from reknit.checkpoint.formats import export as formats
+    from reknit.checkpoint import export as formats
 
     output_format = formats.infer_format(to, form, what)
     formats.check_destination(to, output_format)
     state = read_selected(
-        checkpoint, lambda path: formats.read(path, what), lambda: locate_job(strict=True)
+        checkpoint, lambda path: formats.read(path, what, rank), lambda: locate_job(strict=True)
     )
     written = formats.export(state, to, output_format, what)
     if as_json:

@@ -11,9 +11,10 @@ import typer
 
 from reknit._utils import output
 from reknit._utils.errors import ControlPlaneUnreachable, RunFailed, StoreUnreachable, UsageError
-from reknit.checkpoint.deadline import in_thread, list_within
-from reknit.checkpoint.latest import RunSelection, candidates, rollback_target
-from reknit.checkpoint.run_record import RunRecords
+from reknit.checkpoint.commit import RunRecords
+from reknit.checkpoint.lineage import RunSelection, candidates, rollback_target
+from reknit.checkpoint.local_cache import list_within
+from reknit.checkpoint.storage import in_thread
 from reknit.cli import options
 from reknit.cli.app import app, command_handler
 from reknit.config.settings import Settings, get_help_text

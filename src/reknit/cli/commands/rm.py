@@ -10,9 +10,9 @@ import typer
 from reknit._utils import output
 from reknit._utils.errors import UsageError
 from reknit._utils.formatting import format_count
-from reknit.checkpoint.delete import remove_directory
+from reknit.checkpoint.directory import remove_directory
 from reknit.checkpoint.local_cache import list_checkpoints
-from reknit.checkpoint.object_store import storage_path
+from reknit.checkpoint.storage import storage_path
 from reknit.cli import job_files, options
 from reknit.cli.app import app, command_handler
 from reknit.config.home import Home, JobDirectory

@@ -9,16 +9,16 @@ from pathlib import Path
 
 import pytest
 
-from reknit.checkpoint.listing import list_manifests
+from reknit.checkpoint.commit import RunRecords
+from reknit.checkpoint.directory import list_manifests
 from reknit.checkpoint.manifest import MANIFEST, PIN
-from reknit.checkpoint.naming import saver_claim_name
-from reknit.checkpoint.run_record import RunRecords
+from reknit.checkpoint.ring_format import saver_claim_name
 from reknit.config.child_process_env import Endpoint
 from reknit.events import (
     CheckpointDeleted,
     JobSubmitted,
 )
-from reknit.services.checkpoint import cleanup
+from reknit.services.checkpoint.app import clean_up_checkpoints
 from reknit.services.checkpoint.decide import Catalog
 from support.buses import joined, until
 from support.checkpoints import JOB, RUN, Saver, catalog_after, save, write_files
@@ -70,10 +70,10 @@ def test_cleanup_covers_resumed_runs_but_no_foreign_files(tmp_path: Path) -> Non
     note.touch()
     write_files(tmp_path, 15, "old-15")
     write_files(tmp_path, 16, "unrelated-16")
-    cleanup.clean_up_checkpoints(tmp_path, JOB, RUN, keep=1, catalog=Catalog())
+    clean_up_checkpoints(tmp_path, JOB, RUN, keep=1, catalog=Catalog())
     assert steps_in(tmp_path) == [10, 15, 16]
     save(tmp_path, 20, parent="old-10")
-    cleanup.clean_up_checkpoints(tmp_path, JOB, RUN, keep=1, catalog=catalog_after(f"{RUN}-20", 20))
+    clean_up_checkpoints(tmp_path, JOB, RUN, keep=1, catalog=catalog_after(f"{RUN}-20", 20))
     assert steps_in(tmp_path) == [10, 16, 20]
     assert list(note.parent.iterdir()) == [note]
 
@@ -82,12 +82,12 @@ def test_commit_during_a_removal_leaves_no_manifest(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(
-        "reknit.checkpoint.delete.remove_leftover_files",
+        "reknit.checkpoint.directory.remove_leftover_files",
         lambda path, _keep: (path / MANIFEST).touch(),
     )
     write_files(tmp_path, 1, f"{RUN}-1")
     save(tmp_path, 2)
-    cleanup.clean_up_checkpoints(tmp_path, JOB, RUN, keep=3, catalog=catalog_after(f"{RUN}-2", 2))
+    clean_up_checkpoints(tmp_path, JOB, RUN, keep=3, catalog=catalog_after(f"{RUN}-2", 2))
     assert len(list_manifests(tmp_path, JOB)) == 1
 
 
@@ -99,6 +99,6 @@ def test_cleanup_covers_earlier_terms_that_never_committed(tmp_path: Path) -> No
         write_files(tmp_path, term, f"{run}-g1n1s7")
         (tmp_path / JOB / saver_claim_name(run, 1, 1)).touch()
     write_files(tmp_path, 3, "independent-g1n3")
-    cleanup.clean_up_checkpoints(tmp_path, JOB, RUN, keep=1, catalog=Catalog(), event_log="log")
+    clean_up_checkpoints(tmp_path, JOB, RUN, keep=1, catalog=Catalog(), event_log="log")
     assert steps_in(tmp_path) == [2, 3]
     assert [path.name for path in tmp_path.glob("*/.saving-*")] == [saver_claim_name(RUN, 1, 1)]

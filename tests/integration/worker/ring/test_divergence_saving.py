@@ -12,8 +12,8 @@ import torch
 from safetensors.torch import load_file
 
 from reknit._utils.atomic_file import DurableFile
-from reknit.checkpoint.manifest import read_manifest
-from reknit.checkpoint.run_record import RunRecords
+from reknit.checkpoint.commit import RunRecords
+from reknit.checkpoint.directory import read_manifest
 from reknit.events import CheckpointCommitted, CheckpointFailed, Range, WorkerFinished
 from reknit.worker.ring.collective.step_agreement import Committed, SaveActivity, StepDecision
 from reknit.worker.ring.replica import final_checkpoint

@@ -10,8 +10,7 @@ import torch
 from torch import nn
 
 from reknit._utils.errors import CheckpointError, StateError
-from reknit.checkpoint.description import Description, ShardGrid, StoredTensor
-from reknit.checkpoint.part_layout import Slice
+from reknit.checkpoint.description import Description, ShardGrid, Slice, StoredTensor
 from reknit.worker.state.group import Group
 from reknit.worker.state.items.capture import capture
 from reknit.worker.state.items.items import Items

@@ -19,7 +19,7 @@ from torch.utils.data import IterableDataset, TensorDataset
 
 import reknit
 from reknit._utils.errors import UsageError
-from reknit.checkpoint.naming import is_final_checkpoint
+from reknit.checkpoint.manifest import is_final_checkpoint
 from reknit.config.child_process_env import Endpoint
 from reknit.events import CheckpointCommitted, CheckpointRequested, StepsCommitted, WorkerCaughtUp
 from reknit.job.ledger.exactly_once import verify

@@ -13,8 +13,8 @@ import pytest
 import torch
 
 from reknit._utils.errors import StateError
-from reknit.checkpoint.listing import list_manifests
-from reknit.checkpoint.naming import run_of_saver_claim, saver_claim_name
+from reknit.checkpoint.directory import list_manifests
+from reknit.checkpoint.ring_format import run_of_saver_claim, saver_claim_name
 from reknit.config.child_process_env import AgentContext, Endpoint, WorkerContext
 from reknit.worker.agent.decision.actions import Fork
 from reknit.worker.agent.snapshot_store import SnapshotStore

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from reknit._utils.errors import CheckpointError
-from reknit.checkpoint.tensor_layout import Layout
+from reknit.checkpoint.ring_format import Layout
 from reknit.worker.agent.snapshot_store import SnapshotStore
 from reknit.worker.ring.replica.file_pair import FilePair
 from reknit.worker.ring.replica.snapshot_contents import Snapshot, read, seal

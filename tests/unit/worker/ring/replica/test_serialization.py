@@ -9,8 +9,9 @@ import torch
 from torch import nn
 
 from reknit._utils.errors import StateError, WireError
-from reknit.checkpoint.formats.non_tensor_codec import parse_dtype
-from reknit.checkpoint.tensor_layout import ITEM_BYTES, Layout
+from reknit.checkpoint.codec import parse_dtype
+from reknit.checkpoint.description import ITEM_BYTES
+from reknit.checkpoint.ring_format import Layout
 from reknit.worker.ring.replica.serialization import capture, differences, load
 from reknit.worker.ring.replica.tracked import Tracked
 from support.worker.flat_state import copy_out, describe

@@ -7,7 +7,7 @@ from unittest.mock import Mock
 import pytest
 
 from reknit._utils.errors import CheckpointError, StoreUnreachable
-from reknit.checkpoint.latest import RunSelection
+from reknit.checkpoint.lineage import RunSelection
 from reknit.worker.ring.training import checkpoint_source
 
 
@@ -20,7 +20,7 @@ def test_restore_waits_for_the_store_but_reports_damaged_checkpoints(
         (None, ()),
         CheckpointError("damaged"),
     ]
-    monkeypatch.setattr("reknit.checkpoint.restore.open_latest", Mock(side_effect=attempts))
+    monkeypatch.setattr("reknit.checkpoint.ring_format.open_latest", Mock(side_effect=attempts))
     monkeypatch.setattr(checkpoint_source, "_RETRY_PAUSE", 0.0)
     errors: list[str] = []
     found = checkpoint_source.wait_for_latest_state(

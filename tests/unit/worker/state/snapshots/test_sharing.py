@@ -12,8 +12,7 @@ import xxhash
 from hypothesis import given
 from hypothesis import strategies as st
 
-from reknit.checkpoint.description import StoredTensor
-from reknit.checkpoint.part_layout import Segments
+from reknit.checkpoint.description import Segments, StoredTensor
 from reknit.worker.state.snapshots.parts import Part
 from reknit.worker.state.snapshots.placement import find_holders, make_buckets, pieces_of, place
 

@@ -18,7 +18,7 @@ from hypothesis import given, settings
 
 from reknit._utils import msgpack_codec
 from reknit._utils.errors import StateError, WireError
-from reknit.checkpoint.formats.non_tensor_codec import Encoder, check_tensor, decode
+from reknit.checkpoint.codec import Encoder, check_tensor, decode
 
 
 def round_trip(value: Any) -> Any:
@@ -231,7 +231,7 @@ def test_dates_paths_and_enum_members_round_trip(value: Any) -> None:
 )
 def test_unsupported_value_error_names_path_and_type(value: Any, kind: str) -> None:
     def take(tensor: torch.Tensor, path: str) -> int:
-        from reknit.checkpoint.formats.non_tensor_codec import check_tensor
+        from reknit.checkpoint.codec import check_tensor
 
         check_tensor(tensor, path)
         return 0

@@ -20,14 +20,7 @@ from torch.optim.swa_utils import AveragedModel
 
 import reknit
 from reknit._utils.errors import CheckpointError, UsageError
-from reknit.checkpoint.formats.export import (
-    Exported,
-    _loadable_entries,
-    check_destination,
-    export,
-    infer_format,
-    read,
-)
+from reknit.checkpoint.export import Exported, check_destination, export, infer_format, read
 from reknit.worker.ring.replica.tracked import Tracked
 from support.checkpoints import save
 
@@ -295,6 +288,14 @@ def test_renamed_job_directory_can_be_loaded(tmp_path: Path) -> None:
 
 def test_pt_export_omits_builtin_values_that_torch_cannot_load(tmp_path: Path) -> None:
     valid = {"bytes": b"x", "large": 2**2039 - 1}
-    loadable, _ = _loadable_entries({**valid, "empty": b"", "huge": 2**2039})
-    torch.save(loadable, tmp_path / "all.pt")
-    assert torch.load(tmp_path / "all.pt", weights_only=True) == valid
+    values = {**valid, "empty": b"", "huge": 2**2039}
+    tracked = Tracked(**{name: Stateful({"v": value}) for name, value in values.items()})
+    write(save(tmp_path, 1, tracked=tracked), tmp_path / "all.pt", what="all")
+    state = torch.load(tmp_path / "all.pt", weights_only=True)
+    assert {name: state[name]["v"] for name in values if name in state} == valid
+
+
+def test_submodule_named_like_a_wrapper_keeps_its_name(tmp_path: Path) -> None:
+    model = nn.ModuleDict({"module": nn.Linear(2, 2)})
+    write(save(tmp_path, 1, tracked=Tracked(model=model)), tmp_path / "model.safetensors")
+    assert same(load_file(tmp_path / "model.safetensors"), model.state_dict())

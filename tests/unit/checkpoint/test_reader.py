@@ -1,4 +1,4 @@
-"""Tests for the index that a reader derives from the parts of restart mode."""
+"""Tests for reading whole tensors from the parts of restart mode."""
 
 from __future__ import annotations
 
@@ -10,16 +10,10 @@ import xxhash
 from reknit._utils import msgpack_codec
 from reknit._utils.errors import CheckpointError
 from reknit.checkpoint.chunks import file_size, write_chunk
-from reknit.checkpoint.description import Description, StoredTensor
-from reknit.checkpoint.manifest import (
-    INDEX_NUMBER,
-    Manifest,
-    StoredFile,
-    chunk_file,
-    write_manifest,
-)
-from reknit.checkpoint.part_layout import Slice, StoredPart
-from reknit.checkpoint.restore import read_checkpoint
+from reknit.checkpoint.description import Description, ShardGrid, Slice, StoredPart, StoredTensor
+from reknit.checkpoint.directory import write_manifest
+from reknit.checkpoint.manifest import INDEX_NUMBER, Manifest, StoredFile, chunk_file
+from reknit.checkpoint.reader import CheckpointReader
 
 SHARED = bytes(range(128))
 
@@ -42,10 +36,15 @@ def path(tmp_path: Path) -> Path:
             "cpu",
             64,
             segment=rank,
+            global_shape=(128,),
             global_offset=(64 * rank,),
             sharded_like="w",
         )
-        encoded = msgpack_codec.encode(Description(tensors=(shared, shard), items={}))
+        encoded = msgpack_codec.encode(
+            Description(
+                tensors=(shared, shard), items={}, grids={"w": ShardGrid(((0, 2),), (0, 1))}
+            )
+        )
         data = (SHARED[64 * rank :][:64] + bytes([rank] * 64) + encoded).ljust(1024)
         part = StoredPart(
             slices=(Slice(9, 64 * rank, 64, 0), Slice(rank, 0, len(data) - 64, 64)),
@@ -66,17 +65,17 @@ def path(tmp_path: Path) -> Path:
     return path
 
 
-def test_index_has_all_shards_and_joins_a_split_tensor(path: Path) -> None:
-    restored = read_checkpoint(path)
-    found = [
-        (entry.path, bytes(restored.memory[entry.offset :][: entry.size]))
-        for entry in restored.layout.entries
-    ]
-    assert found == [("w", bytes(64)), ("w", bytes([1] * 64)), ("shared", SHARED)]
+def test_reader_joins_shards_and_slices(path: Path) -> None:
+    for rank in range(2):
+        arrays = CheckpointReader(path, rank).read([0, 1])
+        assert [array.tobytes() for array in arrays.values()] == [
+            SHARED,
+            bytes([0] * 64 + [1] * 64),
+        ]
 
 
 def test_damaged_description_is_reported_with_its_file(path: Path) -> None:
     file = path / chunk_file(1, "w")
     file.write_bytes(file.read_bytes().replace(b"shared", b"shored"))
     with pytest.raises(CheckpointError, match=f"{file.name} is damaged"):
-        read_checkpoint(path, lambda _layout: [])
+        CheckpointReader(path)

@@ -1,1 +1,0 @@
-"""Converts training state to the safetensors, torch, Hugging Face and DCP formats."""
