@@ -10,7 +10,7 @@ from reknit._utils.errors import UsageError
 # This allows three repetitions of a tenfold cross-validation, but not a checkpoint for each of
 # hundreds of epochs.
 DEFAULT_MAX_TRAININGS = 32
-# The header of a snapshot has a fixed size, and names a checkpoint for each training.
+# The header of a snapshot names a checkpoint for each training, and all ranks receive it.
 _HIGHEST_MAX_TRAININGS = 500
 
 

@@ -39,10 +39,7 @@ from .items.ddp import BucketOrders
 from .items.items import Items, OptimizerSteps
 from .options import Options
 from .schedule import Measurements, ResizeWindow, SavePlan, Schedule
-from .snapshots.contents import PartContents, WrittenPart
-from .snapshots.memory import SnapshotMemory
 from .snapshots.parts import Part
-from .snapshots.placement import Holders
 from .snapshots.replicated import ReplicatedSnapshots
 from .snapshots.saved import SavedState
 from .steps import Steps
@@ -96,8 +93,6 @@ class Session:
 
         self._memory = ReplicatedSnapshots(group, agent, attached, context)
         agent_channel.send(agent, agent_channel.Peers(attached.generation, self._memory.addresses))
-        self._snapshots_taken = 0
-        self._holders: dict[int, Holders] = {}
         self._checkpoints = Checkpoints(
             group, agent, context, attached.event_log, announced=attached.latest_checkpoint
         )
@@ -176,7 +171,7 @@ class Session:
         self.trainings.start_next(items, options.max_trainings)
         self.guard.start_training(items)
         self._schedule.start_training(options.snapshot_every or self.attached.snapshot_steps)
-        self._memory.reset_replication_seconds()
+        self._memory.replication_seconds = 0.0
         self._steps.reset_timer(time.monotonic())
 
         saved = None
@@ -234,7 +229,7 @@ class Session:
         else:
             inherited = self._memory.inherited
             snapshot = saved.header.snapshot
-            self._memory.mark_resumed(snapshot)
+            self._memory.latest = snapshot
             self._steps.counter.store_snapshot_step(saved.step)
             # If the interval counted from the restart, frequent failures would prevent checkpoints.
             step, age = self._checkpoints.finder.latest_step_and_age()
@@ -348,7 +343,7 @@ class Session:
             self._report_milestone("first_step", step)
         if step == self._reached_step:
             self._report_milestone("repeated_steps", step)
-        self._memory.record(step, digests=None)
+        self._memory.journal.record(step, digests=None)
 
     def _report_milestone(self, milestone: Milestone, step: int, repeated_steps: int = 0) -> None:
         """Report the end of a phase of the restart, whose duration ``reknit report`` shows."""
@@ -526,13 +521,10 @@ class Session:
         ):
             self.group.report(warning)
 
-        self._snapshots_taken += 1
         header = Part(
             step=step,
             rank=self.group.rank,
             world_size=self.group.size,
-            snapshot=(self.attached.generation, self._snapshots_taken),
-            previous=self._memory.latest,
             seconds_since_previous=start_time - schedule.snapshot_time,
             inside_accumulation=measured.accumulating,
             planned=planned,
@@ -551,15 +543,22 @@ class Session:
             self.guard.annotate(captured.description), conditions=self.resume_check.conditions()
         )
         captured = dataclasses.replace(captured, description=description)
-        contents = PartContents.agree(captured, position, header, self.group, self._holders)
-        self._holders = contents.holders
+        contents = self._memory.divide(captured, position, header)
 
         # A failed collective, including one in a `state_dict()`, leaves wrong values in tensors.
         # The check must follow the read, and precede the write, which replaces a good snapshot.
         self._steps.check_collectives()
         # The agent must know the usable world sizes before a restart can find this snapshot.
         resizing.restrict_for_snapshot(contents.part, self._items, self.group)
-        written = self._write_to_memory(contents, checkpoint=checkpoint)
+        written = self._memory.store(
+            contents,
+            leaving=self._agent.is_leaving,
+            in_use=self._checkpoints.snapshots_in_use,
+            free_previous=self._checkpoints.commit_and_wait if checkpoint else None,
+        )
+        schedule.in_memory = self._memory.fits
+        if schedule.in_memory:
+            self._steps.counter.store_snapshot_step(step)
 
         now = time.monotonic()
         # Later snapshots reuse the memory, so its allocation does not predict their cost.
@@ -577,21 +576,6 @@ class Session:
             self._recorder.on_checkpoint(
                 CheckpointRecord(self.group, *self._checkpoints.watch_newest())
             )
-
-    def _write_to_memory(self, contents: PartContents, *, checkpoint: bool) -> WrittenPart | None:
-        """Copy a part. Once a node's memory budget is exceeded, only checkpoints get a copy."""
-        size = contents.part.size
-        if self._schedule.in_memory:
-            self._schedule.in_memory = self._memory.prepare(size, leaving=self._agent.is_leaving)
-        if self._schedule.in_memory:
-            written = self._memory.write(contents, in_use=self._checkpoints.snapshots_in_use)
-            self._steps.counter.store_snapshot_step(self.step)
-            return written
-        if not checkpoint:
-            return None
-        self._checkpoints.commit_and_wait()  # The node may have no memory for a second copy.
-        written, _ = contents.write(SnapshotMemory().reserve(size))
-        return written
 
     def _capture(self, locate: Locate) -> RankState:
         """Serialize the items and the position of the loops, without copying any tensor."""
@@ -674,7 +658,7 @@ class Session:
 
     def _before_rollback(self) -> None:
         """Secure the latest good state, and discard the digests of the suspect steps after it."""
-        self._memory.discard_digests()
+        self._memory.journal.discard_digests()
         with self._saving():
             self._memory.wait_for_replication()
             self._checkpoints.wait(Wait.UNTIL_STALLED)

@@ -157,7 +157,7 @@ class StepRecorder:
         digests = self._compute_digests()
         self._check.add_digests(step, digests)
         if not self._any_rank_has_accelerator:
-            self._memory.record(step, digests)
+            self._memory.journal.record(step, digests)
         return digests
 
     def needs_confirmation(self, step: int) -> bool:
@@ -176,7 +176,7 @@ class StepRecorder:
     def store_confirmed(self, step: int, digests: StepDigests) -> None:
         """Store the digests of a step that all ranks have completed. This is collective."""
         if self._any_rank_has_accelerator:
-            self._memory.record(step, digests)
+            self._memory.journal.record(step, digests)
         record = self._incomplete_record()
         if record is not None:
             record.add(step, digests)

@@ -10,10 +10,12 @@ import os
 import socket
 import struct
 import time
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from typing import NamedTuple
+
+from msgspec.structs import replace
 
 from reknit._utils import memfd
 from reknit._utils.msgpack_codec import decode, deflate, encode, inflate
@@ -30,10 +32,17 @@ from reknit.worker.process.agent_channel import (
 from reknit.worker.state.group import Group, report
 
 from . import protocol
-from .contents import BufferContents, PartContents, WrittenPart
-from .memory import SnapshotFile, describe_shortage, headroom, memory_budget, pinning_device
+from .contents import BufferContents, Captured, PartContents, WrittenPart
+from .memory import (
+    SnapshotFile,
+    SnapshotMemory,
+    describe_shortage,
+    headroom,
+    memory_budget,
+    pinning_device,
+)
 from .parts import Part, PartCopy, SnapshotId, StepDigests
-from .placement import NodeDemand, place_replicas
+from .placement import Holders, NodeDemand, place_replicas
 from .protocol import DATA_OFFSET, FILE_NUMBERS, SEAL, file_name, read_header
 from .saved import MemorySource
 
@@ -95,6 +104,7 @@ class ReplicatedSnapshots:
     Attributes:
         inherited: The snapshots of earlier attempts, which the first two writes release.
         latest: The snapshot that was last written or resumed from, whose files are kept.
+        fits: Whether all snapshots so far have fit into the budget of every node.
         journal: The journal of the snapshot that was last written.
         allocation_seconds: The time that the latest snapshot spent on new memory.
         replication_seconds: An estimate of the CPU time to send and receive the latest replica.
@@ -109,9 +119,12 @@ class ReplicatedSnapshots:
         self._context = context
         self.inherited = InheritedSnapshots(group, agent, attached, context)
         self.latest: SnapshotId | None = None
+        self.fits = True
         self.journal = Journal(bytearray(DATA_OFFSET), 0)  # Without a snapshot, it is never read.
         self.allocation_seconds = 0.0
         self.replication_seconds = 0.0
+        self._count = 0
+        self._holders: dict[int, Holders] = {}
         self._older, self._newer = (
             _Slot(file_name(attached.generation, group.rank, number)) for number in FILE_NUMBERS
         )
@@ -133,27 +146,44 @@ class ReplicatedSnapshots:
         copies = [] if self._newer.snapshot else self.inherited.copies
         return {entry.node: entry.address for entry in copies + self.inherited.inventories}
 
-    def reset_replication_seconds(self) -> None:
-        """Stop counting the cost of the latest replica."""
-        self.replication_seconds = 0.0
+    def divide(self, captured: Captured, position: bytes, header: Part) -> PartContents:
+        """Number the next snapshot, and return this rank's part of it. This is collective."""
+        self._count += 1
+        header = replace(
+            header, snapshot=(self._attached.generation, self._count), previous=self.latest
+        )
+        contents = PartContents.agree(captured, position, header, self._group, self._holders)
+        self._holders = contents.holders
+        return contents
 
-    def mark_resumed(self, snapshot: SnapshotId) -> None:
-        """Keep the inherited snapshot that the ranks resume from until a new one is complete."""
-        self.latest = snapshot
+    def store(
+        self,
+        contents: PartContents,
+        *,
+        leaving: bool,
+        in_use: Collection[SnapshotId],
+        free_previous: Callable[[], object] | None,
+    ) -> WrittenPart | None:
+        """Copy a part to shared memory, or else to private memory or nowhere. This is collective.
 
-    def record(self, step: int, digests: StepDigests | None) -> None:
-        """Record a completed step with the latest snapshot."""
-        self.journal.record(step, digests)
-
-    def discard_digests(self) -> None:
-        """Keep a resume from comparing the steps that followed the latest snapshot."""
-        self.journal.discard_digests()
+        Args:
+            contents: The result of :meth:`divide`.
+            leaving: Whether this node is leaving the job, so that it must not be given replicas.
+            in_use: The snapshots that checkpoints are reading, which must not be overwritten.
+            free_previous: Given if a checkpoint needs a copy even beyond the budget. It must end
+                the earlier checkpoints, because the node may have no memory for a second copy.
+        """
+        self.fits = self.fits and self.prepare(contents.part.size, leaving=leaving)
+        if self.fits:
+            return self._write(contents, in_use)
+        if not free_previous:
+            return None
+        free_previous()
+        written, _ = contents.write(SnapshotMemory().reserve(contents.part.size))
+        return written
 
     def prepare(self, size: int, *, leaving: bool) -> bool:
-        """Place the replicas, and return whether the parts fit on all nodes. This is collective.
-
-        ``size`` is that of this rank's next part. A node that is ``leaving`` is given no replicas.
-        """
+        """Place the replicas, and return whether all ranks' parts fit. This is collective."""
         self.wait_for_replication()
         # This is also the barrier after which no rank is still sending its replica.
         if self._group.is_true_on_all(
@@ -180,11 +210,13 @@ class ReplicatedSnapshots:
         self._placed_leaving = leaving
         return True
 
-    def write(self, contents: PartContents, *, in_use: Collection[SnapshotId]) -> WrittenPart:
-        """Write a part after :meth:`prepare`, and start to replicate it.
+    def wait_for_replication(self) -> None:
+        """Wait until the latest replica has been sent. A failed transfer only causes a warning."""
+        if self._replication:
+            self._replication.result()
 
-        The second write after this one overwrites the result, unless it lists it as ``in_use``.
-        """
+    def _write(self, contents: PartContents, in_use: Collection[SnapshotId]) -> WrittenPart:
+        """Overwrite the older file, and start to replicate it."""
         start_time = time.monotonic()
         part = contents.part
         slot = self._older
@@ -213,11 +245,6 @@ class ReplicatedSnapshots:
             data = file.mapping[:DATA_OFFSET], buffer.data, header
             self._replication = self._sender.submit(self._replicate, self._peer, slot.name, data)
         return written
-
-    def wait_for_replication(self) -> None:
-        """Wait until the latest replica has been sent. A failed transfer only causes a warning."""
-        if self._replication:
-            self._replication.result()
 
     @functools.cached_property
     def _budget(self) -> int:
