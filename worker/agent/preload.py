@@ -37,7 +37,7 @@ DEFAULT_MODULES = (
     "rich.style",  # It draws a random number on import, so it cannot be preloaded after seeding.
     "reknit",
     "reknit.bus.bus_thread",
-    "reknit.worker.state.loops.script_loop",
+    "reknit.worker.state.loops.nested_loops",
     "reknit.worker.state.api",
     "reknit.worker.ring.training.ring_api",
     "reknit.worker.ring.training.process_main",

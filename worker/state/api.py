@@ -22,7 +22,7 @@ from reknit.worker.process import agent_channel
 
 from .items.capture import capture
 from .items.items import Items
-from .loops.resizability import Resizable, check_argument, check_declaration
+from .loops.loaders import Resizable, check_argument, check_declaration
 from .options import DEFAULT_MAX_TRAININGS, Options
 
 if TYPE_CHECKING:
@@ -254,15 +254,13 @@ class _Runner:
         self, iterable: Iterable[T], *, replay: bool, resizable: Resizable
     ) -> Iterator[T]:
         """Run a loop with snapshots. An outermost loop also starts and ends a training."""
-        from .loops.script_loop import ScriptLoop  # noqa: PLC0415
-
         loops = _ensure_process_loops(is_trainer=False)
         if loops.is_looping_over(self.items):
-            yield from ScriptLoop(loops).run(iterable, replay=replay, resizable=resizable)
+            yield from loops.run(iterable, replay=replay, resizable=resizable)
             return
         loops.start_training(self.items, self.options)
         try:
-            yield from ScriptLoop(loops).run(iterable, replay=replay, resizable=resizable)
+            yield from loops.run(iterable, replay=replay, resizable=resizable)
         finally:
             loops.end_training()
 

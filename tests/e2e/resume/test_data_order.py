@@ -8,8 +8,41 @@ import pytest
 
 from harness.job import reknit_run
 from harness.sandbox import WITH_TORCH, Sandbox
-from support.framework_jobs import preloading
+from support.framework_jobs import preloading, run_source
 from support.launcher_comparison import run
+
+_RESEEDING = """
+import os, random, signal
+import reknit
+from torch.utils.data import DataLoader
+
+class Reseeding:
+    seed = 0
+
+    def __iter__(self):
+        for _ in range(4):
+            self.seed += 1000
+            yield random.Random(self.seed).randrange(100)
+
+def train(loop, seen):
+    loader = DataLoader(range(100), sampler=Reseeding())
+    for epoch in loop(range(3)):
+        for batch in loop(loader):
+            seen.append(batch.item())
+        for step in loop(range(4)):
+            if step == 2 and not os.path.exists("killed"):
+                open("killed", "w").close()
+                os.kill(os.getpid(), signal.SIGKILL)
+    return seen
+
+state = reknit.State(seen=[], snapshot_every=1)
+assert train(state.loop, state.seen) == train(iter, [])
+"""
+
+
+def test_sampler_continues_after_a_failure_in_the_first_validation(sandbox: Sandbox) -> None:
+    job = run_source(sandbox, reknit_run(1, "--max-restarts=1"), _RESEEDING, "train", **WITH_TORCH)
+    assert re.search("resuming after step [56] ", job.shown)  # Both are validation steps.
 
 
 def test_different_order_is_reported_after_a_planned_stop(sandbox: Sandbox) -> None:

@@ -28,7 +28,7 @@ def limit_storage_outages(seconds: float) -> None:
 
 def finish_lazy_imports() -> None:
     """Import the modules that the first `State.loop` would import."""
-    import reknit.worker.state.loops.script_loop  # noqa: F401
+    import reknit.worker.state.loops.nested_loops  # noqa: F401
 
 
 def last_logged_step(metric: str) -> int | None:

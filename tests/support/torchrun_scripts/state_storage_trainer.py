@@ -6,7 +6,8 @@ from reknit.worker.state.api import TrainerHandle
 
 state = reknit.State(finished=False)
 loops = TrainerHandle(state, "attach").start()
-loops.start(["finished"])
+loops.restore_counters(["finished"])
+loops.start()
 print("training has started")
 while not Path("go").exists():
     time.sleep(0.02)

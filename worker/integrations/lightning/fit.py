@@ -21,8 +21,7 @@ from reknit.worker.process.metrics import log_scalars
 from reknit.worker.state.api import State, TrainerHandle
 from reknit.worker.state.group import report
 from reknit.worker.state.items.held_modules import HeldModules
-from reknit.worker.state.loops.resizability import Resizable
-from reknit.worker.state.loops.skipping import has_workers, length
+from reknit.worker.state.loops.loaders import Resizable, has_workers, length
 from reknit.worker.state.loops.trainer_loops import TrainerLoops
 
 from . import _compat

@@ -28,7 +28,7 @@ from reknit.worker.state.accumulation import declared_batch
 from reknit.worker.state.api import TrainerHandle
 from reknit.worker.state.batch_plan import BatchPlan, Constraints, ends_interval
 from reknit.worker.state.group import report
-from reknit.worker.state.loops.skipping import can_redistribute, is_indexed, length
+from reknit.worker.state.loops.loaders import can_redistribute, is_indexed, length
 
 from . import _compat
 

@@ -22,9 +22,13 @@ from reknit.worker.state.batch_plan import BatchPlan, Constraints
 from reknit.worker.state.items.frameworks import unwrap_optimizer
 from reknit.worker.state.items.held_modules import HeldModules, name_by_class
 from reknit.worker.state.items.items import has_state_dict
-from reknit.worker.state.loops.accelerate_loaders import WithIterator, is_prepared, samples_per_step
-from reknit.worker.state.loops.resizability import Resizable
-from reknit.worker.state.loops.skipping import is_indexed
+from reknit.worker.state.loops.loaders import (
+    Resizable,
+    WithIterator,
+    is_indexed,
+    is_prepared,
+    samples_per_step,
+)
 
 from . import _compat
 from .checkpoint_files import CheckpointFiles

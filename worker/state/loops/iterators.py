@@ -1,202 +1,459 @@
-"""Creates the iterator of a ``state.loop()`` call, at its first item or at the saved position.
+"""Iterators that resume the loaders that prefetch: those with workers, and those of Accelerate.
 
-The *iterable* is the argument of ``state.loop()``, and the *source* is the object from which this
-module reads the items. They are the same object, with two exceptions:
-
-* In ``state.loop(accelerator.prepare(loader))``, the iterable is Accelerate's wrapper, and the
-  source is the ``DataLoader`` inside it. If rank 0 *dispatches* the batches to all ranks, no inner
-  loader yields this rank's batches, so the wrapper remains the source.
-* After a change of the global batch size, the source may be a loader over the rest of the epoch.
+When a step ends, such a loader has already loaded later batches, with generator states that the
+snapshot would not otherwise contain. To resume one, restore the generators to the start of the
+epoch, create the iterator, skip the consumed batches, and restore the generators to the snapshot.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager, nullcontext
-from typing import Any
+import collections
+import dataclasses
+import time
+from collections.abc import Callable, Collection, Iterator
+from contextlib import suppress
+from functools import partial
+from itertools import islice, takewhile
+from typing import Any, TypedDict
+from weakref import WeakKeyDictionary
 
+import numpy as np
+import torch
+from msgspec import msgpack
+from torch.utils.data import DataLoader, get_worker_info
+
+from reknit._compat.torch_features import LOADER_ITERATOR
+from reknit._compat.torch_internals import persistent_iterator, set_persistent_iterator
+from reknit.worker.process.script_misuse import warn_once
+from reknit.worker.state.checks.step_digests import of_value
 from reknit.worker.state.items import random_state
 from reknit.worker.state.items.random_state import RandomState
-from reknit.worker.state.session import Session
-from reknit.worker.state.snapshots.saved import SavedState
 
-from . import accelerate_loaders, skipping
-from .frames import Frame, OpenLoop
-from .position_transfer import PositionTransfer
-from .resume import LoopResume
-from .saved_iterator import SavedIterator, has_different_batches, select_saved_iterator
-from .source_opener import SourceOpener
+from .loaders import END, WithIterator, index_sampler, is_dispatched, length, with_sampler
 
-END = object()
-"""Takes the place of an item when an iterator is exhausted."""
-
-_DRAWS_GLOBALLY = (
-    "it draws from a global random generator, so replaying it may yield other items; pass a "
-    "DataLoader to state.loop() unwrapped, and give a stream its own generator or a state_dict()"
+_PROGRESS_SECONDS = 10.0
+_AMBIGUOUS = (
+    "two loaders with persistent workers have the same dataset type, length, batch size and "
+    "number of workers, so a resume in another loop cannot tell them apart; set "
+    "persistent_workers=False"
 )
-_REPLAYED_STREAM = (
-    "a stream that was passed to state.loop() cannot save its position, so a resume must read all "
-    'consumed items again; to avoid that, see "Resume a stream without reading it again" in '
-    "docs/how-to/state-recipes.md"
+_UNTRACKED = (
+    "its persistent workers are also used outside state.loop(); use a separate loader there"
 )
 
+Observe = Callable[[Iterator[Any]], Iterator[Any]]
+"""Wraps the iterator of a sampler, to record the order of its indices."""
 
-class LoopIterators:
-    """Creates the iterators of loops, and warns about those that may not resume exactly.
 
-    For each loop, call either :meth:`start` or :meth:`resume`, and then :meth:`fetch` for each
-    item. The iterators are stored in the ``OpenLoop``. A resume converts the saved position to
-    the current world size and batch size, and ``SourceOpener`` then skips the consumed items.
+def advance(iterator: Iterator[Any], count: int) -> None:
+    """Discard the next ``count`` items of an iterator."""
+    collections.deque(islice(iterator, count), maxlen=0)
 
-    Args:
-        session: The session of this rank.
-        transfer: Converts a position that was saved at another world size.
-        warn: Called with an iterable and the reason why it may not resume exactly.
-        restore_random: Restores the global generators, if a resume is still in progress.
+
+def discard(
+    iterator: Iterator[Any],
+    count: int,
+    report: Callable[[str], None],
+    clock: Callable[[], float] = time.monotonic,
+) -> None:
+    """Replay ``count`` items with progress reports, since that can take as long as training did."""
+    if not count:
+        return
+    report(f"loading and discarding the {count} items that were consumed")
+    started = reported = clock()
+    for done, _ in enumerate(islice(iterator, count), 1):
+        now = clock()
+        if now - reported >= _PROGRESS_SECONDS:
+            reported = now
+            remaining_seconds = (now - started) / done * (count - done)
+            report(f"discarded {done} of {count} items; about {remaining_seconds:.0f} s remain")
+
+
+def _save_generators() -> bytes:
+    return msgpack.encode(random_state.capture(None))
+
+
+def _restore_generators(saved: bytes | None) -> None:
+    if saved:
+        random_state.restore(msgpack.decode(saved, type=RandomState), None)
+
+
+class LoaderState(TypedDict):
+    """The state of a :class:`LoaderIterator` at the start of a round."""
+
+    start: int  # The first batch of the round.
+    workers: list[bytes | None]  # Each worker's generators, or `None` to keep the seed from torch.
+    indices: list[Any]  # What the sampler has yielded since then, including prefetched batches.
+    seed_source: bytes | None  # The generator that seeded the workers, if an earlier epoch did.
+
+
+def fresh_state(loader: DataLoader[Any], index: int) -> LoaderState:
+    """Return a state from which newly seeded workers can load the batch ``index``."""
+    count = loader.num_workers
+    start = index - index % count
+    return LoaderState(start=start, workers=[None] * count, indices=[], seed_source=None)
+
+
+class LoaderIterator(Iterator[Any]):
+    """Yields the same batches as ``iter(loader)``, for a map-style dataset with workers.
+
+    Each batch arrives with the generator states of its worker. Batch ``i`` is always loaded by
+    worker ``i % num_workers``, so every ``num_workers`` batches form a *round*. A resume restores
+    the workers to the start of the current round, and loads only that round again. For example, if
+    4 workers had delivered the batches 0 to 9, the resumed iterator starts at ``position`` 8.
+
+    With persistent workers, one instance serves all epochs. The class depends on the order of
+    events in ``iter(loader)``, of which their later epochs run only the last:
+
+    1. torch calls ``iter()`` on the sampler, which records the loader's generator as *seed source*.
+    2. It draws the base seed of the workers from that generator, and starts them.
+    3. It calls ``iter()`` on the sampler again, and prefetches the first batches.
     """
 
     def __init__(
-        self,
-        session: Session,
-        transfer: PositionTransfer,
-        warn: Callable[[object, str], None],
-        restore_random: Callable[[RandomState], None],
+        self, loader: DataLoader[Any], saved: LoaderState | None, observe: Observe | None
     ) -> None:
-        self._group = session.group
-        self._transfer = transfer
+        saved = saved or fresh_state(loader, 0)
+        generator = loader.generator or torch.default_generator
+        self.sampler = _RecordingSampler(index_sampler(loader), generator, saved["seed_source"])
+        self._worker_states = list(saved["workers"])  # After the latest batch of each worker.
+        self._has_failed_batch = False  # Its unrecorded draws also affect all later epochs.
+        self._loader = with_sampler(
+            loader,
+            self.sampler,
+            collate_fn=partial(_collate_with_generators, loader.collate_fn),
+            worker_init_fn=partial(_initialize_worker, loader.worker_init_fn, saved["workers"]),
+            persistent_workers=loader.persistent_workers,
+        )
+        if saved["seed_source"]:
+            # The sampler is still closed, so the workers get their original seed and load nothing.
+            before = generator.get_state()
+            generator.set_state(random_state.from_bytes(saved["seed_source"]))
+            try:
+                iter(self._loader)
+            finally:
+                generator.set_state(before)
+        self._start_epoch(saved, observe)
+
+    def _start_epoch(self, state: LoaderState, observe: Observe | None) -> None:
+        self._round = state.copy()
+        self.position = state["start"]
+        self.sampler.open(state, observe)
+        self.torch_iterator: Iterator[Any] = iter(self._loader)
+
+    def __len__(self) -> int:
+        return len(self.sampler.inner)
+
+    def __next__(self) -> Any:
+        try:
+            received: Any = next(self.torch_iterator, END)
+        except Exception:
+            self._has_failed_batch = True
+            raise
+        if received is END:
+            raise StopIteration
+        # A round is dropped only when a batch of the next one arrives, because an enclosing loop
+        # repeats its iteration, and must be able to load the latest batch again.
+        count = len(self._worker_states)
+        if self.position == self._round["start"] + count:
+            self._round["start"] = self.position
+            self._round["workers"] = list(self._worker_states)
+            del self.sampler.round_indices[:count]
+        batch, worker, generators = received
+        self._worker_states[worker] = generators
+        self.position += 1
+        return batch
+
+    def next_epoch(self, observe: Observe | None = None) -> None:
+        """Start another epoch with the same persistent workers."""
+        self.finish_epoch()
+        self._start_epoch(self.next_epoch_state(), observe)
+
+    def finish_epoch(self) -> None:
+        """Wait for the batches that were prefetched before a ``break``, to record their draws."""
+        if self.sampler.epoch is None:
+            return
+        self.sampler.epoch = None
+        requested = self._round["start"] + len(self.sampler.round_indices)
+        for _ in range(self.position, requested):
+            with suppress(Exception):  # A DataLoader also discards the errors of these batches.
+                next(self)
+        if self._has_failed_batch:
+            # Any rank prints this warning, because rank 0 may never load the failing sample.
+            warn_once(
+                "failed batch",
+                "warning: a loop over a DataLoader may not resume exactly: a persistent worker "
+                "raised an exception while it loaded or prefetched a batch, so its RNG state was "
+                "not recorded; fix the failing sample, or set persistent_workers=False",
+            )
+
+    def state_dict(self) -> LoaderState:
+        """Return the state at the start of the round that contains the latest batch."""
+        # A resume draws the indices that cannot be saved from the sampler again, which is exact
+        # unless the sampler shares a generator with the training steps.
+        packed = map(_pack, self.sampler.round_indices)
+        return {**self._round, "indices": list(takewhile(lambda index: index is not None, packed))}
+
+    def next_epoch_state(self) -> LoaderState:
+        """Return the state from which persistent workers start after :meth:`finish_epoch`."""
+        workers = list(self._worker_states)
+        return LoaderState(
+            start=0, workers=workers, indices=[], seed_source=self.sampler.seed_source
+        )
+
+
+@dataclasses.dataclass
+class _RecordingSampler:
+    """Skips the first indices of a sampler, and remembers those of the current round.
+
+    A sampler may draw each index from a global generator when the loader prefetches it. These draws
+    cannot be repeated without the steps between them, so the saved indices take their place.
+    """
+
+    inner: Any
+    generator: torch.Generator
+    seed_source: bytes | None
+    epoch: LoaderState | None = None  # `None` closes the sampler, so the loader stops prefetching.
+    differs: bool = False  # Whether the inner sampler has disagreed with a saved index.
+
+    def open(self, epoch: LoaderState, observe: Observe | None) -> None:
+        self.epoch = epoch
+        self._observe = observe
+        self.round_indices: list[Any] = []
+
+    def __iter__(self) -> Iterator[Any]:
+        if self.epoch is None:
+            return iter(())
+        indices = iter(self.inner)
+        if self.seed_source is None:
+            self.seed_source = random_state.to_bytes(self.generator.get_state())
+        return self._record(self._observe(indices) if self._observe else indices, self.epoch)
+
+    def _record(self, indices: Iterator[Any], epoch: LoaderState) -> Iterator[Any]:
+        # Not in `__iter__`, because a lazy sampler must draw after the loader has drawn its seed.
+        for _ in range(epoch["start"]):
+            next(indices, END)
+        saved = map(_unpack, epoch["indices"])
+        while self.epoch is not None:
+            drawn = next(indices, END)
+            index = next(saved, drawn)
+            if index is END:
+                return
+            if index is not drawn and of_value(index) != of_value(drawn):
+                self.differs = True
+            self.round_indices.append(index)
+            yield index
+
+
+def _collate_with_generators(collate: Callable[[Any], Any], samples: Any) -> tuple[Any, int, bytes]:
+    worker: Any = get_worker_info()
+    return collate(samples), worker.id, _save_generators()  # `pin_memory` leaves bytes unchanged.
+
+
+def _initialize_worker(
+    original: Callable[[int], None] | None, states: list[bytes | None], worker: int
+) -> None:
+    if original is not None:
+        original(worker)
+    _restore_generators(states[worker])
+
+
+def _pack(index: Any) -> Any:
+    """Return the value to save for an index, or ``None`` if a snapshot cannot store it."""
+    # A list of integers is encoded as a whole, so that a snapshot need not visit each sample.
+    if type(index) is list and set(map(type, index)) == {int}:
+        with suppress(OverflowError):
+            return msgpack.encode(index)
+    return index if _is_plain(index) else None
+
+
+def _unpack(packed: Any) -> Any:
+    return msgpack.decode(packed) if isinstance(packed, bytes) else packed
+
+
+def _is_plain(index: Any) -> bool:
+    if type(index) in (list, tuple):
+        return all(map(_is_plain, index))
+    if type(index) is np.ndarray:
+        return index.dtype.kind in "iu"
+    return type(index) in (int, float, str, torch.Tensor) or isinstance(index, np.integer)
+
+
+@dataclasses.dataclass
+class _PersistentWorkers:
+    key: str
+    is_used_outside: bool = False  # The script has started the current epoch with a plain loop.
+    problem: str | None = None  # Why a snapshot in another loop has no exact state of the workers.
+
+
+class WorkerLoaders:
+    """Creates a :class:`LoaderIterator` for each epoch, or reuses one with persistent workers.
+
+    Persistent workers keep their generators while other loops run, so every snapshot includes them.
+    A loader has no name, so it is recognized after a restart by a *key*: its dataset's type and
+    length, its batch size and its worker count.
+    """
+
+    def __init__(self, idle: dict[str, LoaderState], warn: Callable[[object, str], None]) -> None:
+        self._unclaimed = idle  # The saved workers that no loop has used since the restart.
         self._warn = warn
-        self.opener = SourceOpener(session, warn, restore_random)
+        # The references are weak, because deleting a loader must stop its workers.
+        self._running: WeakKeyDictionary[LoaderIterator, _PersistentWorkers] = WeakKeyDictionary()
+        # Deleted loaders count too, since a restart cannot distinguish one from its replacement.
+        self._num_loaders: collections.Counter[str] = collections.Counter()
+        self._saved_keys = set(idle)
 
-    def check_iterable(self, loop: OpenLoop) -> None:
-        """Warn if the iterable of a loop would resume inexactly or slowly."""
-        if loop.wrapped is None or loop.wrapped.hides_workers:
-            source = accelerate_loaders.source(loop.iterable)
-            if reason := skipping.resume_warning(source, replay=loop.replay):
-                self._warn(loop.iterable, reason)
-        if not loop.replay and skipping.is_replayed_stream(loop.iterable):
-            self._group.report_once(_REPLAYED_STREAM)
-        for loader in loop.order.wrapped_loaders.values():
-            if reason := skipping.resume_warning(loader, replay=True):
-                self._warn(loop.iterable, reason)
+    def start_epoch(
+        self,
+        loader: DataLoader[Any],
+        saved: LoaderState | None = None,
+        observe: Observe | None = None,
+    ) -> LoaderIterator | None:
+        """Start or resume an epoch, or return ``None`` if the workers cannot be tracked."""
+        if not loader.persistent_workers:
+            return LoaderIterator(loader, saved, observe)
+        if LOADER_ITERATOR.problem():
+            self._warn(loader, f"{LOADER_ITERATOR.name} failed, so {LOADER_ITERATOR.without_it}")
+            return None
+        iterator = persistent_iterator(loader)
+        if iterator is None or saved:
+            return self._start_persistent_workers(loader, saved, observe)
+        if not isinstance(iterator, LoaderIterator) or iterator not in self._running:
+            self._warn(loader, _UNTRACKED)
+            return None
+        record = self._running[iterator]
+        if record.problem:
+            self._warn(loader, record.problem)
+        record.is_used_outside = False
+        iterator.next_epoch(observe)
+        return iterator
 
-    def start(self, loop: OpenLoop) -> None:
-        """Give a loop an iterator that starts at the first item."""
-        source = accelerate_loaders.source(loop.iterable)
-        self.opener.set_iterators(loop, source, SavedIterator())
+    def _start_persistent_workers(
+        self, loader: DataLoader[Any], saved: LoaderState | None, observe: Observe | None
+    ) -> LoaderIterator:
+        data = loader.dataset
+        key = f"{type(data).__qualname__} {length(data)} {loader.batch_size} {loader.num_workers}"
+        if self._num_loaders[key] and key in self._saved_keys:
+            self._warn(loader, _AMBIGUOUS)  # A resume could give it the earlier loader's state.
+        self._num_loaders[key] += 1
+        idle = self._unclaimed.pop(key, None)
+        iterator = LoaderIterator(loader, saved or idle, observe)
+        record = self._running[iterator] = _PersistentWorkers(key)
 
-    def resume(self, loop: OpenLoop, depth: int, resume: LoopResume) -> object:
-        """Give a loop an iterator that continues at the saved position.
+        def next_epoch_outside() -> None:
+            record.is_used_outside = True
+            iterator.next_epoch()
 
-        This is collective. The global generators and the samplers must already be in the states
-        with which the saved loop started. If the loop cannot continue at the current world size,
-        the ranks request a restart at the saved size, and this call does not return.
+        # A plain `for batch in loader` must continue with these workers, and must not draw a seed.
+        set_persistent_iterator(loader, iterator, next_epoch_outside, iterator.torch_iterator)
+        return iterator
 
-        Args:
-            loop: The new loop. Its frame is moved to the saved position.
-            depth: The number of loops that enclose it.
-            resume: The saved state of all loops.
-
-        Returns:
-            The source of the items. If the epoch was redistributed, it is a shorter loader.
-        """
-        saved = resume.saved
-        saved_frame = resume.frames[depth]
-        is_innermost = resume.is_innermost(depth)
-        loop.frame.continue_from(saved_frame, is_innermost=is_innermost)
-        self._transfer.restrict_size_if_untransferable(loop, saved_frame, saved)
-
-        checks_data = is_innermost and not saved_frame.ended
-        if checks_data:
-            # This must precede `select_saved_iterator` and `_comparing_skipped_items`, which read
-            # its result from `loop.order.has_dataset_length_changed`.
-            _check_lengths_on_all_ranks(loop, resume)
-
-        source = self._convert_position(loop, saved_frame, saved)
-        if saved_frame.ended and not isinstance(source, Sequence):
-            # A finished loop keeps its empty iterator. A sequence is opened again, because the user
-            # may have extended the run, for example from `range(10)` to `range(20)`.
-            return source
-
-        saved_iterator = select_saved_iterator(loop, depth, resume, self._transfer)
-        with _comparing_skipped_items(loop, resume) if checks_data else nullcontext():
-            self.opener.set_iterators(loop, source, saved_iterator)
-        return source
-
-    def fetch(self, loop: OpenLoop) -> Any:
-        """Return the next item of a loop, or ``END``.
-
-        For one of the first items, warn if producing it draws from a global generator.
-        """
-        loop.items_fetched += 1
-        # A wrapper may start its loader, which draws the seed of its workers, when the first batch
-        # is requested.
-        is_wrapped = loop.accelerate_iterator is not None or bool(loop.order.wrapped_loaders)
-        if is_wrapped and loop.items_fetched == 1:
-            with loop.order.protecting_workers():
-                return next(loop.iterator, END)
-
-        item_to_check = 2 if is_wrapped else 1
-        if loop.items_fetched == item_to_check and _is_replayed_in_this_process(loop.iterable):
-            return self._fetch_and_check_rng(loop)
-        return next(loop.iterator, END)
-
-    def _fetch_and_check_rng(self, loop: OpenLoop) -> Any:
-        """Return the next item, and warn if producing it draws from a global generator.
-
-        A replay omits the draws of the training steps, so such an iterable may yield other items.
-        """
-        before = random_state.capture(device=None)
-        item = next(loop.iterator, END)
-        if random_state.capture(device=None) != before:
-            self._warn(loop.iterable, _DRAWS_GLOBALLY)
-        return item
-
-    def _convert_position(self, loop: OpenLoop, saved_frame: Frame, saved: SavedState) -> Any:
-        """Adapt ``loop.frame`` to the current world size and batch size, and return the source."""
-        source = accelerate_loaders.source(loop.iterable)
-        if loop.frame.is_redistributable and saved_frame.is_redistributable:
-            return self._redistribute(loop, source, saved_frame, saved)
-        if saved.resized:
-            self._transfer.convert(loop, saved_frame, saved)
-        return source
-
-    def _redistribute(
-        self, loop: OpenLoop, source: Any, saved_frame: Frame, saved: SavedState
-    ) -> Any:
-        """Convert the position to the current global batch size, and return the loader to use."""
-        frame = loop.frame
-        frame.convert_to_samples(saved_frame, resized=saved.resized)
-        if not frame.samples_before:
-            return source
-
-        if saved.resized and not saved_frame.ended:
-            self._transfer.restrict_size_if_inside_batch(loop, saved)
-        # A stream has no indices to divide, so it skips whole batches of the new size.
-        if not skipping.is_indexed(source):
-            frame.convert_to_batches()
-            return source
-        if accelerate_loaders.is_prepared(loop.iterable):
-            return accelerate_loaders.rest_of_epoch(source, frame.samples_before)
-        return skipping.rest_of_epoch(source, frame.samples_before)
+    def drain_and_save_idle_workers(self, active: Collection[object]) -> dict[str, LoaderState]:
+        """Wait for persistent workers that no ``active`` iterator uses, and return their states."""
+        states = dict(self._unclaimed)  # A second restart still needs these states.
+        for iterator, record in self._running.items():
+            if iterator in active:
+                continue
+            if self._num_loaders[record.key] > 1:
+                record.problem = _AMBIGUOUS
+                continue
+            if record.is_used_outside:
+                record.problem = _UNTRACKED  # The script may still request the prefetched batches.
+            else:
+                iterator.finish_epoch()
+            states[record.key] = iterator.next_epoch_state()
+        self._saved_keys.update(states)
+        return states
 
 
-def _is_replayed_in_this_process(iterable: object) -> bool:
-    if skipping.has_workers(iterable) or skipping.is_indexed(iterable):
-        return False
-    return not skipping.saves_position(iterable)
+class PrefetchState(TypedDict):
+    """The saved state of an :class:`AccelerateIterator`."""
+
+    epoch: int  # Accelerate derives the order of the samples from it.
+    before_fetch: bytes | None  # The generators before this process loaded the prefetched batch.
+    exhausted: bool  # The last batch has been returned, so none is prefetched.
 
 
-def _check_lengths_on_all_ranks(loop: OpenLoop, resume: LoopResume) -> None:
-    """Compare the innermost loop's dataset lengths with the saved ones. This is collective."""
-    saved = resume.saved
-    order = resume.values["orders"][-1]
-    may_be_sharded = saved.resized and not loop.frame.is_redistributable
-    loop.order.check_lengths(order, saved.step, may_depend_on_world_size=may_be_sharded)
+class AccelerateIterator(Iterator[Any]):
+    """Yields the same batches as a prepared loader, which stays one batch ahead of its source.
 
+    The loader must run, because it moves each batch to the device and announces the last one. It
+    reads from ``open_source(number_of_skipped_batches)`` instead of from its ``base_dataloader``.
+    """
 
-def _comparing_skipped_items(loop: OpenLoop, resume: LoopResume) -> AbstractContextManager[None]:
-    """Return a context that compares the innermost loop's skipped items with the consumed ones."""
-    saved_frame = resume.frames[-1]
-    if has_different_batches(loop, saved_frame, resume.saved):
-        return nullcontext()
-    return loop.order.comparing(resume.values["orders"][-1], saved_frame.started)
+    def __init__(
+        self, loader: Any, open_source: Callable[[int], Iterator[Any]], saved: PrefetchState | None
+    ) -> None:
+        if saved:
+            loader.set_epoch(saved["epoch"])
+        self._loader = loader
+        self._open_source = open_source
+        self._saved = saved or PrefetchState(
+            epoch=loader.iteration, before_fetch=None, exhausted=False
+        )
+        self._batches: Iterator[Any] | None = None
+        self._before_fetch: bytes | None = None
+        # The first `next()` loads two batches, so a resume after it normally repeats that call. A
+        # stateful loader cannot load batch 1 again, and needs the generators between the two.
+        self._captures_after_first_batch = (
+            loader.use_stateful_dataloader and not loader.num_workers and not is_dispatched(loader)
+        )
+
+    def __next__(self) -> Any:
+        if not self._loader.num_workers:  # Workers use their own generators.
+            self._before_fetch = _save_generators()
+        if self._batches is not None:
+            return next(self._batches)
+        if self._captures_after_first_batch:
+            return self._start(self._open_and_capture_after_first_batch)
+        return self._start(partial(self._open_source, 0))
+
+    def _open_and_capture_after_first_batch(self) -> Iterator[Any]:
+        batches = self._open_source(0)
+        yield from islice(batches, 1)
+        self._before_fetch = _save_generators()
+        yield from batches
+
+    def _start(self, open_source: Callable[[], Iterator[Any]]) -> Any:
+        # Accelerate opens `base_dataloader` only once, in the first `next()`.
+        loader = self._loader
+        base = loader.base_dataloader
+        self._batches = iter(loader)
+        loader.base_dataloader = WithIterator(base, open_source)
+        try:
+            return next(self._batches)
+        finally:
+            loader.base_dataloader = base
+
+    def skip(self, count: int) -> None:
+        """Advance past ``count`` batches, and load only the one that had been prefetched."""
+
+        def placeholder_and_rest() -> Iterator[Any]:
+            rest = self._open_source(count)  # This may draw a seed, as at the start of the epoch.
+            yield None  # Accelerate prefetches the first real batch when it returns this one.
+            self._before_fetch = self._saved["before_fetch"]
+            _restore_generators(self._before_fetch)
+            if not self._saved["exhausted"]:
+                yield from rest
+
+        if count == 1 and not self._loader.num_workers and not self._captures_after_first_batch:
+            next(self)
+        elif count:
+            self._start(placeholder_and_rest)
+
+    def replay(self, count: int, report: Callable[[str], None]) -> None:
+        """Load and discard ``count`` batches. The last call prefetches the batch to train on."""
+        if count:
+            discard(self, count - 1, report)
+            if count > 1 or not self._captures_after_first_batch:
+                _restore_generators(self._saved["before_fetch"])
+            next(self, None)
+
+    def state_dict(self) -> PrefetchState:
+        """Return what is needed, besides the number of consumed batches, to continue."""
+        exhausted = self._batches is not None and self._loader.end_of_dataloader
+        return {**self._saved, "before_fetch": self._before_fetch, "exhausted": exhausted}
+
+    def release(self) -> None:
+        """Break the reference cycles that would keep the workers of the source alive."""
+        del self._open_source, self._batches

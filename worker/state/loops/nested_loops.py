@@ -1,55 +1,54 @@
-"""Tracks the position of nested ``state.loop()`` calls, and restores that position after a restart.
-
-One iteration of an innermost ``state.loop()`` counts as a training step. Snapshots are taken
-between steps. A loop's *frame* is its saved position, and its *ordinal* is the number of loops that
-preceded it in the same iteration of the enclosing loop.
-"""
+"""Runs the nested ``state.loop()`` calls of a script, and reports their steps to the session."""
 
 from __future__ import annotations
 
+import copy
 import itertools
 import sys
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
-from typing import Any
+from typing import Any, TypedDict
+from weakref import WeakValueDictionary
 
-import msgspec
 import torch
+from msgspec import msgpack
+from torch.utils.data import DataLoader
 
-from reknit._utils.errors import UsageError
+from reknit._compat.torch_internals import has_rng_tracker
+from reknit._utils.errors import StateError, UsageError
 from reknit.worker.state.checks.changes import ScriptChanges
+from reknit.worker.state.checks.verdict import Condition
 from reknit.worker.state.items import random_state
 from reknit.worker.state.items.items import Items
 from reknit.worker.state.options import Options
+from reknit.worker.state.schedule import ResizeWindow
 from reknit.worker.state.session import Session
 
-from . import accelerate_loaders, skipping
-from .data_order import DataOrder
-from .frames import NOT_REDISTRIBUTABLE, Frame, Moment, OpenLoop
-from .iterable_saver import IterableSaver
-from .iterators import END
-from .loop_stack import LoopStack
-from .loop_starter import LoopStarter
-from .order_context import OrderContext
-from .pipeline_state import Histories
-from .position_capture import PositionCapture
-from .position_transfer import PositionTransfer
-from .resizability import Resizable
-from .resume import LoopResume
-from .saved_values import LoopValues
-from .skipped_steps import SkippedSteps
-from .unfinished_streams import UnfinishedStreams
-from .wrapped_loaders import WrappedLoader
+from .data_order import Context, DataOrder
+from .loaders import (
+    END,
+    Resizable,
+    WrappedLoader,
+    find_wrapped,
+    fingerprint,
+    is_stateful_stream,
+    length,
+    samples_per_step,
+    saves_position,
+    source_of,
+)
+from .open_loop import Frame, Moment, OpenLoop
+from .resume import LoopPosition, LoopResume, LoopValues
+
+# After this many consecutive steps, a loop stops recording the start of each iteration, to keep
+# short steps fast. If an inner loop starts nevertheless, saves wait until that iteration has ended.
+_STEPS_UNTIL_INNERMOST = 100
 
 
 class Loops:
-    """Tracks the nested ``state.loop()`` calls of a script, and resumes them at the saved position.
+    """The open loops of a process, which runs its trainings one after the other.
 
-    A process has one instance, which runs its trainings one after the other. A *training* is an
-    outermost ``state.loop()`` or one call of a Trainer. Its ``Items`` are the objects that the
-    script has declared in ``State``, such as the model and the optimizer.
-
-    A training lasts from :meth:`start_training` to :meth:`end_training`. Within it, ``ScriptLoop``
+    A training lasts from :meth:`start_training` to :meth:`end_training`. Within it, :meth:`run`
     makes these calls for each ``state.loop()``, and ``TrainerLoops`` makes them for a framework::
 
         loop = enter(iterable)
@@ -60,101 +59,189 @@ class Loops:
         save_end(loop) or hold_end(loop)  # Only for the outermost loop.
         leave(loop)
 
-    A Trainer's hooks may draw random numbers between these calls, so ``TrainerLoops`` also records
-    the RNG states with :meth:`mark_iteration` and :meth:`mark_first_item`.
-
-    ``LoopStarter`` returns the loops to their saved position after a restart, and no step is
-    counted until it has done so. ``PositionCapture`` reads the position for a snapshot.
-
-    Only the training thread may call this class. All ranks must run the same loops with the same
-    numbers of iterations, because entering a loop, completing a step and :meth:`save_end` can run
-    collectives. :meth:`leave` must not run one, because a single rank may call it after an error.
-
-    Args:
-        session: Takes the snapshots.
+    All ranks must run the same iterations, because these calls can run collectives. The exceptions
+    are :meth:`hold_end` and :meth:`leave`, which a single rank may call after an error.
     """
 
     def __init__(self, session: Session) -> None:
         self.session = session
-        self._items = Items({})
-        self._device: torch.device | None = None
-        self.stack = LoopStack()
-        self._histories = Histories()
-        self._unfinished_streams = UnfinishedStreams()
-        self._iterable_saver = IterableSaver(session, self.stack.loops)
-        self._position_transfer = PositionTransfer(session, self.stack.loops, self._warn)
-
-        session.resize_window = self._position_transfer.resize_window
-        self._group = session.group
-        # Detects non-finite values. Its `replay` repeats a failed step, and needs each batch's
-        # indices. That is unrelated to the `replay` argument of a loop.
-        self._guard = session.guard
-        self._changes = ScriptChanges(
-            self._group.rank, self._group.report, session.resume_check.note_change
-        )
-        self.skipped_steps = SkippedSteps(session)
-        self.starter = LoopStarter(
-            session, self.stack, self._position_transfer, self._changes, self._warn
-        )
-        self._iterators = self.starter.iterators
-        self._position = PositionCapture(
-            session, self.stack, self._iterators, self._iterable_saver, self._changes
-        )
+        self._group = group = session.group
+        self.context = Context(session)
+        self._stack: list[OpenLoop] = []  # Outermost first.
+        self.resume: LoopResume | None = None  # Set until the innermost saved loop is open.
+        self._changes = ScriptChanges(group.rank, group.report, session.resume_check.note_change)
+        # Enclosing loops receive only `GeneratorExit` when an inner loop itself raises an error.
+        self._has_loop_error = False
+        # The stateful streams that a loop has left early, by ID. The next loop may continue there,
+        # so its start does not permit a resize. Deleting a loader must still stop its workers.
+        self._unfinished_streams: WeakValueDictionary[int, Any] = WeakValueDictionary()
+        session.resize_window = self._resize_window
 
     def is_looping_over(self, items: Items) -> bool:
         """Return whether a loop of the ``State`` with these items is running."""
-        return bool(self.stack.loops) and items is self._items
-
-    @property
-    def is_skipped(self) -> bool:
-        """Whether this training runs no steps, because a later one had started before a restart."""
-        return self.session.trainings.is_skipped
+        return bool(self._stack) and items is self.context.items
 
     def start_training(self, items: Items, options: Options) -> None:
-        """Look for the saved state of the next training, before its outermost loop starts.
-
-        This is collective.
-        """
-        if self.stack.loops:
+        """Look for the saved state of the next training, before its outermost loop starts."""
+        if self._stack:
             raise UsageError(
                 "a Trainer or the loop of another State cannot start inside a running "
                 "state.loop() or Trainer",
-                hint=(
-                    "use a plain loop over the folds or stages, such as `for fold in range(5)`; "
-                    "a restart skips the finished ones"
-                ),
+                hint="use a plain loop over the folds or stages, such as `for fold in range(5)`; "
+                "a restart skips the finished ones",
             )
-
-        session = self.session
-        self._items = items
-        self._device = items.device()
-        self._warn_about_missing_items()
-
-        self.skipped_steps = SkippedSteps(session)
-        self.starter.discard_resume()
-        saved = session.start_training(items, options)
-        if saved is not None:
-            resume = LoopResume(saved, items, session, options, self._device)
-            session.set_unfinished(not resume.frames[0].ended)
-            self.starter.start_resume(resume, self.skipped_steps)
-
-    def _warn_about_missing_items(self) -> None:
-        if self._items.lacks_optimizer():
+        if items.lacks_optimizer():
             self._group.report(
                 "warning: State has a trainable model but no optimizer, whose state would be lost"
             )
-        if self._items.lacks_accelerator():
+        if items.lacks_accelerator():
             self._group.report(
                 "warning: State has an optimizer of Accelerate but not the Accelerator, so the "
                 "accumulation counter, the gradient scaler and the epochs of the loaders would "
                 "be lost; add accelerator=accelerator"
             )
+        session = self.session
+        self.context.items = items
+        self.context.device = items.device()
+        self._skips = _SkippedSteps(session)
+        self.resume = None
+        saved = session.start_training(items, options)
+        if saved is None:
+            return
+        self.resume = resume = LoopResume(self.context, saved, options)
+        session.set_unfinished(not resume.frames[0].ended)
+        if not session.trainings.is_skipped:
+            self._changes.compare_sources(resume.values["script"])
+            self._skips.resume(*resume.values["skips"])
+            session.batches.resume(saved, resume.values["batches"])
 
     def end_training(self) -> None:
         """Release the objects of the training, so that the script can free their memory."""
-        self._items = Items({})
-        self.starter.discard_resume()
+        self.context.items = Items({})
+        self.resume = None
         self.session.end_training()
+
+    # The loop of a script
+
+    def run(
+        self, iterable: Iterable[Any], *, replay: bool = False, resizable: Resizable = False
+    ) -> Iterator[Any]:
+        """Iterate over ``iterable``, from the saved position if there is one."""
+        depth = len(self._stack)
+        ordinal = self._next_ordinal()
+        if ordinal:
+            self._group.report_once(
+                "an iteration contains several state.loop() calls; after a restart in a later one, "
+                "the code between them runs again with later weights, so if that code saves or "
+                "evaluates the model, make the enclosing loop a plain loop"
+            )
+        if self.resume and ordinal < self.resume.frames[depth].ordinal:
+            enclosing = self._stack[-1]
+            order = DataOrder(self.context, iterable, enclosing.order, ordinal)
+            enclosing.inner_loop_ends.append(self.resume.skip_loop(order, depth, ordinal))
+            self.session.resume_check.note_caveat(
+                "the code after a finished inner state.loop() ran again with the restored weights, "
+                "so any model file or score that it wrote may be wrong; if it writes one, make the "
+                "enclosing loop a plain loop"
+            )
+            return
+
+        loop = self.enter(iterable, find_wrapped(iterable), replay=replay, resizable=resizable)
+        try:
+            if not self.session.trainings.is_skipped and not loop.frame.was_left:
+                yield from self._iterate(loop, depth)
+            if depth == 0:
+                # The code after the loop may use variables that its last iteration assigns.
+                self.save_end(loop, resumable=loop.frame.was_left)
+        except GeneratorExit:
+            # Both `break` and an exception in the body arrive here, maybe on one rank only. After
+            # an error of an inner loop, the copy would wait for a loader that may have failed.
+            if depth == 0 and not self._has_loop_error:
+                self.hold_end(loop, on_all_ranks=False)
+            raise
+        except Exception:
+            self._has_loop_error = True
+            raise
+        finally:
+            self.leave(loop)
+
+    def _iterate(self, loop: OpenLoop, depth: int) -> Iterator[Any]:
+        """Yield the items, and report each iteration as a step unless it had an inner loop."""
+        session, skips, frame = self.session, self._skips, loop.frame
+        if not self.resume:
+            session.batches.loop_starts(session.step, is_inside_epoch=frame.is_inside_epoch)
+        history = skips.enter_loop(self._stack)
+        # A resize, or a save that needed the end of an accumulation, may be waiting for this point.
+        if not frame.started and not self.resume:
+            session.offer_resize(self._locate, resumable=self._can_save())
+        if not frame.started and history["has_steps"]:
+            # Until its first item, a stream's position may be the end of the previous epoch.
+            resumable = self._can_reenter() and not is_stateful_stream(loop.iterable)
+            session.inner_loop_starts(self._locate, resumable=resumable)
+
+        is_irregular = True  # Earlier steps do not predict the first, which may start the loader.
+        steps_in_a_row = 0
+        while (item := self.advance(loop)) is not END:
+            if steps_in_a_row < _STEPS_UNTIL_INNERMOST:
+                self.mark_iteration(loop)
+            self.start_step()
+            self._has_loop_error = False  # The script has handled any error, since it continues.
+            is_skipped = not self.resume and skips.try_skip(history, loop)
+            if not is_skipped:
+                yield item
+
+            if loop not in self._stack:
+                raise UsageError(
+                    "two state.loop() iterators are interleaved, but they must be nested or "
+                    "consecutive",
+                    hint="wrap only one of them, or combine them in one dataset",
+                )
+            # An inner loop is still open after a `break` if the script holds its iterator.
+            del self._stack[depth + 1 :]
+            if self.resume:
+                break
+            if loop.inner_loop_ends:
+                steps_in_a_row = 0
+            else:
+                steps_in_a_row += 1
+                self._complete_iteration(
+                    frame, history, is_irregular=is_irregular, is_skipped=is_skipped
+                )
+            is_irregular = is_skipped
+
+        if self.resume:
+            raise StateError(
+                f"cannot resume at step {self.resume.saved.step}: the script did not return to "
+                "the loop that saved it",
+                hint="after a restart, the script must run the same loops with the same lengths; "
+                "pass any variable that controls a loop to reknit.State",
+            )
+
+    def _complete_iteration(
+        self, frame: Frame, history: _Iterations, *, is_irregular: bool, is_skipped: bool
+    ) -> None:
+        step = self.session.step + 1
+        history["has_steps"] = True
+        if step in self._skips.steps and not is_skipped:
+            self._group.report(
+                f"warning: step {step} was not skipped, because state.loop() could not distinguish "
+                "it from an epoch before it ran; to omit this step, use `continue` in the script"
+            )
+        is_last = frame.started == frame.length
+        self.session.batches.iteration_completed(
+            step, frame.samples_per_step, is_last=is_last, is_skipped=is_skipped
+        )
+        # The code after a loop may use the variables of its last iteration, so one must remain
+        # after a resume. A loop of one iteration is exempt, because it could otherwise never save.
+        is_last_to_run = is_last or self._skips.covers_rest(frame, after=step)
+        self.complete_step(
+            irregular=is_irregular or is_skipped, resumable=not is_last_to_run or frame.length == 1
+        )
+
+    # The parts of a loop
+
+    def _next_ordinal(self) -> int:
+        return len(self._stack[-1].inner_loop_ends) if self._stack else 0
 
     def enter(
         self,
@@ -164,218 +251,297 @@ class Loops:
         replay: bool = False,
         resizable: Resizable = False,
     ) -> OpenLoop:
-        """Start a loop inside the open ones.
-
-        During a resume, the loop starts at its saved position. If it is the innermost saved loop,
-        this also restores the whole state. The caller must pass the result to :meth:`leave`. If
-        this method raises, the loop is already closed.
-
-        Args:
-            iterable: The argument of ``state.loop()``.
-            wrapped: The loader inside a wrapper such as ``tqdm(loader)``, if there is one.
-            replay: Whether a resume must load the consumed batches again.
-            resizable: Whether the iterable may continue its epoch at another world size.
-        """
-        depth = len(self.stack.loops)
-        is_outermost = depth == 0
-        ordinal = self.stack.next_ordinal
-        # A resume restores the RNG states here, so the frame must record them afterwards.
-        order = self._prepare_order(iterable, depth, ordinal)
-        frame = self._create_frame(iterable, wrapped, ordinal)
-        loop = OpenLoop(iterable, frame, order, replay=replay, resizable=resizable, wrapped=wrapped)
-
-        self.stack.push(loop)
+        """Start a loop inside the open ones. The innermost saved loop restores the whole state."""
+        context, resume = self.context, self.resume
+        depth = len(self._stack)
+        ordinal = self._next_ordinal()
+        enclosing = self._stack[-1] if depth else None
+        order = DataOrder(context, iterable, enclosing.order if enclosing else None, ordinal)
+        if resume:
+            resume.prepare_loop(order, depth)
+        else:
+            order.start()
+        frame = Frame(
+            ordinal,
+            random_state.capture(context.device),
+            fingerprint(iterable),
+            wrapped.samples_per_step if wrapped else samples_per_step(iterable),
+            continues_stream=id(iterable) in self._unfinished_streams,
+        )
+        loop = OpenLoop(context, iterable, frame, order, wrapped, replay, resizable)
+        self._stack.append(loop)
         try:
-            if is_outermost:
+            if enclosing:
+                enclosing.frame.encloses_loops = True
+                enclosing.inner_loop_ends.append(None)
+            else:
                 self.session.set_looping(looping=True)
-            self._iterators.check_iterable(loop)
+            loop.check_iterable()
+            source: object = iterable
             with self.session.protecting_workers(iterable), order.protecting_workers():
-                self.starter.open(loop, depth)
-            if wrapped is not None:
-                loop.frame.length = wrapped.length  # `enumerate` has no length.
+                if resume:
+                    source = resume.open_loop(loop, depth)
+                    if len(self._stack) == len(resume.frames):
+                        self._finish_resume(resume)
+                else:
+                    loop.open(source_of(iterable))
+            frame.length = wrapped.length if wrapped else length(source)
         except BaseException:
             self.leave(loop)
             raise
         return loop
 
-    def advance(self, loop: OpenLoop, *, encloses_loops: bool) -> Any:
-        """Start the next iteration and return its item, or ``END``.
+    def _finish_resume(self, resume: LoopResume) -> None:
+        resume.restore_all(self._stack)
+        self.resume = None
+        saved = resume.saved
+        saved.close()
+        if saved.resized:
+            self._group.report(
+                f"the world size changed from {saved.world_size} to {self._group.size}"
+            )
+        if saved.resized and resume.options.on_resize is not None:
+            # The callback may change the hyperparameters deliberately, so they are not compared.
+            resume.options.on_resize(saved.world_size, self._group.size)
+        elif not self.session.trainings.is_skipped:
+            self._changes.optimizers_restored(self.context.items, resume.values["script"])
 
-        Args:
-            loop: An open loop.
-            encloses_loops: Whether an inner loop may start in this iteration.
-        """
-        self._iterable_saver.copy_position(loop)
-        item = self._iterators.fetch(loop)
+    def advance(self, loop: OpenLoop) -> Any:
+        """Start the next iteration and return its item, or ``END``."""
+        session, frame = self.session, loop.frame
+        if frame.fetches_ahead and loop.resizable is True:
+            # A resize discards the prefetched batch, so the stream must return to this position.
+            loop.before_fetch = copy.deepcopy(loop.iterable.state_dict())
+        loop.items_fetched += 1
+        item = loop.fetch_and_check() if loop.items_fetched in (1, 2) else next(loop.iterator, END)
         if item is END:
             loop.is_exhausted = True
-            if not loop.frame.is_estimated:  # An estimated count need not match the length.
-                loop.order.check_exhausted(loop.frame.started, loop.total)
+            if not frame.is_estimated:
+                loop.order.check_exhausted(frame.started, frame.length, self._epoch())
             return END
 
-        loop.frame.started += 1
-        self.starter.start_iteration(loop)
-
-        loop.iteration_start = self._capture_moment() if encloses_loops else None
+        frame.started += 1
+        loop.order.watch()
+        loop.iteration_start = None
         loop.inner_loop_ends = []
-        self.session.iteration_starts(item)
-        if self._guard.replay is not None:
-            self._guard.record_batch(item, loop.order.digest.samples(loop.frame.started))
+        if self.resume:
+            self.resume.enter_iteration(loop, self._stack.index(loop))
+        else:
+            session.restored()
+        session.iteration_starts(item)
+        if session.guard.replay is not None:  # The ranks repeat a step that was not finite.
+            session.guard.record_batch(item, loop.order.digest.samples(frame.started))
         return item
 
     def mark_iteration(self, loop: OpenLoop) -> None:
-        """Record that the body of the current iteration starts only now."""
+        """Record the moment from which a resume in an inner loop repeats the current iteration."""
         loop.iteration_start = self._capture_moment()
 
-    def mark_first_item(self, loop: OpenLoop) -> None:
-        """Record the RNG states with which the first item is about to be produced."""
-        loop.frame.at_first_item = random_state.capture(self._device)
-
-    def complete_step(self, *, irregular: bool, resumable: bool) -> None:
-        """Count a step, and save the state if that is due.
-
-        Args:
-            irregular: Whether earlier steps do not predict the duration of this one. The ranks
-                then coordinate immediately.
-            resumable: Whether the script can resume after this step. If not, a save is postponed.
-        """
-        self._changes.step_completed(self._items)
-        if self.session.step_work is None and self.stack.loops:
-            innermost = self.stack.loops[-1].iterable
-            self.session.step_work = step_work(innermost, self._group.size)
-
-        if len(self.stack.loops) > 1:
-            earlier_epochs = self.stack.loops[-2].frame.started - 1
-        else:
-            # Without an enclosing `state.loop()`, each epoch is a further outermost loop.
-            earlier_epochs = self.session.trainings.number - 1
-        self.session.step_completed(
-            self.drain_and_capture,
-            irregular=irregular,
-            resumable=resumable and self.can_save(),
-            is_later_epoch=earlier_epochs > 0,
-        )
-
     def start_step(self) -> None:
-        """Mark the training as unfinished and notify the guard, before the weights may change.
-
-        ``ScriptLoop`` also calls this in outer loops, because only the body shows what is a step.
-
-        Raises:
-            UsageError: If the training :attr:`is_skipped`.
-        """
-        if self.is_skipped:
+        """Prepare for a body that may change the weights."""
+        if self.session.trainings.is_skipped:
             raise UsageError(
                 "a finished training cannot be extended, because the saved run has already "
                 "started a later one",
-                hint=(
-                    "restore its previous number of steps or epochs, or start a new run with "
-                    "--resume never"
-                ),
+                hint="restore its previous number of steps or epochs, or start a new run with "
+                "--resume never",
             )
         self.session.set_unfinished(True)
-        if not self.starter.is_resuming:
-            self._guard.step_starts()
+        if not self.resume:
+            self.session.guard.step_starts()
 
-    def save_end(self, loop: OpenLoop, *, needs_last_iteration: bool) -> None:
-        """Write a checkpoint after an outermost loop has ended.
+    def complete_step(self, *, irregular: bool, resumable: bool) -> None:
+        """Count a step, and save the state if that is due. See ``Session.step_completed``."""
+        session = self.session
+        self._changes.step_completed(self.context.items)
+        if session.step_work is None:
+            session.step_work = step_work(self._stack[-1].iterable, self._group.size)
+        session.step_completed(
+            self._locate,
+            irregular=irregular,
+            resumable=resumable and self._can_save(),
+            is_later_epoch=self._epoch() > 1,
+        )
 
-        Args:
-            loop: The outermost loop.
-            needs_last_iteration: Whether the code after the loop may use variables that the last
-                iteration assigns. A restart then prefers the previous snapshot, to repeat it.
-        """
+    def _epoch(self) -> int:
+        if len(self._stack) > 1:
+            return self._stack[-2].frame.started
+        # Without an enclosing `state.loop()`, each epoch is a further outermost loop.
+        return self.session.trainings.number
+
+    def save_end(self, loop: OpenLoop, *, resumable: bool) -> None:
+        """Write a checkpoint after the outermost loop has ended. See ``Session.loop_ended``."""
         loop.frame.ended = True
-        self.session.loop_ended(self.drain_and_capture, resumable=not needs_last_iteration)
+        self.session.loop_ended(self._locate, resumable=resumable)
 
     def hold_end(self, loop: OpenLoop, *, on_all_ranks: bool) -> None:
-        """Copy the state with which the script leaves an outermost loop early, as by ``break``.
-
-        A generator cannot distinguish ``break`` from an exception on a single rank, so this method
-        must not start a collective save. The copy is saved only if a further training starts.
-        ``on_all_ranks`` states that all ranks are known to make this call.
-        """
-        if not self.starter.is_resuming and loop in self.stack.loops:
-            self.stack.drop_abandoned(depth=0)
-            loop.frame.mark_left_early()
+        """Copy the state with which the script leaves the outermost loop early, as by ``break``."""
+        if not self.resume and loop in self._stack:
+            del self._stack[1:]
+            loop.frame.ended = loop.frame.was_left = True
             self.session.hold_final_state(
-                lambda: self.drain_and_capture(collective=False), on_all_ranks=on_all_ranks
+                lambda: self._locate(collective=False), on_all_ranks=on_all_ranks
             )
 
     def leave(self, loop: OpenLoop) -> None:
-        """Close a loop and the loops inside it, unless an enclosing loop has already done so."""
-        if loop not in self.stack.loops:
-            return
+        """Close a loop, and drop the loops inside it. Call this once."""
+        if loop in self._stack:
+            frame = loop.frame
+            del self._stack[self._stack.index(loop) :]
+            if loop.is_exhausted or frame.started == frame.length:
+                self._unfinished_streams.pop(id(loop.iterable), None)
+            elif frame.consumed and is_stateful_stream(loop.iterable):
+                with suppress(TypeError):  # A class with `__slots__` may reject weak references.
+                    self._unfinished_streams[id(loop.iterable)] = loop.iterable
+            if self._stack:
+                # If a device error is ending the loop, reading its generator raises it again.
+                with suppress(torch.AcceleratorError):
+                    self._stack[-1].inner_loop_ends[frame.ordinal] = self._capture_moment()
+                    loop.order.end(frame.started, frame.length)
+            else:
+                self.session.set_looping(looping=False)
+        loop.close()
 
-        depth = self.stack.loops.index(loop)
-        is_outermost = depth == 0
-        if not is_outermost:
-            # If a device error is ending the loop, reading the device's RNG state raises that error
-            # again.
-            with suppress(torch.AcceleratorError):
-                self.stack.record_end(depth, self._capture_moment())
-                loop.order.end(loop.frame.started, loop.total)
-
-        self._unfinished_streams.loop_left(loop)
-        self.stack.pop(depth)
-        if is_outermost:
-            self.session.set_looping(looping=False)
-
-    def can_save(self) -> bool:
-        """Return whether the current position of the open loops can be saved."""
-        if not self.stack.can_reenter_enclosing_loops():
-            return False
-        return self._iterable_saver.can_save(self.stack.loops[-1])
-
-    def _prepare_order(self, iterable: Any, depth: int, ordinal: int) -> DataOrder:
-        """Bring the samplers of a new loop to the start of its epoch, and return their tracker."""
-        context = OrderContext(self._items, self.session, self._warn, self._histories)
-        enclosing_order = self.stack.loops[-1].order if depth > 0 else None
-        order = DataOrder(context, iterable, enclosing_order, ordinal)
-        self.starter.prepare_order(order, depth)
-        if self._guard.replay is not None:
-            order.digest.keep_indices()
-        return order
-
-    def _create_frame(self, iterable: Any, wrapped: WrappedLoader | None, ordinal: int) -> Frame:
-        frame = Frame(
-            ordinal=ordinal,
-            at_start=random_state.capture(self._device),
-            fingerprint=skipping.fingerprint(iterable),
-            continues_stream=iterable in self._unfinished_streams,
-            samples_per_step=accelerate_loaders.samples_per_step(iterable) or NOT_REDISTRIBUTABLE,
-        )
-        if wrapped is not None:
-            frame.samples_per_step = wrapped.samples_per_step
-        return frame
+    # Saving the position
 
     def _capture_moment(self) -> Moment:
-        """Return the RNG state and the small items, from which a resume repeats outer code."""
-        generators = msgspec.msgpack.encode(random_state.capture(self._device))
-        return generators, self._items.small_values()
+        generators = msgpack.encode(random_state.capture(self.context.device))
+        return generators, self.context.items.small_values()
 
-    def drain_and_capture(self, *, collective: bool = True) -> tuple[bytes, LoopValues]:
-        """Wait for idle loaders and return the position. By default, this is collective."""
-        return self._position.drain_and_capture(
-            self._items, self._device, self.skipped_steps, collective=collective
-        )
+    def _can_reenter(self) -> bool:
+        return all(outer.iteration_start for outer in self._stack[:-1])
 
-    def _warn(self, iterable: object, reason: str) -> None:
-        self._group.report_once(
-            f"warning: a loop over a {type(iterable).__name__} may not resume exactly: {reason}"
+    def _can_save(self) -> bool:
+        loop = self._stack[-1]
+        # A resizable stream may be at the end of its previous epoch until it has yielded a batch.
+        # A loop over a single batch has no later point at which it could save.
+        has_position = (
+            loop.resizable is not True or loop.frame.consumed > 0 or loop.frame.length == 1
         )
+        return has_position and self._can_reenter()
+
+    def _resize_window(self) -> ResizeWindow:
+        restricting = [loop.frame for loop in self._stack if not loop.transfer_method(loop.frame)]
+        if any(frame.is_inside_epoch for frame in restricting):
+            return ResizeWindow.LATER
+        return ResizeWindow.NOW if restricting else ResizeWindow.ALWAYS
+
+    def _locate(self, *, collective: bool = True) -> tuple[bytes, LoopValues]:
+        """Return the position of the open loops. Serialize it before training continues."""
+        session, context, stack = self.session, self.context, self._stack
+        innermost = stack[-1]
+        frames = [loop.frame for loop in stack]
+        position = LoopPosition(frames, random_state.capture(context.device), has_rng_tracker())
+        if collective:  # DDP's pending rebuild changes the order in which it adds gradients.
+            session.bucket_orders.rebuild_buckets()
+        active = [loop.loader_iterator for loop in stack if not loop.frame.ended]
+        values = LoopValues(
+            loops=[loop.state_dict(is_innermost=loop is innermost) for loop in stack],
+            idle_loaders=context.workers.drain_and_save_idle_workers(active),
+            position=None,
+            before_fetch=innermost.before_fetch,
+            iterable_names=[],
+            script=self._changes.record(context.items),
+            batches=session.batches.state_dict(),
+            skips=(str(self._skips.steps), self._skips.loops),
+            buckets=session.bucket_orders.read(),
+        )
+        iterable = innermost.iterable
+        if saves_position(iterable):
+            values["iterable_names"] = sorted(context.names_of(iterable))
+            # A stream's position would be invalid at the new size, where a new epoch starts.
+            resizes_now = session.epoch_restriction.is_resizing and not innermost.frame.started
+            if not (resizes_now and is_stateful_stream(iterable)):
+                values["position"] = iterable.state_dict()
+                if collective and innermost.resizable is True and not innermost.frame.ended:
+                    innermost.check_global_position(values["position"])
+        return msgpack.encode(position), values
+
+
+class _Iterations(TypedDict):
+    """What is known about one ``state.loop()`` call, over all iterations of the loops around it."""
+
+    has_steps: bool
+    has_inner_loop: bool
+    skipped_step: int | None  # The first step that this loop has skipped.
+
+
+class _SkippedSteps:
+    """Applies ``--skip-steps`` to the loops of one training. See docs/design/rollback.md.
+
+    An iteration is a step only if it has no inner loop, which is unknown before it runs. To never
+    omit a whole epoch, a loop skips only if it has had no inner loop so far, and either iterates
+    over a ``DataLoader`` or has already completed a step.
+    """
+
+    def __init__(self, session: Session) -> None:
+        self._session = session
+        self.steps = session.attached.history.skipped_steps
+        self.loops: dict[str, _Iterations] = {}  # By the ordinals of a loop and those around it.
+        self._last_skipped: int | None = None
+
+    def resume(self, steps: str, loops: dict[str, _Iterations]) -> None:
+        self.loops = loops
+        if steps != str(self.steps):
+            self._session.resume_check.note_change(Condition.SKIPPED_STEPS)
+
+    def _history(self, stack: list[OpenLoop]) -> _Iterations:
+        unknown = _Iterations(has_steps=False, has_inner_loop=False, skipped_step=None)
+        return self.loops.setdefault(str([loop.frame.ordinal for loop in stack]), unknown)
+
+    def enter_loop(self, stack: list[OpenLoop]) -> _Iterations:
+        """Return the history of the innermost loop, which has just started."""
+        enclosing = self._history(stack[:-1])
+        if (step := enclosing["skipped_step"]) and step in self.steps:
+            raise UsageError(
+                f"--skip-steps may have omitted a whole epoch as step {step}, because the loop "
+                "that skipped it now contains another state.loop()",
+                hint="resume with --skip-steps none and --rollback-to a checkpoint before step "
+                f"{step}, and use `continue` in the script; do not pass evaluation loops to "
+                "state.loop()",
+            )
+        enclosing["has_inner_loop"] = True
+        history = self._history(stack)
+        frame = stack[-1].frame
+        resumes_steps = frame.started and history["has_steps"] and not history["has_inner_loop"]
+        if resumes_steps and self.covers_rest(frame, after=self._session.step):
+            self._session.group.report(
+                "warning: all remaining steps of the resumed loop are skipped, so the variables "
+                "that its body assigns are not set; if later code needs them, initialize them "
+                "before the loop, or use --rollback-to"
+            )
+        return history
+
+    def covers_rest(self, frame: Frame, *, after: int) -> bool:
+        """Return whether a loop is known to have further steps, all of which are to be skipped."""
+        end = after + (frame.length or 0) - frame.started
+        return any(first <= after + 1 <= end <= last for first, last in self.steps.ranges)
+
+    def try_skip(self, history: _Iterations, loop: OpenLoop) -> bool:
+        """Return whether to omit the body of a starting iteration. The step is still counted."""
+        step = self._session.step + 1
+        if step not in self.steps:
+            return False
+        group = self._session.group
+        has_steps = history["has_steps"] or isinstance(loop.iterable, DataLoader)
+        # The ranks may have different types of iterables, but must skip the same iterations.
+        if not group.is_true_on_all(has_steps and not history["has_inner_loop"]):
+            return False
+        if self._last_skipped != step - 1:
+            group.report(
+                f"skipping from step {step}, which is iteration {loop.frame.started} of the loop "
+                f"over a {type(loop.iterable).__name__} (--skip-steps {self.steps})"
+            )
+        history["skipped_step"] = history["skipped_step"] or step
+        self._last_skipped = step
+        return True
 
 
 def step_work(iterable: object, world_size: int) -> float:
-    """Return the work of one step of a loop, with which the autoscaler compares world sizes.
-
-    The unit is arbitrary, but must not depend on the world size. It is one pass over the iterable
-    if that has a length, one step for ``itertools.count``, and one batch for a stream.
-    """
-    length = skipping.length(iterable)
-    if length and length != sys.maxsize:  # An endless loop iterates over `range(sys.maxsize)`.
+    """Return the work of one step, in a unit with which the autoscaler can compare world sizes."""
+    total = length(iterable)
+    if total and total != sys.maxsize:  # An endless loop iterates over `range(sys.maxsize)`.
         # With more ranks, a loader has fewer batches, but a range of steps keeps its length.
-        return 1 / length
-    if isinstance(iterable, itertools.count):
-        return 1.0
-    return world_size  # Each rank takes one batch from a stream.
+        return 1 / total
+    # Each rank takes one batch from a stream.
+    return 1.0 if isinstance(iterable, itertools.count) else world_size

@@ -17,7 +17,7 @@ from reknit._utils.errors import UsageError
 from reknit.worker.state.batch_watcher import BatchWatcher
 from reknit.worker.state.group import Group
 from reknit.worker.state.items.items import Items, OptimizerSteps
-from reknit.worker.state.loops.wrapped_loaders import WrappedLoader, find
+from reknit.worker.state.loops.loaders import WrappedLoader, find_wrapped
 from reknit.worker.state.resizing import convert
 
 SAMPLES: Any = range(100)
@@ -35,7 +35,7 @@ def test_loader_is_found_in_wrappers_without_drawing_random_numbers() -> None:
         enumerate(tqdm(loader, disable=True)),
     ]
     before = torch.get_rng_state()
-    assert list(map(find, wrappers)) == [WrappedLoader(12, 9)] * 3
+    assert list(map(find_wrapped, wrappers)) == [WrappedLoader(12, 9)] * 3
     assert torch.equal(torch.get_rng_state(), before)
 
 
@@ -45,7 +45,9 @@ def test_wrapper_with_another_position_is_not_redistributed() -> None:
     next(started)
     filtered = (batch for batch in loader if batch[0])
     unsharded = enumerate(DataLoader(SAMPLES, 4))
-    assert not any(map(find, [started, filtered, unsharded, itertools.islice(loader, 2, None)]))
+    assert not any(
+        map(find_wrapped, [started, filtered, unsharded, itertools.islice(loader, 2, None)])
+    )
 
 
 @dataclasses.dataclass
@@ -62,7 +64,7 @@ class Reversed:
 def test_unknown_wrapper_may_reorder_batches() -> None:
     wrapper = Reversed(create_loader())
     wrappers = [wrapper, enumerate(wrapper), tqdm(wrapper, disable=True)]
-    assert list(map(find, wrappers)) == [WrappedLoader(12, 9, may_reorder=True)] * 3
+    assert list(map(find_wrapped, wrappers)) == [WrappedLoader(12, 9, may_reorder=True)] * 3
 
 
 @pytest.mark.parametrize("form", ["restarted index", "restored index", "running counter"])

@@ -12,7 +12,8 @@ from torch.utils.data import DataLoader, DistributedSampler, WeightedRandomSampl
 
 import reknit
 from reknit._utils.errors import StateError, UsageError
-from reknit.worker.state.loops import skipping
+from reknit.worker.state.loops.loaders import rest_of_epoch
+from support.loops import start_training
 
 
 def test_loop_yields_the_items_and_values_are_attributes() -> None:
@@ -52,7 +53,7 @@ def test_invalid_arguments_are_rejected(arguments: dict) -> None:
 def test_importing_reknit_draws_no_random_number() -> None:
     code = (
         "import random, torch; before = random.getstate(); import "
-        "reknit.worker.state.loops.script_loop;assert random.getstate() == before"
+        "reknit.worker.state.loops.nested_loops;assert random.getstate() == before"
     )
     subprocess.run([sys.executable, "-c", code], check=True)
 
@@ -82,11 +83,13 @@ def test_batches_are_skipped_without_loading_them(options: dict) -> None:
     torch.manual_seed(0)
     expected = torch.cat(list(loader)[2:]).flatten().tolist()
     dataset.loaded.clear()
+    loop = start_training().enter(loader)
+    loop.frame.started = 2
     torch.manual_seed(0)
-    iterator = skipping.start_at(loader, 2)
+    loop.open(loader)
     # The order must be fixed by now, because the saved generator state is restored next.
     torch.manual_seed(1)
-    assert torch.cat(list(iterator)).flatten().tolist() == expected == dataset.loaded
+    assert torch.cat(list(loop.iterator)).flatten().tolist() == expected == dataset.loaded
 
 
 @pytest.mark.parametrize("size", [1, 2, 5])
@@ -97,7 +100,7 @@ def test_rest_of_epoch_completes_the_samples_of_three_ranks(size: int) -> None:
         return DataLoader(Recording(), 2, sampler=sampler)
 
     used = [batch for rank in range(3) for batch in list(loader(3, rank))[:2]]
-    rest = [list(skipping.rest_of_epoch(loader(size, rank), 12)) for rank in range(size)]
+    rest = [list(rest_of_epoch(loader(size, rank), 12)) for rank in range(size)]
     samples = torch.cat([*used, *(batch for share in rest for batch in share)]).flatten().tolist()
     assert set(samples) == set(range(23))
     assert len(samples) == 23 + -11 % size

@@ -8,7 +8,7 @@ import pytest
 import torch
 from torch.utils.data import Dataset
 
-from reknit.worker.state.loops.accelerate_loaders import AccelerateIterator
+from reknit.worker.state.loops.iterators import AccelerateIterator
 
 
 class RandomSamples(Dataset[float]):

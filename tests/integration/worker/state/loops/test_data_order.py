@@ -27,15 +27,12 @@ from torch.utils.data import (
 from tqdm import tqdm
 
 from reknit._utils.errors import StateError
-from reknit.worker.state.group import Group
 from reknit.worker.state.items import random_state
-from reknit.worker.state.items.items import Items
-from reknit.worker.state.loops import skipping
-from reknit.worker.state.loops.data_order import DataOrder
-from reknit.worker.state.loops.order_context import OrderContext
-from reknit.worker.state.loops.pipeline import IntegerVariable, Pipeline
-from reknit.worker.state.loops.pipeline_state import Histories
-from reknit.worker.state.stopping import DeferredSigterm
+from reknit.worker.state.loops.data_order import Context, DataOrder
+from reknit.worker.state.loops.loaders import length
+from reknit.worker.state.loops.open_loop import Frame, OpenLoop
+from reknit.worker.state.loops.pipeline import Histories, Pipeline
+from support.loops import start_training, unsaved_session
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
 
@@ -43,26 +40,20 @@ SAMPLES: Any = range(24)
 
 
 class Attempt:
-    """Runs the epochs of one process as `Loops` does, and records what would be reported to the
-    session.
-    """
-
-    allows_dataset_change = False
+    """Runs the epochs of one process as `Loops` does, and records what they report."""
 
     def __init__(self, saved: dict[str, Any] | None = None) -> None:
         torch.manual_seed(0)
-        self.group = Group()
-        self.protecting_workers = DeferredSigterm(lambda: False).protecting_workers
         self.differences: list[str] = []
-        self.report_difference = self.differences.append
         self.warnings: list[str] = []
         self.is_checked = False
         self.saved = copy.deepcopy(saved or {})
-        session: Any = self
-        self.resume_check = self
-        self._context = OrderContext(
-            Items({}), session, lambda _, text: self.warnings.append(text), Histories()
-        )
+        session = unsaved_session()
+        session.resume_check.report_difference = self.differences.append
+        session.resume_check.note_data_order_checked = self.note_data_order_checked
+        self.group = session.group
+        self._context: Any = Context(session)
+        self._context.warn = lambda _, text: self.warnings.append(text)
         self.start_training()
         if saved:
             self._epochs.resume(self.saved["epochs"], rank_is_new=False)
@@ -79,32 +70,34 @@ class Attempt:
         self, iterable: Any, stop: int | None = None, *, rank_is_new: bool = False
     ) -> list[str]:
         order = DataOrder(self._context, iterable, self._epochs, 0)
-        observe = (
-            order.digest.observe_indices
-            if skipping.skips_without_loading(iterable)
-            else order.digest.observe_items
-        )
+        frame = Frame(0, random_state.capture(None), None, None, continues_stream=False)
+        loop = OpenLoop(self._context, iterable, frame, order, None, replay=False, resizable=False)
         saved = self.saved
         if count := saved.get("count", 0):
             order.resume(saved["order"], rank_is_new=rank_is_new)
-            order.check_lengths(saved["order"], count, may_depend_on_world_size=False)
+            order.check_lengths(saved["order"], count, may_be_sharded=False)
+            frame.started = count
             random_state.restore(at_start := saved["at_start"], None)
             with order.comparing(saved["order"], count):
-                iterator = skipping.start_at(iterable, count, observe=observe)
+                loop.open(iterable, saved["position"])
             random_state.restore(saved["random"], None)
         else:
             order.start()
             at_start = random_state.capture(None)
-            iterator = skipping.start_at(iterable, 0, observe=observe)
-        batches = steps(itertools.islice(iterator, stop))
+            loop.open(iterable)
+        batches = []
+        for batch in itertools.islice(loop.iterator, stop):
+            order.watch()
+            batches += steps([batch])
         count += len(batches)
         self.saved = {"random": random_state.capture(None)}
         if stop is None:
-            order.check_exhausted(count, skipping.length(iterable))
-            order.end(count, skipping.length(iterable))
+            order.check_exhausted(count, length(iterable), epoch=2)
+            order.end(count, length(iterable))
         else:
             self.saved |= {
                 "count": count,
+                "position": iterable.state_dict() if isinstance(iterable, Sticky) else None,
                 "at_start": at_start,
                 "order": order.state_dict(count, ended=False),
             }
@@ -135,6 +128,45 @@ class Counting(IterableDataset):
     def __iter__(self) -> Iterator[int]:
         self.passes += 1
         return iter(random.Random(self.passes).sample(SAMPLES, 24))
+
+
+class Reseeding(Sampler):
+    seed = 0
+
+    def __iter__(self) -> Iterator[int]:
+        self.seed += 1000
+        return iter(random.Random(self.seed).sample(SAMPLES, 24))
+
+
+class Cursor(IterableDataset):
+    """A stream whose position the script resets."""
+
+    position = 0
+
+    def __iter__(self) -> Iterator[int]:
+        while self.position < 24:
+            yield self.position
+            self.position += 1
+
+
+class Sticky:
+    """A stream that starts every epoch at the position that it has loaded."""
+
+    start = 0
+
+    def __len__(self) -> int:
+        return 8
+
+    def __iter__(self) -> Iterator[int]:
+        for index in range(self.start, 8):
+            self.position = index + 1
+            yield index
+
+    def state_dict(self) -> int:
+        return self.position
+
+    def load_state_dict(self, position: int) -> None:
+        self.start = position
 
 
 @dataclasses.dataclass(slots=True)
@@ -195,6 +227,7 @@ LOADERS: dict[str, Callable[[], Any]] = {
     "legacy numpy": lambda: loader(np.random.RandomState(1), lambda rng: rng.permutation(24)),
     "in place": lambda: loader({0: list(range(12)), 1: np.arange(12, 24)}, shuffle_buckets),
     "counting sampler": lambda: DataLoader(SAMPLES, 3, sampler=Counting()),
+    "reseeding sampler": lambda: DataLoader(SAMPLES, 3, sampler=Reseeding()),
     "counting stream": lambda: DataLoader(Counting(), 3),
 }
 WRAPPERS: dict[str, Callable[[Any], Any]] = {
@@ -366,7 +399,7 @@ def test_search_enters_neither_datasets_nor_modules_and_ends_in_cycles() -> None
     dataset.rng = model.rng = random.Random()
     wrapper = Wrapper([DataLoader(dataset), model, torch.arange(9)])
     wrapper.inner.append(wrapper)
-    assert {type(variable) for variable in Pipeline(wrapper).variables} == {IntegerVariable}
+    assert {variable.is_integer for variable in Pipeline(wrapper, Histories()).variables} == {True}
 
 
 def test_loader_is_freed_after_its_loop() -> None:
@@ -437,8 +470,41 @@ def test_loader_subclass_without_base_constructor_is_treated_as_wrapper() -> Non
         def __init__(self) -> None:
             self.inner = seeded()
 
-    wrapper = Prefetcher()
-    with Attempt().protecting_workers(wrapper):
-        assert skipping.resume_warning(wrapper, replay=False) is None
-        assert not skipping.is_indexed(wrapper)
-        assert not skipping.is_replayed_stream(wrapper)
+        def __iter__(self) -> Any:
+            return iter(self.inner)
+
+        def __len__(self) -> int:
+            return len(self.inner)
+
+    assert str(list(start_training().run(Prefetcher()))) == str(list(seeded()))
+
+
+def test_position_is_not_restored_after_a_single_epoch() -> None:
+    attempt = Attempt()
+    attempt.epoch(DataLoader(Cursor(), 3))
+    assert len(Attempt(attempt.saved).epoch(DataLoader(Cursor(), 3))) == 8
+
+
+def test_long_index_list_is_restored() -> None:
+    def shuffle(indices: Any) -> Any:
+        np.random.shuffle(indices[:24])
+        return indices[:24]
+
+    assert_resumes(lambda: loader(np.arange(3_000_000), shuffle), WRAPPERS["none"], [None, 3, None])
+
+
+def test_loaded_position_that_shortens_the_next_epoch_is_an_error() -> None:
+    attempt = Attempt()
+    attempt.epoch(Sticky(), 5)
+    attempt = Attempt(attempt.saved)
+    attempt.epoch(stream := Sticky())
+    with pytest.raises(StateError, match="only 3 of its 8 batches in epoch 2"):
+        attempt.epoch(stream)
+
+
+def test_stream_that_replays_other_items_is_advised_to_save_its_position() -> None:
+    attempt = Attempt()
+    attempt.epoch(forward(range(9)), 5)
+    attempt = Attempt(attempt.saved)
+    attempt.epoch(forward(range(1, 9)))
+    assert "needs state_dict()" in attempt.differences[0]

@@ -20,10 +20,10 @@ from torchdata.stateful_dataloader import StatefulDataLoader
 
 from reknit._compat.torch_internals import stop_loader_processes
 from reknit.worker.state.items import random_state
-from reknit.worker.state.loops import loader_iterator, skipping
-from reknit.worker.state.loops.loader_iterator import LoaderIterator, fresh_state
-from reknit.worker.state.loops.worker_loaders import WorkerLoaders
+from reknit.worker.state.loops import iterators, loaders
+from reknit.worker.state.loops.iterators import LoaderIterator, WorkerLoaders, fresh_state
 from support.augmented_data import Augmented, EagerSampler, LazyBatches, draw_offset
+from support.loops import start_training
 
 pytestmark = pytest.mark.filterwarnings(
     "ignore:This DataLoader will create", "ignore:.*fork.*:DeprecationWarning"
@@ -112,7 +112,7 @@ def assert_resumes(
                 loader, attempt = build(1, **options(), **more), Attempt()
                 at_start(loader)
                 batches = attempt.epoch(loader, saved)
-                skipping.advance(batches, stop - batches.position)
+                iterators.advance(batches, stop - batches.position)
                 random_state.restore(now, None)
             actual += steps(batches, length and length - done)
         assert actual == expected
@@ -194,7 +194,7 @@ def test_failed_prefetch_causes_a_warning(
     monkeypatch: pytest.MonkeyPatch, broken: int, warns: bool
 ) -> None:
     warnings: list[str] = []
-    monkeypatch.setattr(loader_iterator, "warn_once", lambda _, text: warnings.append(text))
+    monkeypatch.setattr(iterators, "warn_once", lambda _, text: warnings.append(text))
     loader = build(0, Augmented(broken=broken), batch_size=2, persistent_workers=True)
     attempt = Attempt()
     steps(attempt.epoch(loader), 2)
@@ -208,12 +208,12 @@ def test_rest_of_epoch_resumes_after_a_resize() -> None:
         loader = build(
             0, batch_size=2, sampler=DistributedSampler(Augmented(), 2, 1), persistent_workers=True
         )
-        return skipping.rest_of_epoch(loader, 6)
+        return loaders.rest_of_epoch(loader, 6)
 
     expected = [batch.noise.tolist() for batch in rest()]
     loader = rest()
     batches = Attempt().epoch(loader, fresh_state(loader, 0))
-    skipping.advance(batches, 3)
+    iterators.advance(batches, 3)
     assert (
         [batch.noise.tolist() for batch in Attempt().epoch(rest(), batches.state_dict())]
         == expected[2:]
@@ -245,8 +245,8 @@ def test_sampler_that_yields_other_indices_is_detected() -> None:
         batches = Attempt().epoch(build(0, **OPTIONS[name]()))
         steps(batches, 5)
         resumed = Attempt().epoch(build(0, **OPTIONS[name]()), batches.state_dict())
-        skipping.advance(resumed, 5 - resumed.position)
-        assert resumed.sampler_differs == differs
+        iterators.advance(resumed, 5 - resumed.position)
+        assert resumed.sampler.differs == differs
 
 
 def test_persistent_workers_that_cannot_be_saved_are_reported() -> None:
@@ -265,13 +265,14 @@ def test_persistent_workers_that_cannot_be_saved_are_reported() -> None:
 
 @pytest.mark.filterwarnings("ignore:.*set_vital")
 def test_subclass_keeps_its_own_iterator() -> None:
-    assert Attempt().loaders.start_epoch(StatefulDataLoader(Augmented(), num_workers=1)) is None
+    loop = start_training().enter(StatefulDataLoader(Augmented(), num_workers=1))
+    assert type(loop.iterator).__module__ == StatefulDataLoader.__module__
 
 
 def test_discarding_reports_progress() -> None:
     items: Iterator[int] = itertools.count()
     messages: list[str] = []
-    skipping.discard(items, 6, messages.append, clock=itertools.count(step=4).__next__)
+    iterators.discard(items, 6, messages.append, clock=itertools.count(step=4).__next__)
     assert next(items) == 6
     assert messages[1:] == [
         "discarded 3 of 6 items; about 12 s remain",

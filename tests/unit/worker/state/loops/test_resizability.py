@@ -7,19 +7,25 @@ import itertools
 from typing import Any
 
 import pytest
+from torch.utils.data import DataLoader, DistributedSampler
 from tqdm import tqdm
 
 import reknit
 from reknit._utils.errors import UsageError
-from reknit.worker.state.items import random_state
-from reknit.worker.state.loops.frames import Frame
-from reknit.worker.state.loops.resizability import TransferMethod, choose_transfer, convert_count
+from reknit.worker.state.loops.open_loop import TransferMethod
+from reknit.worker.state.loops.resume import convert_count
 from reknit.worker.state.schedule import Measurements, ResizeWindow
+from support.loops import start_training
 
 
-def transfer(iterable: object, resizable: Any = False, **facts: bool) -> TransferMethod:
-    defaults = {"is_redistributable": False, "has_dataset": False, "encloses_loops": False}
-    return choose_transfer(iterable, resizable, **(defaults | facts))
+def transfer(
+    iterable: Any, resizable: Any = False, *, encloses_loops: bool = False
+) -> TransferMethod | None:
+    loops = start_training()
+    loop = loops.enter(iterable, resizable=resizable)
+    if encloses_loops:
+        loops.enter(range(1))
+    return loop.transfer_method(loop.frame)
 
 
 def test_loops_over_steps_keep_their_count() -> None:
@@ -35,19 +41,18 @@ def test_loops_over_steps_keep_their_count() -> None:
 
 def test_stream_keeps_the_size_unless_it_is_declared() -> None:
     stream = (index for index in range(9))
-    assert transfer(stream) is TransferMethod.NONE
-    assert transfer(itertools.islice(stream, 3)) is TransferMethod.NONE
+    assert transfer(stream) is None
+    assert transfer(itertools.islice(stream, 3)) is None
     assert transfer(stream, resizable=True) is TransferMethod.STATE_DICT
     assert transfer(stream, "approximate") is TransferMethod.ESTIMATE
-    assert transfer(stream, "approximate", is_redistributable=True) is TransferMethod.SAMPLES
+    samples: Any = range(9)
+    loader = DataLoader(samples, sampler=DistributedSampler(samples, 1, 0))
+    assert transfer(loader, "approximate") is TransferMethod.SAMPLES
 
 
 def test_enclosing_loop_keeps_the_size_only_when_it_reads_data() -> None:
-    assert transfer(object(), encloses_loops=True) is TransferMethod.COUNT
-    assert (
-        transfer(object(), resizable=True, encloses_loops=True, has_dataset=True)
-        is TransferMethod.NONE
-    )
+    assert transfer(iter([1]), encloses_loops=True) is TransferMethod.COUNT
+    assert transfer(DataLoader([1]), resizable=True, encloses_loops=True) is None
 
 
 def test_count_covers_the_same_fraction_of_the_epoch() -> None:
@@ -79,8 +84,14 @@ def test_deferred_resize_waits_for_a_transferable_state(obstacle: dict[str, floa
     assert not dataclasses.replace(boundary, **obstacle).allows_deferred_resize
 
 
-def test_continued_stream_is_still_inside_its_epoch_after_a_resume() -> None:
-    fields = {"ordinal": 0, "at_start": random_state.capture(None), "fingerprint": 0}
-    frame = Frame(**fields)
-    frame.continue_from(Frame(**fields, continues_stream=True), is_innermost=True)
-    assert frame.is_inside_epoch
+def test_continued_stream_is_still_inside_its_epoch() -> None:
+    class Stream(itertools.count):
+        state_dict = load_state_dict = dict
+
+    loops = start_training()
+    stream = Stream()
+    for window in ResizeWindow.NOW, ResizeWindow.LATER:
+        loop = loops.enter(stream)
+        assert loops.session.resize_window() == window
+        loops.advance(loop)
+        loops.leave(loop)
