@@ -47,7 +47,9 @@ class RankEvents:
                 spikes = "-".join(f"{spike.step}-{spike.has_recovered}" for spike in changed.spikes)
                 message_id = f"spikes-{changed.run}-{self._generation}-{spikes}"
             case agent_channel.ResumeCompared(event=checked):
-                message_id = f"resume-{checked.run}-{checked.generation}"
+                # The broker must not discard a later finding as a duplicate.
+                revision = f"{checked.severity}-{len(checked.findings)}"
+                message_id = f"resume-{checked.run}-{checked.generation}-{revision}"
             case agent_channel.MilestonePassed(event=reached):
                 message_id = f"milestone-{reached.run}-{reached.generation}-{reached.milestone}"
             case agent_channel.HistoryDecided(event=decided):

@@ -25,17 +25,16 @@ import datetime
 import os
 import secrets
 import socket
-from concurrent.futures import ThreadPoolExecutor, wait
+from concurrent.futures import ThreadPoolExecutor
 
 import torch.distributed as dist
 
 from reknit._utils.errors import CheckpointError
-from reknit.checkpoint.storage import LISTING_TIMEOUT
 from reknit.config.address import split
 from reknit.events import History
 
 from .checkpoints.rank_checkpoints import Checkpoints
-from .checks.checkpoint_record import CheckpointRecord, gather_traces
+from .checks.step_digests import CheckpointRecord, gather_traces
 from .group import Group
 from .save_requests import GroupSave
 from .snapshots.contents import WrittenPart
@@ -127,7 +126,7 @@ def _save_snapshot(request: GroupSave, group: Group, agent: socket.socket) -> No
         for copy in complete[selected.snapshot]
         if copy.node == context.node
     }
-    traces = gather_traces(group, local_traces, selected.world_size)
+    traces = gather_traces(group, local_traces)
 
     saver_id = group.broadcast(secrets.randbits(_SAVER_ID_BITS), int, source=0)
     checkpoints.start(parts, saver=saver_id, after_failure=after_failure)
@@ -149,10 +148,9 @@ def _save_snapshot(request: GroupSave, group: Group, agent: socket.socket) -> No
         f"saved the snapshot of step {selected.step} as a checkpoint; training had reached step "
         f"{reached}"
     )
-    if any(traces):
+    if traces:
         # The digests only serve to verify a resume, so the checkpoint is valid without them.
-        record_written = CheckpointRecord(group, *checkpoints.watch_newest()).copy_from(traces)
-        wait([record_written], timeout=LISTING_TIMEOUT)
+        CheckpointRecord(group, *checkpoints.watch_newest()).replace(traces)
 
 
 def _rollback_generation(history: History) -> int:

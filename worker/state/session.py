@@ -27,11 +27,9 @@ from . import resizing
 from .accumulation import declared_batch
 from .batch_watcher import BatchWatcher
 from .checkpoints.rank_checkpoints import Checkpoints, Wait
-from .checks.checkpoint_record import CheckpointRecord, read_trace
-from .checks.guard import NumericalGuard
-from .checks.loss_watcher import LossWatcher
-from .checks.resume_check import Conclusion, ResumeCheck
-from .checks.step_recorder import StepRecorder
+from .checks.guard import LossWatcher, NumericalGuard
+from .checks.resume_check import ResumeCheck, StepRecorder
+from .checks.step_digests import CheckpointRecord, read_trace
 from .group import Group
 from .history_requests import HistoryRequests
 from .items.capture import capture, describe_stale, describe_unsaved
@@ -112,16 +110,11 @@ class Session:
         self.optimizer_steps = OptimizerSteps()
         self.bucket_orders = BucketOrders(self._items, group.report)
         self._reports_stale_gradients = attached.reached_step == 0  # Only once for each run.
-        self._losses = LossWatcher(
-            agent,
-            context.run,
-            rank=group.rank,
-            size=group.size,
-            find_checkpoint=finder.latest_step_up_to,
+        self._losses = LossWatcher(group, agent, context.run, finder.latest_step_up_to)
+        self.resume_check = ResumeCheck(
+            group, agent, attached, context, before_restart=self._wait_for_saves
         )
-        self._losses.subscribe()
-        self.resume_check = ResumeCheck(self._items, group, agent, attached, context)
-        self._recorder = StepRecorder(self.resume_check, self._memory, self._steps, rank=group.rank)
+        self._recorder = StepRecorder(self.resume_check, self._memory, self._steps)
         self.guard = NumericalGuard(
             group,
             agent,
@@ -195,8 +188,7 @@ class Session:
         self.batches = BatchWatcher(
             items, self.optimizer_steps, self.group, self.resume_check.report_difference
         )
-        self.resume_check.set_items(items)
-        self._recorder.set_items(items)
+        self.resume_check.items = items
         self.bucket_orders.set_items(items)
 
     def _start_from_beginning(self) -> None:
@@ -244,8 +236,8 @@ class Session:
         """Continue as if a snapshot had just been taken at ``step``."""
         self._steps.start_at(step)
         self._schedule.start_at(step)
-        self._recorder.on_snapshot(step)
-        self.guard.on_snapshot(step)
+        self._recorder.snapshot_step = step
+        self.guard.good_step = step
         self.optimizer_steps.start_at(step)
 
     def restored(self) -> None:
@@ -277,7 +269,6 @@ class Session:
     def iteration_starts(self, item: object) -> None:
         """Record the item that a loop is about to yield."""
         step = self.step
-        self._recorder.end_idle_period(step)
         self.optimizer_steps.observe(self._items, step)
         is_first = self.optimizer_steps.is_first_accumulation(self._items, step)
         self._steps.counter.store_first_accumulation(is_first)
@@ -304,18 +295,15 @@ class Session:
         if irregular:
             self._steps.wait()
 
-        digests = self._recorder.record_step(step)
+        unconfirmed = self._recorder.record_step(step)
         self.resume_check.step_completed(step, is_later_epoch=is_later_epoch)
-        if step == self.resume_check.last_step:
-            self._conclude_resume_check()
 
-        confirms_digests = self._recorder.needs_confirmation(step)
         is_scheduled = step >= self._schedule.next_point or self.resume_check.is_test_due(step)
-        if irregular or confirms_digests or is_scheduled:
+        if irregular or unconfirmed or is_scheduled:
             measured = self._prepare_and_measure(resumable=resumable)
             # The all-reduce proves that all ranks have completed the step with valid results.
-            if confirms_digests and digests is not None:
-                self._recorder.store_confirmed(step, digests)
+            if unconfirmed:
+                self._recorder.store_confirmed(step, unconfirmed)
             self._coordinate(locate, measured)
 
     def offer_resize(self, locate: Locate, *, resumable: bool) -> None:
@@ -400,7 +388,7 @@ class Session:
             since_snapshot=now - schedule.snapshot_time,
             since_checkpoint=now - schedule.checkpoint_time,
             must_postpone_save=postpone or has_unreduced_gradients,
-            is_snapshot_pinned=self.resume_check.is_testing or self.guard.is_replaying(step),
+            is_snapshot_pinned=self.resume_check.test is not None or self.guard.is_replaying(step),
             incomplete_update=self.batches.meter.is_unconfirmed,
             stop_requested=agent.stop is not None,
             signaled=agent.sigterm.is_pending,
@@ -429,7 +417,7 @@ class Session:
     def _coordinate(self, locate: Locate, measured: Measurements) -> None:
         """Decide whether to save or stop, and do so."""
         if measured.resume_mismatch:
-            self._conclude_resume_check()
+            self.resume_check.conclude()
         if self.epoch_restriction.advance(measured):
             measured.stop_requested = True
         with self._saving():
@@ -440,7 +428,8 @@ class Session:
         plan = self._schedule.plan(measured, is_test_due=self.resume_check.is_test_due(self.step))
         if plan.snapshot and measured.accumulating and not self.guard.has_finite_gradients():
             plan = self._schedule.plan_for_non_finite_gradients(plan, measured)
-        self._recorder.configure(measured.digest_interval, has_accelerator=measured.has_accelerator)
+        self._recorder.interval = measured.digest_interval
+        self._recorder.has_accelerator = measured.has_accelerator
 
         if plan.snapshot or plan.starts_test:
             # If the step hangs here, no final save has been announced yet, so the agent can still
@@ -467,12 +456,6 @@ class Session:
             return checkpoints.has_pending
         return measured.writing
 
-    def _conclude_resume_check(self) -> None:
-        """Publish whether the resume was exact, or restart if a resume test needs a replay."""
-        if self.resume_check.conclude() is Conclusion.NEEDS_REPLAY:
-            self._wait_for_saves()
-            self.resume_check.restart()
-
     # Snapshots
 
     def _save(self, locate: Locate, measured: Measurements, plan: SavePlan) -> None:
@@ -492,7 +475,7 @@ class Session:
                 hint="raise --snapshot-memory, or omit the test",
             )
         # A test replays from the latest snapshot, so any further snapshot starts it again.
-        if plan.starts_test or self.resume_check.is_testing:
+        if plan.starts_test or self.resume_check.test:
             self.resume_check.start_test(self.step)
 
     def _take_snapshot(
@@ -566,16 +549,14 @@ class Session:
         _log.debug(
             "snapshot taken", step=step, rank=self.group.rank, seconds=schedule.snapshot_seconds
         )
-        self._recorder.on_snapshot(step)
+        self._recorder.snapshot_step = step
         if written is None:
             return
-        self.guard.on_snapshot(step)
+        self.guard.good_step = step
         if checkpoint:
             self._checkpoints.start([written])
             schedule.record_checkpoint(step, now)
-            self._recorder.on_checkpoint(
-                CheckpointRecord(self.group, *self._checkpoints.watch_newest())
-            )
+            self._recorder.record = CheckpointRecord(self.group, *self._checkpoints.watch_newest())
 
     def _capture(self, locate: Locate) -> RankState:
         """Serialize the items and the position of the loops, without copying any tensor."""
@@ -604,8 +585,7 @@ class Session:
 
         The ranks stop even if the commit fails. The agents then try to save the snapshot.
         """
-        if self.resume_check.awaits_verdict:
-            self._conclude_resume_check()
+        self.resume_check.training_stops()
         if not plan.snapshot:
             self.group.report(
                 f"warning: step {self.step} is not saved before stopping, because its "
@@ -615,7 +595,7 @@ class Session:
         self._start_final_save(measured)
         self._save(locate, measured, plan)
         # A script that handles the signal may run further steps differently than after a resume.
-        self._recorder.detach_checkpoint()
+        self._recorder.record = None
         message = f"saved step {self.step} before stopping" if plan.checkpoint else None
         is_committed = self._wait_for_saves(message)
         self._end_final_save(is_saved=plan.checkpoint and is_committed)
@@ -662,7 +642,8 @@ class Session:
         with self._saving():
             self._memory.wait_for_replication()
             self._checkpoints.wait(Wait.UNTIL_STALLED)
-            self._recorder.discard_after(self.guard.good_step)
+            if self._recorder.record:
+                self._recorder.record.discard_after(self.guard.good_step)
         self._end_final_save(is_saved=False)
         self.group.exit_barrier()
 
@@ -680,14 +661,13 @@ class Session:
         self._save_result(
             lambda: self._capture_and_check(locate, measured), measured, resumable=resumable
         )
-        self.guard.end_replay_if_passed(self.step)
+        self.guard.end_replay(self.step)
 
     def finish_saving(self) -> None:
         """Complete the saves in progress, because a Trainer is stopping early. Collective."""
         if self._agent.has_stopped:
             return
-        if self.resume_check.awaits_verdict:
-            self._conclude_resume_check()
+        self.resume_check.training_stops()
         self._wait_for_saves()
 
     def hold_final_state(self, locate: Locate, *, on_all_ranks: bool) -> None:
@@ -744,8 +724,9 @@ class Session:
         self._steps.wait_for_current_stream()
         self._checkpoints.continue_training()
         measured = self._measure(postpone=True)
-        if measured.resume_mismatch or self.resume_check.ends_with_loop(self.step):
-            self._conclude_resume_check()
+        if measured.resume_mismatch:
+            self.resume_check.conclude()
+        self.resume_check.training_ended(self.step)
         return measured
 
     def _save_result(
@@ -771,6 +752,7 @@ class Session:
 
     def _before_exit(self, exit_code: int) -> None:
         """Report what a successful script has left undone, and wait for unfinished commits."""
+        self.resume_check.flush()
         if exit_code != 0:
             self._checkpoints.wait_before_exit(exit_code)
             return

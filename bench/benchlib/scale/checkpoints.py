@@ -39,7 +39,7 @@ from reknit.config.child_process_env import Endpoint, RunContext
 from reknit.worker.process import agent_channel
 from reknit.worker.state.checkpoints import writer
 from reknit.worker.state.checkpoints.rank_checkpoints import Checkpoints
-from reknit.worker.state.checks.checkpoint_record import CheckpointRecord
+from reknit.worker.state.checks.step_digests import CheckpointRecord
 from reknit.worker.state.group import Group
 from reknit.worker.state.loss_history import WINDOW, LossHistory
 from reknit.worker.state.snapshots.contents import WrittenPart

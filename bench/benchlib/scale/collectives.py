@@ -168,7 +168,7 @@ def _run_rank(store: str, size: int, rank: int) -> _Counts:
         meter.counting("for the verdict on a resume", target=100_000),
         contextlib.redirect_stderr(io.StringIO()),
     ):
-        ResumeCheck(items, group, agent, attached, context).conclude()
+        ResumeCheck(group, agent, attached, context, before_restart=lambda: None).conclude()
     group.exit_barrier()
     return meter.counts
 

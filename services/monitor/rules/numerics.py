@@ -133,7 +133,7 @@ def _resume_differs(view: View, _now: float) -> Iterable[Finding]:
     Later resumes cannot undo that, so the alert lasts for the run.
     """
     if (check := view.status.resumes.mismatch) is not None:
-        hint = "pass the missing state to reknit.State, and check the script with --test-resume"
+        hint = "`reknit report` shows the likely cause; check a correction with --test-resume"
         yield Finding(AlertType.RESUME_DIFFERS, view.job, describe_check(check), hint)
 
 

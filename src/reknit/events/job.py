@@ -323,13 +323,18 @@ class ResumeChecked(Event, frozen=True, tag="job.resume_checked"):
     # A difference is `nondeterministic` if the kernels explain it, and `inconclusive` if a changed
     # setup does.
     verdict: ResumeVerdict
-    # What was compared, or the first difference and its likely causes.
+    # The most serious difference, or what was compared, as a short clause.
     detail: str
     # Whether `--test-resume` restarted the ranks on purpose.
     test: bool = False
     compared_steps: int = 0
     # Whether a test has restored a step after the first epoch.
     tests_later_epoch: bool = False
+    # A higher number marks a more serious verdict.
+    severity: int = 0
+    # All findings with their likely causes, starting with the most serious. A later finding causes
+    # a further event for the same attempt.
+    findings: tuple[str, ...] = ()
 
 
 Milestone = Literal["setup", "restore", "first_step", "repeated_steps"]

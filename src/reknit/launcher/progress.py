@@ -36,7 +36,7 @@ from reknit.job.status.worker_counts import (
 )
 
 _REDUNDANT_ALERTS = frozenset(
-    {"job-failed", "worker-failed", "insufficient-workers", "checkpoint-failed"}
+    {"job-failed", "worker-failed", "insufficient-workers", "checkpoint-failed", "resume-differs"}
 )
 """Alerts that are not printed, because another message, a traceback or the final summary has the
 same information.

@@ -167,17 +167,19 @@ def _restart_mode_lines(summary: RunSummary) -> list[tuple[str, Color]]:
 
 
 def _with_resume_checks(summary: RunSummary, text: str, color: Color) -> tuple[str, Color]:
-    """Append any resume mismatch and the result of `--test-resume` to the outcome's line."""
+    """Append any inexact resume and the coverage of `--test-resume` to the outcome's line."""
     status = summary.status
     ended = summary.outcome in {"completed", "failed", "stopped"}
     # Omit the details unless the run completed, because the reason in `text` often describes the
     # same mismatch.
-    checks = summarize_checks(status, ended=ended, detail=summary.outcome == "completed")
+    checks = summarize_checks(
+        status, ended=ended, detail=summary.outcome == "completed", verified=False
+    )
     test = decisive_test(status)
     is_verified = test is not None and test.verdict == "verified"
     if status.resumes.mismatch is not None:
         color = "red"
-    elif checks and color == "green" and not is_verified:
+    elif checks and color == "green" and (status.resumes.inconclusive or not is_verified):
         color = "yellow"
     return "; ".join([text, *checks]), color
 

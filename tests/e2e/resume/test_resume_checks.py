@@ -62,6 +62,9 @@ def test_resume_that_differs_can_stop_the_job_without_a_checkpoint(sandbox: Sand
     job = run_script(sandbox, *flags, code=1, MISTAKE="noise", KILL_AT="25")
     assert verdicts(sandbox) == [("differs", False)]
     assert "RESULT" not in job.shown
+    assert job.shown.count("not the same as before") == 1, job.shown
+    assert "Likely" not in job.shown
+    assert "Likely" in sandbox.call("report", "--job=checked").shown
     assert "resume-differs" in sandbox.call("alerts", "--all", "--job=checked", code=None).shown
     assert "differs" in sandbox.call("status", "--job=checked", code=None).shown
     assert saved_checkpoints(sandbox.directory / "checkpoints", "checked") == []
@@ -133,6 +136,8 @@ def test_resume_test_finds_state_that_changes_once_per_epoch(sandbox: Sandbox) -
 def test_resume_test_reports_the_steps_that_it_has_covered(sandbox: Sandbox) -> None:
     job = start_epochs(sandbox, "--test-resume", "--test-resume-at=40", ranks=2)
     assert job.wait() == 0, job.shown
+    assert job.shown.count("verified") == 3, job.shown
+    verdicts = sandbox.json("status", "--job=checked")["resume"]["summary"]
     for step, compared in (13, 6), (19, 21), (40, 5):
-        assert f"resume test: verified after step {step} ({compared} compared steps)" in job.shown
+        assert f"resume test: verified after step {step} ({compared} compared steps)" in verdicts
     assert "was tested beyond the first epoch; state that first changes after step 40" in job.shown

@@ -57,8 +57,10 @@ def report_inexact_resume(step: int) -> None:
     from reknit.worker.process import agent_channel
 
     run = from_env(WORKER, WorkerContext).run
-    event = ResumeChecked(run, 1, step, "differs", "the weights differ")
-    agent_channel.send(agent_channel.to_agent(), agent_channel.ResumeCompared(event))
+    verdict = ResumeChecked(run, 1, step, "verified", "")
+    later_finding = ResumeChecked(run, 1, step, "differs", "the weights differ", severity=5)
+    for event in (verdict, later_finding):
+        agent_channel.send(agent_channel.to_agent(), agent_channel.ResumeCompared(event))
 
 
 def sees_pending_gradients(engine: Any) -> bool:

@@ -1,336 +1,472 @@
-"""Compares the steps that are repeated after a restart or in ``--test-resume``.
+"""Records steps, and compares them with their repetition after a restart or in a resume test.
 
 If the ranks fail in step 105 and resume from a snapshot of step 100, they repeat steps 101 to 104.
-Each step should reproduce its *digests*: the hashes of its batch, weights and random generators. A
-*trace* maps steps to their digests, and the *verdict* is the result of the comparison on all ranks.
-
-An *attempt* lasts from one start of the rank processes to the next restart. The *agent*, which
-supervises the ranks of a node, outlives the attempts.
+Each of these steps should reproduce its digests. See "Verifying a resume" in docs/design/state.md.
 """
 
 from __future__ import annotations
 
-import dataclasses
-import enum
+import functools
+import json
+import platform
 import socket
+import sys
+import time
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from pathlib import Path
 from typing import NoReturn
 
-import msgspec
 import torch
+from msgspec.structs import replace
 
+from reknit._utils import log
+from reknit._utils.errors import StateError
 from reknit.config.child_process_env import RunContext
-from reknit.worker.process import agent_channel
+from reknit.events import ResumeChecked
+from reknit.job.run.resume import hash_command
+from reknit.job.run.resume_test_plan import ResumeTestPlan, most_advanced
+from reknit.worker.process.agent_channel import (
+    Attached,
+    ResumeCompared,
+    ResumeTest,
+    ResumeTestProgress,
+    receive,
+    send,
+)
 from reknit.worker.state.group import Group
 from reknit.worker.state.items.items import Items
 from reknit.worker.state.snapshots.parts import StepDigests
+from reknit.worker.state.snapshots.replicated import ReplicatedSnapshots
 from reknit.worker.state.snapshots.saved import SavedState
+from reknit.worker.state.steps import Steps
 
-from . import conditions
-from . import verdict as verdicts
-from .compared_steps import ComparedSteps, Phase
-from .resume_test_schedule import ResumeTestSchedule
-from .verdict import Comparison, Condition, Trace
-from .verdict_publisher import VerdictPublisher
+from .step_digests import CheckpointRecord, of_step, of_value
+from .verdict import Comparison, Condition, Finding, Severity, Trace, by_severity, judge
 
-TESTED_STEPS = 24
-"""Steps that a resume test repeats. Code that runs every ten steps runs at least twice in them."""
+_log = log.get("state")
 
-
-class Conclusion(enum.Enum):
-    """What the caller of :meth:`ResumeCheck.conclude` must do next."""
-
-    CONTINUE = enum.auto()
-    NEEDS_REPLAY = enum.auto()  # Call `ResumeCheck.restart`.
-
-
-@dataclasses.dataclass(frozen=True, slots=True)
-class _ResumedState:
-    """The state from which this attempt has started. The defaults describe a new run."""
-
-    step: int = 0
-    is_resized: bool = False
-    # The command line, hardware and other factors at the time of the save, by `Condition` value.
-    conditions: dict[str, str] = dataclasses.field(default_factory=dict)
-    # Whether any rank has recorded a step after this state.
-    has_trace: bool = False
-
-
-@dataclasses.dataclass(slots=True)
-class _Notes:
-    """What other components have observed about the resume during this attempt."""
-
-    is_data_order_checked: bool = False
-    accepted_changes: set[Condition] = dataclasses.field(default_factory=set)
-    caveat: str | None = None
-    # A difference that awaits the next verdict. This is the only field that a verdict resets.
-    reported_difference: str | None = None
+# The steps that a resume test repeats. Code that runs every ten steps runs at least twice in them.
+_TESTED_STEPS = 24
+_PREFIXES = {
+    "verified": "resume verified",
+    "differs": "warning: resume differs",
+    "nondeterministic": "resume is nondeterministic",
+    "inconclusive": "resume check is inconclusive",
+    "not compared": "resume partly checked",
+}
 
 
 class ResumeCheck:
-    """Compares the steps that are repeated after a restart with the original steps.
+    """Collects the findings about this attempt's resume, and publishes the verdict.
 
-    After a failure, only the steps for which digests happen to exist are compared. A *resume test*
+    After a failure, only the steps for which digests happen to exist are compared. A resume test
     instead takes a snapshot, records each of the following steps, and restarts the ranks. If the
     replay differs, it restarts them once more, to find out whether the script is deterministic at
-    all. The agents keep the traces between the attempts.
+    all. The agents keep the traces and the plan of the tests between the attempts.
 
-    The calls have this order, in which ``start``, ``conclude`` and ``restart`` are collective::
+    Other components can report a finding on any rank at any time. One that follows the verdict
+    replaces it if it is more serious.
 
-        start()
-        after each step:
-            add_digests(), if needs_digests()
-            step_completed()
-            conclude(), at last_step or if any rank has_mismatch()
-            restart(), if the conclusion is NEEDS_REPLAY
-            start_test(), after a snapshot, if is_test_due() or is_testing
-        after a training loop:
-            conclude() and restart() as above, if ends_with_loop() or any rank has_mismatch()
-
-    The ``note_*`` methods and :meth:`report_difference` are local to a rank, and may be called in
-    any phase. They take effect in the next verdict.
-
-    Args:
-        items: The script's declared state, which determines the rank's device.
-        group: All ranks of the job.
-        agent: The connection to this node's agent, which the caller owns.
-        attached: The agent's settings for this attempt, and the progress of the tests.
-        context: Identifies the job and the run.
+    Attributes:
+        items: The items of the current training.
+        test: The running resume test, whose snapshot must remain the latest.
     """
 
     def __init__(
         self,
-        items: Items,
         group: Group,
         agent: socket.socket,
-        attached: agent_channel.Attached,
+        attached: Attached,
         context: RunContext,
+        *,
+        before_restart: Callable[[], object],
     ) -> None:
-        self._items = items
         self._group = group
-        self._has_tests = attached.test_resume or attached.test_resume_at is not None
-        self._schedule = ResumeTestSchedule(group, agent, attached)
-        self._publisher = VerdictPublisher(group, agent, attached, context.run)
-        self._command_conditions = conditions.of_command(context.job) if group.rank == 0 else {}
+        self._agent = agent
+        self._attached = attached
+        self._context = context
+        self._before_restart = before_restart
+        self._command = _command_condition(context.job) if group.rank == 0 else {}
+        self.items = Items({})
+        self.test: ResumeTest | None = None
 
-        self._resumed = _ResumedState()
-        # The test that has caused this attempt. Unlike `_steps.test`, it remains set after its
-        # verdict, so that a difference that is reported later also counts as a failure of the test.
-        self._restarted_for: agent_channel.ResumeTest | None = None
-        self._notes = _Notes()
-        self._steps = ComparedSteps(Phase.IDLE)
-        # Whether the latest verdict was "differs". Further reports would only repeat the warning.
-        self._has_differed = False
+        # The state from which this attempt has started.
+        self._resumed_step = 0
+        self._is_resized = False
+        self._saved_conditions: dict[str, str] = {}
+        self._last_recorded_step = 0  # On any rank.
 
-    @property
-    def last_step(self) -> int | None:
-        """The step after which :meth:`conclude` is due, or None while the check is idle."""
-        return self._steps.last_step
+        self._last_step: int | None = None  # The end of the open comparison or test, if any.
+        self._earlier: list[Trace] = []  # The original steps, and then a test's first replay.
+        self._current: dict[int, tuple[int, ...]] = {}  # The steps of the running test.
+        self._comparison = Comparison()
+        self._unpublished = Severity.NONE  # The most serious report since the latest verdict.
+        self._published: list[Finding] = []
 
-    @property
-    def is_testing(self) -> bool:
-        """Whether a resume test is running, during which its snapshot must remain the latest."""
-        return self._steps.test is not None
+        self._plan = ResumeTestPlan()
+        self._is_later_epoch = False
+        # The test that has caused this attempt. A difference after its verdict also fails it.
+        self._restarted_for: ResumeTest | None = None
 
-    @property
-    def awaits_verdict(self) -> bool:
-        """Whether this attempt has resumed outside a test, and has no verdict yet."""
-        return self._steps.phase is Phase.COMPARING
+    def start(self, saved: SavedState | None, original: Trace) -> None:
+        """Open the comparison with the steps that followed ``saved``. This is collective."""
+        if saved is not None:
+            self._resumed_step = saved.step
+            self._is_resized = saved.resized
+            self._saved_conditions = saved.description.conditions
+            self._earlier = [original]
+            (last_recorded,) = self._group.maximum([max(original, default=0)])
+            self._last_recorded_step = int(last_recorded)
+            # Without a trace, the verdict follows the first step. By then, the loops have skipped
+            # to their saved positions, and have reported any difference in the data order.
+            self._last_step = max(self._last_recorded_step, saved.step + 1)
+        if self._attached.test_resume or self._attached.test_resume_at is not None:
+            self._continue_tests()
 
-    def ends_with_loop(self, step: int) -> bool:
-        """Return whether :meth:`conclude` is due because a loop has ended after ``step``."""
-        # A script can run several training loops in sequence. If the ranks have resumed at the very
-        # end of one, the recorded steps belong to the next, so the comparison must remain open.
-        belongs_to_next_loop = self._resumed.has_trace and step == self._resumed.step
-        return self._steps.phase is not Phase.IDLE and not belongs_to_next_loop
+    def conditions(self) -> dict[str, str]:
+        """Return the conditions to save with the state. A new format would appear as a change."""
+        device = self.items.device()
+        conditions = self._command | {
+            Condition.TORCH.value: str(torch.__version__),
+            Condition.HARDWARE.value: _hardware(device),
+        }
+        if device is None:
+            conditions[Condition.THREADS.value] = str(torch.get_num_threads())
+        return conditions
+
+    # The findings of this rank
+
+    def needs_digests(self, step: int) -> bool:
+        """Return whether :meth:`add_digests` must receive a step."""
+        return self.test is not None or any(step in trace for trace in self._earlier)
+
+    def add_digests(self, step: int, digests: StepDigests) -> None:
+        """Compare the step that has just ended with its earlier executions."""
+        if self.test:
+            self._current[step] = digests
+        executions = [trace[step] for trace in self._earlier if step in trace]
+        if executions:
+            executions.append(digests)
+            self._comparison.add(step, *executions)
 
     def note_change(self, condition: Condition) -> None:
         """Record a condition that the user has changed since the state was saved."""
-        self._notes.accepted_changes.add(condition)
-
-    def note_caveat(self, caveat: str) -> None:
-        """Record a possible effect of this resume that the digests cannot show."""
-        self._notes.caveat = caveat
+        self._comparison.changed.add(condition)
 
     def note_data_order_checked(self) -> None:
         """Record that the samples that this rank has skipped are those that it had consumed."""
-        self._notes.is_data_order_checked = True
+        self._comparison.is_data_order_checked = True
 
-    def conditions(self) -> dict[str, str]:
-        """Return this rank's command line and platform conditions, to be saved with the state."""
-        return self._command_conditions | conditions.of_platform(self._items.device())
+    def note_caveat(self, caveat: str) -> None:
+        """Record a possible effect of this resume that the digests cannot show."""
+        self._report(Finding(Severity.CAVEAT, "inconclusive", caveat))
 
-    def set_items(self, items: Items) -> None:
-        """Continue with the items of another training. This is not collective."""
-        self._items = items
+    def report_difference(
+        self, reason: str, explanation: str = "", severity: Severity = Severity.OBSERVED
+    ) -> None:
+        """Record that the resume differs, as a short clause and sentences for ``reknit report``."""
+        summary = f"on rank {self._group.rank}, {reason}"
+        self._report(Finding(severity, "differs", summary, explanation))
 
-    def start(self, saved: SavedState | None, original: Trace) -> None:
-        """Prepare the comparison for this attempt.
+    def _report(self, finding: Finding) -> None:
+        reported = self._comparison.reported
+        if all(earlier.severity != finding.severity for earlier in reported):
+            reported.append(finding)
+            self._unpublished = max(self._unpublished, finding.severity)
 
-        Args:
-            saved: The state that the ranks resume from, if any.
-            original: The steps that this rank has recorded after that state.
-        """
-        if saved is not None:
-            self._start_comparison(saved, {} if saved.resized else original)
-        if self._has_tests:
-            self._continue_tests()  # The replay of a test replaces the ordinary comparison.
-
-    def _start_comparison(self, saved: SavedState, original: Trace) -> None:
-        (last_recorded,) = self._group.maximum([max(original, default=saved.step)])
-        self._resumed = _ResumedState(
-            step=saved.step,
-            is_resized=saved.resized,
-            conditions=saved.description.conditions,
-            has_trace=last_recorded > saved.step,
-        )
-        # Without a trace, the verdict follows the first step. By then, the data loops have skipped
-        # to their saved positions, and have reported any difference in the data order.
-        last_step = max(int(last_recorded), saved.step + 1)
-        self._steps = ComparedSteps(Phase.COMPARING, last_step, original=original)
-
-    def _continue_tests(self) -> None:
-        """Agree on the plan of the tests, and replay the test that has caused this restart."""
-        test = self._schedule.resume(self._resumed.step, is_resized=self._resumed.is_resized)
-        if test is None:
-            return
-
-        self._steps = ComparedSteps.replay_of(test)
-        self._restarted_for = test
-
-    def step_completed(self, step: int, *, is_later_epoch: bool) -> None:
-        """Advance the plan of the resume tests. All ranks must pass the same arguments.
-
-        If the next test is already due, this shortens the running one so that it ends at ``step``.
-        A short script could otherwise end before its next test.
-        """
-        self._schedule.step_completed(step, is_later_epoch=is_later_epoch)
-        test = self._steps.test
-        if test is not None and self._schedule.is_next_test_due(test, step):
-            self._steps.last_step = step
-
-    def is_test_due(self, step: int) -> bool:
-        """Return whether the ranks should take the snapshot of a resume test."""
-        return self._steps.phase is Phase.IDLE and self._schedule.plan.is_due(step)
-
-    def start_test(self, step: int) -> None:
-        """Start to record the steps of a resume test.
-
-        The ranks have just taken a snapshot after ``step``. A running test starts over, because a
-        restart always resumes from the latest snapshot.
-        """
-        test = self._schedule.create_test(step)
-        self._steps = ComparedSteps(Phase.RECORDING_TEST, step + TESTED_STEPS, test)
-
-    def needs_digests(self, step: int) -> bool:
-        """Return whether the comparison needs the digests of a step."""
-        return self.is_testing or step in self._steps.original
-
-    def add_digests(self, step: int, digests: StepDigests) -> None:
-        """Keep the digests of the step that has just ended, if the comparison needs them."""
-        if self.needs_digests(step):
-            self._steps.current[step] = digests
-
-    def report_difference(self, reason: str) -> None:
-        """Add a difference that the digests may not show to the next verdict.
-
-        Only the first one is published.
-        """
-        if self._notes.reported_difference is None and not self._has_differed:
-            self._notes.reported_difference = reason
+    # The verdict
 
     def has_mismatch(self) -> bool:
-        """Return whether this rank already knows that the resume differs."""
-        if self._notes.reported_difference is not None:
+        """Return whether this rank has a finding for which all ranks must :meth:`conclude` now."""
+        if self._last_step is None:
+            return self._unpublished > Severity.NONE
+        if self._unpublished > Severity.CAVEAT:
             return True
-        if self.is_testing or not self._steps.current:
+        if self.test or not self._comparison.differing:
             return False
-        return verdicts.has_unexplained_difference(
-            self._compare(), deterministic_kernels=self._has_deterministic_kernels()
-        )
+        return self._judge([self._local()])[0].outcome == "differs"
 
-    def conclude(self) -> Conclusion:
-        """End the comparison and publish its verdict, unless a resume test is incomplete.
+    def step_completed(self, step: int, *, is_later_epoch: bool) -> None:
+        """Plan the tests, and conclude after the last compared step. This is collective."""
+        self._is_later_epoch = is_later_epoch
+        if is_later_epoch and self._plan.awaits_later_epoch:
+            self._store_plan(self._plan.in_later_epoch(step))
+        # A test makes way for the next one, because a short script could otherwise end before it.
+        is_next_test_due = self.test and self._plan.after_test(self.test.step).is_due(step)
+        if step == self._last_step or is_next_test_due:
+            self.conclude()
 
-        A test is incomplete if it needs a replay, or if it has recorded no step. A test that is
-        still recording has nothing to compare, but a rank may have called ``report_difference``.
+    def training_ended(self, step: int) -> None:
+        """Conclude an open comparison or test. This is collective."""
+        # If the ranks have resumed at the very end, the recorded steps belong to the next training.
+        belongs_to_next = step == self._resumed_step < self._last_recorded_step
+        if self._last_step is not None and not belongs_to_next:
+            self.conclude()
+
+    def training_stops(self) -> None:
+        """Conclude an open comparison, but not a test, which would restart. This is collective."""
+        if self._last_step is not None and self.test is None:
+            self.conclude()
+
+    def conclude(self) -> None:
+        """End the comparison, and publish the verdict. This is collective.
+
+        If a resume test needs a replay first, this calls ``before_restart`` and does not return.
 
         Raises:
-            StateError: If the resume differs, and the job must stop for that reason.
+            StateError: If the resume differs in a test or with ``--on-resume-mismatch stop``.
         """
-        test = self._steps.test
-        comparisons: list[Comparison] = self._group.all_gather(self._compare(), Comparison)
-        # A test need not allow for nondeterministic kernels, because its second replay detects
-        # them.
-        is_deterministic = test is not None or self._has_deterministic_kernels()
-        verdict = verdicts.verdict(
-            comparisons, deterministic_kernels=is_deterministic, resized=self._resumed.is_resized
+        comparisons = self._group.all_gather(self._local(), Comparison)
+        test = self.test
+        self.test = self._last_step = None
+        self._earlier = []
+
+        # A reported difference needs no replay to confirm it. The test then remains in the plan.
+        if test and self._group.is_true_on_all(self._unpublished <= Severity.CAVEAT):
+            if not self._current:
+                return  # The loop has ended at the test's snapshot. The next one starts it again.
+            differs = any(comparison.differing for comparison in comparisons)
+            needed_replays = 2 if differs else 1
+            if len(test.traces) < needed_replays:
+                self._restart(replace(test, traces=[*test.traces, self._current]))
+            self._store_plan(self._plan.after_test(test.step))
+
+        findings = self._judge(comparisons)
+        compared = max(comparison.compared for comparison in comparisons)
+        self._publish(findings, compared, sends=self._group.rank == 0)
+        is_fatal = self._restarted_for or self._attached.on_resume_mismatch == "stop"
+        if findings[0].outcome == "differs" and is_fatal:
+            self._group.exit_barrier()  # Rank 0 must have sent the event before another rank exits.
+            cause = "a resume test" if self._restarted_for else "--on-resume-mismatch stop"
+            raise StateError(
+                f"the resume after step {self._resumed_step} differs, and {cause} stops the job "
+                "in that case",
+                hint="declare the missing state, and check the result with --test-resume",
+            )
+
+    def flush(self) -> None:
+        """Publish a report that no coordination point has followed, as after a ``break``."""
+        if self._unpublished > Severity.NONE:
+            findings = by_severity(self._published + self._comparison.reported)
+            self._publish(findings, self._comparison.compared, sends=True)
+
+    def _local(self) -> Comparison:
+        """Return this rank's comparison, with the conditions that the script has set by now."""
+        for name, value in self.conditions().items():
+            if self._saved_conditions.get(name, value) != value:
+                self.note_change(Condition(name))
+        return self._comparison
+
+    def _judge(self, comparisons: Sequence[Comparison]) -> list[Finding]:
+        # A test need not allow for nondeterministic kernels, as its second replay detects them.
+        is_strict = self._restarted_for is not None or _has_deterministic_kernels(self.items)
+        return judge(comparisons, deterministic_kernels=is_strict, resized=self._is_resized)
+
+    def _publish(self, findings: list[Finding], compared_steps: int, *, sends: bool) -> None:
+        """Print the most serious finding unless the user has seen it, and send all of them."""
+        verdict = findings[0]
+        if all(verdict.severity > earlier.severity for earlier in self._published):
+            line = f"{_PREFIXES[verdict.outcome]}: {verdict.summary}"
+            if verdict.explanation and verdict.severity > Severity.NONE:
+                line += f" (see `reknit report --job {self._context.job}`)"
+            self._group.report(line)
+        self._published = findings
+        self._unpublished = Severity.NONE
+
+        if sends:
+            test = self._restarted_for
+            event = ResumeChecked(
+                self._context.run,
+                self._attached.generation,
+                self._resumed_step,
+                verdict.outcome,
+                verdict.summary,
+                test=test is not None,
+                compared_steps=compared_steps,
+                tests_later_epoch=test is not None and test.is_later_epoch,
+                severity=int(verdict.severity),
+                findings=tuple(
+                    f"{found.summary}. {found.explanation}".strip() for found in findings
+                ),
+            )
+            with suppress(OSError):  # A lost agent must not prevent the stop for a mismatch.
+                send(self._agent, ResumeCompared(event))
+
+    # Resume tests. All ranks make the same calls, so that their plans remain equal.
+
+    def is_test_due(self, step: int) -> bool:
+        """Return whether the ranks should take the snapshot of a test."""
+        return bool(self._plan.steps) and self._last_step is None and self._plan.is_due(step)
+
+    def start_test(self, step: int) -> None:
+        """Record the steps after the snapshot of ``step``. A running test starts over."""
+        self.test = ResumeTest(step, self._is_later_epoch)
+        self._last_step = step + _TESTED_STEPS
+        self._earlier = []
+        self._current = {}
+
+    def _continue_tests(self) -> None:
+        """Agree on the plan, and replay the test that has caused this restart, if any."""
+        attached = self._attached
+        step = self._resumed_step
+        # A new node has no plan, and a failure can leave an agent with an outdated one.
+        plans = self._group.all_gather(attached.resume_tests.plan, ResumeTestPlan | None)
+        self._plan = most_advanced(plans) or ResumeTestPlan.for_run(
+            step, has_default_tests=attached.test_resume, chosen_step=attached.test_resume_at
         )
 
-        has_reported_difference = any(
-            comparison.reported_difference is not None for comparison in comparisons
+        test = attached.resume_tests.running
+        traces = test.traces if test and test.step == step and not self._is_resized else []
+        if self._group.are_equal_on_all([len(traces)]) and traces:
+            self.test = self._restarted_for = test
+            self._last_step = max(traces[0])
+            self._earlier = [
+                {number: StepDigests(*digests) for number, digests in trace.items()}
+                for trace in traces
+            ]
+        else:
+            # If a real failure has interrupted a test, the plan still contains that test.
+            self._store_plan(self._plan)
+
+    def _store_plan(self, plan: ResumeTestPlan) -> None:
+        """Adopt a plan. This also erases the agent's copy of a running test."""
+        self._plan = plan
+        with suppress(OSError):  # An agent that has exited starts no further attempt.
+            send(self._agent, ResumeTestProgress(plan))
+
+    def _restart(self, test: ResumeTest) -> NoReturn:
+        self._before_restart()
+        self._group.report(
+            f"resume test: restarting the ranks to repeat the steps after step {test.step}"
         )
-        if test is None or has_reported_difference:
-            # A reported difference needs no replay to confirm it. A test that it interrupts has
-            # not completed, and remains in the plan.
-            self._finish(verdict, comparisons)
-            return Conclusion.CONTINUE
-        return self._conclude_test(test, verdict, comparisons)
+        self._group.exit_barrier()  # All ranks must be here before any agent kills its ranks.
+        send(self._agent, ResumeTestProgress(self._plan, test))
+        # Exiting would run the script's cleanup code, unlike a real failure. Messages are therefore
+        # discarded until the kill. If the agent exits instead, `receive` raises.
+        while True:
+            receive(self._agent)
 
-    def _conclude_test(
-        self,
-        test: agent_channel.ResumeTest,
-        verdict: verdicts.ExplainedVerdict,
-        comparisons: list[Comparison],
-    ) -> Conclusion:
-        """Postpone a test, request its next replay, or publish its final verdict."""
-        if not self._steps.current:
-            # The loop has ended directly after the test's snapshot, so no step was recorded. The
-            # test remains in the plan, and the next loop starts it again.
-            self._steps = ComparedSteps(Phase.IDLE)
-            return Conclusion.CONTINUE
-        if self._steps.needs_replay(verdict):
-            return Conclusion.NEEDS_REPLAY
 
-        self._schedule.test_completed(test)
-        self._finish(verdict, comparisons)
-        return Conclusion.CONTINUE
+class StepRecorder:
+    """Stores the digests of a sample of the steps with the latest snapshot and checkpoint.
 
-    def restart(self) -> NoReturn:
-        """Pass the traces of a test to the agent, which kills this rank as a failure would.
+    Hashing the weights is expensive, so with a snapshot after step 100 and an interval of 20, only
+    steps 101, 121, 141 and so on are recorded, plus any step that ``check`` needs. Every resume
+    that repeats a step repeats the first of them.
 
-        Call this only after :meth:`conclude` has returned ``NEEDS_REPLAY``.
+    The caller sets the attributes. They decide on a collective, so they must agree on all ranks.
+
+    Attributes:
+        interval: The number of steps from one recorded step to the next.
+        snapshot_step: The step of the state that was last saved or resumed.
+        has_accelerator: Whether any rank has an accelerator.
+        record: The record of the latest checkpoint, if it should receive digests.
+    """
+
+    def __init__(self, check: ResumeCheck, memory: ReplicatedSnapshots, steps: Steps) -> None:
+        self._check = check
+        self._memory = memory
+        self._steps = steps
+        self.interval = 1
+        self.snapshot_step = 0
+        self.has_accelerator = False
+        self.record: CheckpointRecord | None = None
+
+        self._batch_digest = 0
+        self._batch_seconds = self._digest_seconds = 0.0
+        # Recording waits for all queued kernels, so the device has no work until the next step
+        # starts. That time overlaps the time for hashing, and can exceed it.
+        self._idle_since: float | None = None
+        self._idle_seconds = 0.0
+
+    @property
+    def seconds(self) -> float:
+        """The training time that the latest recorded step has cost."""
+        return max(self._digest_seconds, self._idle_seconds)
+
+    def record_batch(self, step: int, batch: object) -> None:
+        """Hash the batch of a step that is about to start, if the step will be recorded."""
+        # The time for a snapshot counts toward a separate budget.
+        if self._idle_since is not None and step - 1 != self.snapshot_step:
+            self._idle_seconds = time.monotonic() - self._idle_since
+        self._idle_since = None
+
+        if self._is_due(step) or self._check.needs_digests(step):
+            self._steps.wait()  # Earlier steps must not count as the cost of reading the batch.
+            started = time.monotonic()
+            self._batch_digest = of_value(batch)
+            self._batch_seconds = time.monotonic() - started
+
+    def record_step(self, step: int) -> StepDigests | None:
+        """Record the step that has just ended, if it is due or compared.
+
+        Returns:
+            On all ranks or on none: digests for :meth:`store_confirmed`, which the caller must call
+            after a collective has confirmed that all ranks have completed the step.
         """
-        assert self._steps.test is not None
-        self._schedule.restart(self._steps.test, self._steps.traces_for_replay())
+        is_due = self._is_due(step)
+        if not is_due and not self._check.needs_digests(step):
+            return None
 
-    def _finish(self, verdict: verdicts.ExplainedVerdict, comparisons: list[Comparison]) -> None:
-        """Return to ``IDLE``, and then publish the verdict, which may raise ``StateError``."""
-        self._steps = ComparedSteps(Phase.IDLE)
-        self._notes.reported_difference = None
-        self._has_differed = verdict.outcome == "differs"
-        compared_steps = max(comparison.compared for comparison in comparisons)
-        self._publisher.publish(
-            verdicts.with_caveat(verdict, self._notes.caveat),
-            resumed_step=self._resumed.step,
-            compared_steps=compared_steps,
-            test=self._restarted_for,
-        )
+        self._steps.wait()
+        started = time.monotonic()
+        if self._steps.device is not None:
+            self._idle_since = started
+            _log.debug("step recorded", step=step)
+        digests = of_step(self._check.items, self._batch_digest)
+        self._digest_seconds = time.monotonic() - started + self._batch_seconds
+        # A step that fetches no batch must not depend on which earlier steps were recorded.
+        self._batch_digest = 0
+        self._batch_seconds = 0.0
+        self._check.add_digests(step, digests)
 
-    def _compare(self) -> Comparison:
-        """Return this rank's comparison so far, including the notes of other components."""
-        comparison = self._steps.compare()
-        changed = verdicts.changed_conditions(self._resumed.conditions, self.conditions())
-        return msgspec.structs.replace(
-            comparison,
-            reported_difference=self._notes.reported_difference,
-            is_data_order_checked=self._notes.is_data_order_checked,
-            changed=changed | self._notes.accepted_changes,
-        )
+        # An accelerator runs collectives asynchronously, so the result of one that has failed on
+        # another rank can reach this rank through a second process group. Unconfirmed digests could
+        # then describe corrupt weights. On CPUs, the other rank raises first.
+        if not self.has_accelerator:
+            self._memory.journal.record(step, digests)
+            if self.record is None or self.record.is_complete:
+                return None
+        return digests if is_due else None
 
-    def _has_deterministic_kernels(self) -> bool:
-        if self._items.device() is None:  # The rank trains on the CPU.
-            return True
-        if torch.backends.cudnn.benchmark:
-            return False  # cuDNN selects kernels by timing them, so a new process may use others.
-        is_enforced = not torch.is_deterministic_algorithms_warn_only_enabled()
-        return torch.are_deterministic_algorithms_enabled() and is_enforced
+    def store_confirmed(self, step: int, digests: StepDigests) -> None:
+        """Store the digests of a step that all ranks have completed. This is collective."""
+        if self.has_accelerator:
+            self._memory.journal.record(step, digests)
+        if self.record and not self.record.is_complete:
+            self.record.add(step, digests)
+
+    def _is_due(self, step: int) -> bool:
+        return (step - self.snapshot_step - 1) % self.interval == 0
+
+
+def _command_condition(job: str) -> dict[str, str]:
+    """Hash the script's name and arguments, slowly and with a salt, as they may contain secrets."""
+    command = [Path(script).name for script in sys.argv[:1]] + list(sys.argv[1:])
+    encoded = json.dumps(command, default=str).encode()
+    return {Condition.ARGUMENTS.value: hash_command(encoded, job.encode())}
+
+
+@functools.cache
+def _hardware(device: torch.device | None) -> str:
+    """Return the CPU's instruction set, and the model of the accelerator or CPU if it is known."""
+    model = ""
+    if device is None:
+        # Math libraries also select their kernels by the vendor and the cache sizes.
+        with suppress(OSError), Path("/proc/cpuinfo").open(errors="replace") as lines:
+            model = next((line for line in lines if line.startswith("model name")), "")
+    else:
+        # Some backends, such as MPS, lack this function.
+        get_name = getattr(torch.get_device_module(device), "get_device_name", None)
+        model = get_name(device) if get_name else device.type
+    return f"{platform.machine()} {torch.backends.cpu.get_cpu_capability()} {model}"
+
+
+def _has_deterministic_kernels(items: Items) -> bool:
+    return items.device() is None or (
+        torch.are_deterministic_algorithms_enabled()
+        and not torch.is_deterministic_algorithms_warn_only_enabled()
+        # cuDNN then selects kernels by timing them, so a new process may use others.
+        and not torch.backends.cudnn.benchmark
+    )

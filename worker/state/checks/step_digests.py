@@ -1,111 +1,120 @@
-"""Computes the digests with which a repeated step is compared with the original one.
+"""Computes the digests of a step, and stores them with a checkpoint.
 
 A correct resume must never appear to differ. The digests therefore omit arbitrary objects, whose
 representation can depend on the process. If such an object affects training, the weights differ.
-By contrast, ``tensors/content_digest.py`` reads such objects, to identify the samples of a dataset.
-
-:func:`of_value` hashes only the leaves of a value. :func:`of_batch` also covers the structure, by
-first turning keys and container boundaries into leaves. Checkpoints store both kinds of digests,
-so a change of either traversal would make a resume from an existing checkpoint appear to differ.
+Any change of the hashed bytes makes a resume from an existing checkpoint appear to differ.
 """
 
 from __future__ import annotations
 
 import dataclasses
 import enum
+import threading
 from collections.abc import Callable, Iterator, Mapping
-from typing import Any
+from contextlib import contextmanager
 
 import numpy as np
 import torch
 import xxhash
 
+from reknit._utils import log, msgpack_codec
+from reknit._utils.errors import ReknitError
 from reknit.checkpoint.codec import has_plain_data
-from reknit.worker.state.checks import levels
-from reknit.worker.state.checks.rules import Level
+from reknit.checkpoint.directory import read_step_record, write_step_record
+from reknit.checkpoint.storage import StoragePath, call_within, in_background, storage_path
+from reknit.config.child_process_env import RunContext
+from reknit.worker.state.group import Group
 from reknit.worker.state.items import random_state
 from reknit.worker.state.items.items import Items
 from reknit.worker.state.snapshots.parts import StepDigests
 from reknit.worker.state.tensors.checksums import checksums
 from reknit.worker.state.tensors.dtensors import local
 
+from .numerics import Level, worst_level
+from .verdict import Trace
+
 _MAX_NESTING = 8  # Deeper containers are ignored, which also ends reference cycles.
+_STEPS_PER_RECORD = 8  # A difference in the weights persists, so a few steps suffice.
+
+RecordedSteps = dict[int, dict[int, bytes]]
+"""Encoded `StepDigests`, by step and rank."""
 
 
 def of_step(items: Items, batch_digest: int) -> StepDigests:
-    """Return the digests of the step that has just ended.
-
-    This reads all parameters and gradients, and waits for their devices. It is not collective.
-
-    Args:
-        items: The models, optimizers and other objects that the script has declared as state.
-        batch_digest: The result of :func:`of_batch` for the step's batch.
-    """
-    parameters = items.parameters()
+    """Return the digests of the step that has just ended. This waits for the device."""
+    weights: list[torch.Tensor | None] = []
     # A step that only accumulates gradients leaves the parameters unchanged, whatever it computes.
-    gradients = [parameter.grad for parameter in parameters]
-    optimizers = [item for item in items.values.values() if isinstance(item, torch.optim.Optimizer)]
+    for parameter in items.parameters():
+        weights += parameter, parameter.grad
+    learning_rates = [
+        group.get("lr")
+        for item in items.values.values()
+        if isinstance(item, torch.optim.Optimizer)
+        for group in item.param_groups
+    ]
     generators = random_state.capture(items.device())
-
     return StepDigests(
         batch=batch_digest,
-        learning_rates=of_value([_learning_rates(optimizer) for optimizer in optimizers]),
+        learning_rates=of_value(learning_rates),
         torch_generators=of_value([generators.cpu, generators.accelerator]),
         numpy_generator=of_value(generators.numpy),
         python_generator=of_value(generators.python),
         declared_generators=of_value(items.generator_states()),
-        weights=of_value([parameters, gradients]),
-        has_nan=int(levels.worst([*parameters, *gradients]) is Level.NAN),
+        weights=of_value(weights),
+        has_nan=int(worst_level(weights) is Level.NAN),
     )
 
 
-def of_batch(batch: object) -> int:
-    """Return a digest of a batch, including its string keys and the boundaries of its containers.
+def of_value(value: object, depth: int = 0) -> int:
+    """Return a digest of the dense tensors, arrays, numbers and strings in nested containers.
 
-    Lists and tuples are equivalent. A dataclass contributes only its tensors and arrays, because
-    its other fields may be metadata such as the loading time.
+    It covers string keys and the nesting, but not shapes, dtypes or the order of a mapping. Lists
+    and tuples are equivalent, and a DTensor contributes this rank's shard.
     """
-    return _batch_digest(batch, depth=0)
-
-
-def of_value(value: object) -> int:
-    """Return a digest of the dense tensors, arrays, numbers and strings in a value.
-
-    Other objects, keys, container boundaries, shapes and dtypes are ignored. A DTensor contributes
-    this rank's shard. The insertion order of a mapping does not matter.
-    """
-    return _value_digest(value, depth=0)
-
-
-def _batch_digest(batch: object, depth: int) -> int:
-    return of_value(list(_flatten(batch, depth)))
-
-
-def _value_digest(value: object, depth: int) -> int:
     hasher = xxhash.xxh3_64()
-    tensors: list[torch.Tensor] = []
-    _update(hasher, tensors, value, depth)
-    hasher.update(np.array(checksums(tensors), np.uint64).data)
+    tensors = []  # They are hashed together, so that each device is synchronized only once.
+    for leaf in _flatten(value, depth):
+        match leaf:
+            case torch.Tensor() if has_plain_data(shard := local(leaf)):
+                tensors.append(shard)
+            # The bytes of an object array are addresses.
+            case np.ndarray() | np.generic() if not leaf.dtype.hasobject:
+                hasher.update(leaf.tobytes())
+            case bytes():
+                hasher.update(leaf)
+            case int() | float() | str():
+                hasher.update(f"{leaf!a},".encode())
+    hasher.update(repr(checksums(tensors)).encode())
     return hasher.intdigest()
 
 
-def _learning_rates(optimizer: torch.optim.Optimizer) -> list[object]:
-    return [group.get("lr") for group in optimizer.param_groups]
-
-
-def _ordered_entries(
-    mapping: Mapping[Any, object], digest: Callable[[object, int], int], depth: int
-) -> list[tuple[object, object]]:
-    """Return the keys and values of a mapping in an order that is the same in every process.
-
-    The insertion order may derive from a set, and the string of an arbitrary key may contain its
-    address. Entries with such keys therefore become ``(None, digest)``, ordered by their digests.
-    """
-    plain_keys = sorted(filter(_is_plain_key, mapping), key=str)
-    entries: list[tuple[object, object]] = [(key, mapping[key]) for key in plain_keys]
-    digests = [digest(mapping[key], depth) for key in mapping if not _is_plain_key(key)]
-    entries.extend((None, value) for value in sorted(digests))
-    return entries
+def _flatten(value: object, depth: int) -> Iterator[object]:
+    """Yield leaves and delimiters: ``{"x": [1]}`` yields ``"{", "x", "[", 1, "]", "}"``."""
+    if depth > _MAX_NESTING:
+        return
+    depth += 1
+    if isinstance(value, Mapping):
+        # The insertion order may derive from a set, and the string of an arbitrary key may contain
+        # its address. Entries with such keys are therefore ordered by their digests.
+        yield "{"
+        for key in sorted(filter(_is_plain_key, value), key=str):
+            if isinstance(key, str):  # Any other key may be the identity of an object.
+                yield key
+            yield from _flatten(value[key], depth)
+        yield from sorted(of_value(value[key], depth) for key in value if not _is_plain_key(key))
+        yield "}"
+    elif isinstance(value, list | tuple):
+        yield "["
+        for element in value:
+            yield from _flatten(element, depth)
+        yield "]"
+    elif dataclasses.is_dataclass(value):
+        # Its other fields may be metadata, such as the loading time.
+        for field in dataclasses.fields(value):
+            leaves = _flatten(getattr(value, field.name, None), depth)
+            yield from (leaf for leaf in leaves if isinstance(leaf, torch.Tensor | np.ndarray))
+    else:
+        yield value
 
 
 def _is_plain_key(key: object) -> bool:
@@ -114,51 +123,100 @@ def _is_plain_key(key: object) -> bool:
     return isinstance(key, str | bytes | int | float | enum.Enum | np.generic | None)
 
 
-def _flatten(value: object, depth: int) -> Iterator[object]:
-    """Yield leaves and delimiters: ``{"x": [1]}`` yields ``"{", "x", "[", 1, "]", "}"``."""
-    if depth > _MAX_NESTING:
-        return
-    if isinstance(value, Mapping):
-        yield "{"
-        for key, element in _ordered_entries(value, _batch_digest, depth + 1):
-            if isinstance(key, str):  # Any other key may be the identity of an object.
-                yield key
-            yield from _flatten(element, depth + 1)
-        yield "}"
-    elif isinstance(value, list | tuple):
-        yield "["
-        for element in value:
-            yield from _flatten(element, depth + 1)
-        yield "]"
-    elif dataclasses.is_dataclass(value):
-        for field in dataclasses.fields(value):
-            leaves = _flatten(getattr(value, field.name, None), depth + 1)
-            yield from (leaf for leaf in leaves if isinstance(leaf, torch.Tensor | np.ndarray))
-    else:
-        yield value
+class CheckpointRecord:
+    """The digests of the steps after a checkpoint, which rank 0 writes after the commit.
 
+    Each change starts a thread that rewrites the whole record. Those threads may run in any order,
+    because each reads the latest steps under the lock.
 
-def _update(hasher: xxhash.xxh3_64, tensors: list[torch.Tensor], value: object, depth: int) -> None:
-    """Add a value to ``hasher``, except for its tensors, which are appended to ``tensors``.
-
-    The caller hashes those in one batch, so that each device is synchronized only once.
+    Args:
+        group: The ranks.
+        path: The directory of the checkpoint.
+        wait_for_commit: Blocks until the checkpoint has ended, and returns whether this process
+            has committed it. Several threads may call it at the same time.
     """
-    if isinstance(value, torch.Tensor):
-        shard = local(value)
-        if has_plain_data(shard):
-            tensors.append(shard)
-    elif isinstance(value, np.ndarray | np.generic):
-        if not value.dtype.hasobject:  # The bytes of an object array are addresses.
-            hasher.update(value.tobytes())
-    elif isinstance(value, bytes):
-        hasher.update(value)
-    elif isinstance(value, int | float | str):
-        hasher.update(f"{value!a},".encode())
-    elif depth >= _MAX_NESTING:
-        return
-    elif isinstance(value, Mapping):
-        for _, element in _ordered_entries(value, _value_digest, depth + 1):
-            _update(hasher, tensors, element, depth + 1)
-    elif isinstance(value, list | tuple):
-        for element in value:
-            _update(hasher, tensors, element, depth + 1)
+
+    def __init__(
+        self, group: Group, path: StoragePath, wait_for_commit: Callable[[], bool]
+    ) -> None:
+        self._group = group
+        self._path = path
+        self._wait_for_commit = wait_for_commit
+        # This dictionary is replaced and never modified, because other threads read it. All ranks
+        # have the same steps, but only rank 0 has digests.
+        self._steps: RecordedSteps = {}
+        self._last_attempted = self._steps
+        self._lock = threading.Lock()
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether the record needs no further step."""
+        return len(self._steps) >= _STEPS_PER_RECORD
+
+    def add(self, step: int, digests: StepDigests) -> None:
+        """Add a step that all ranks have completed. This is collective."""
+        self._steps = self._steps | {step: dict(enumerate(self._group.gather(digests)))}
+        if self._group.rank == 0:
+            in_background(self._write)
+
+    def discard_after(self, last_step: int) -> None:
+        """Remove later steps, so that a resume is not compared with faulty results."""
+        self.replace({step: ranks for step, ranks in self._steps.items() if step <= last_step})
+
+    def replace(self, steps: RecordedSteps) -> None:
+        """Replace all steps, and wait briefly for the write, as the process is about to end."""
+        if steps == self._steps:
+            return
+        self._steps = steps
+        if self._group.rank == 0:
+            with _logging_errors(self._path):
+                call_within(self._write, self._path)
+
+    def _write(self) -> None:
+        if not self._wait_for_commit():
+            return
+        with self._lock, _logging_errors(self._path):
+            if self._steps is not self._last_attempted:
+                self._last_attempted = self._steps
+                write_step_record(self._path, msgpack_codec.encode(self._last_attempted))
+
+
+def gather_traces(group: Group, traces: Mapping[int, Trace]) -> RecordedSteps:
+    """Collect each node's traces, by training rank, on the first saver. This is collective."""
+    entries = [
+        (step, rank, msgpack_codec.encode(trace[step]))
+        for rank, trace in traces.items()
+        for step in sorted(trace)[:_STEPS_PER_RECORD]
+    ]
+    steps: RecordedSteps = {}
+    for data in group.gather(entries):
+        for step, rank, digests in msgpack_codec.decode(data, list[tuple[int, int, bytes]]):
+            steps.setdefault(step, {})[rank] = digests
+    return steps
+
+
+def read_trace(context: RunContext, directory: str, group: Group) -> Trace:
+    """Return the steps that this rank has recorded after a checkpoint. This is collective."""
+    traces: list[dict[int, StepDigests]] = [{} for _ in range(group.size)]
+    if group.rank == 0:
+        # The record is optional, so a timeout of 0 disables the retries of an object store.
+        path = storage_path(context.checkpoint_dir, timeout=0.0) / context.job / directory
+        with _logging_errors(path):
+            data = call_within(lambda: read_step_record(path), path)
+            steps = msgpack_codec.decode(data, RecordedSteps) if data else {}
+            for step, by_rank in steps.items():
+                for rank in by_rank.keys() & range(group.size):
+                    traces[rank][step] = msgpack_codec.decode(by_rank[rank], StepDigests)
+    trace: Trace = group.scatter(traces, dict[int, StepDigests])
+    return trace
+
+
+@contextmanager
+def _logging_errors(checkpoint: StoragePath) -> Iterator[None]:
+    """Only log storage errors, because a resume also works without a record."""
+    try:
+        yield
+    except (OSError, ReknitError) as error:
+        log.get("state").debug(
+            "failed to access a step record", checkpoint=checkpoint.name, error=str(error)
+        )

@@ -16,7 +16,7 @@ from torch.utils.data import DataLoader
 
 from reknit._compat.torch_internals import has_rng_tracker
 from reknit._utils.errors import StateError, UsageError
-from reknit.worker.state.checks.changes import ScriptChanges
+from reknit.worker.state.checks.restore_check import ScriptChanges
 from reknit.worker.state.checks.verdict import Condition
 from reknit.worker.state.items import random_state
 from reknit.worker.state.items.items import Items

@@ -57,7 +57,7 @@ class TrainerLoops:
         self.report_difference = session.resume_check.report_difference
         self.is_true_on_all = session.group.is_true_on_all
         self.mark_save = session.mark_trainer_save
-        session.guard.disable_skip_advice()  # `start_step` rejects `--skip-steps`.
+        session.guard.can_skip_steps = False  # `start_step` rejects `--skip-steps`.
 
     def warn(self, reason: str) -> None:
         """Print a reason why a resume may not be exact, once and on rank 0."""

@@ -65,6 +65,8 @@ def _show(summary: dict[str, Any]) -> None:
         f"{_format_time(summary['started'])}"
     )
     output.data(f"goodput  {explain_goodput(summary)}")
+    for finding in summary["resume_findings"]:
+        output.data(_wrap(finding, "resume   "))
 
     at_least = "at least " if summary["goodput_is_upper_bound"] else ""
     if summary["goodput"] is not None:
@@ -72,7 +74,10 @@ def _show(summary: dict[str, Any]) -> None:
         rows = [_phase_row(phase, is_upper_bound=bool(at_least)) for phase in summary["phases"]]
         output.table(("phase", "time", "share"), rows)
 
-    shown = summary["incidents"][-_LISTED_INCIDENTS:]
+    # The verdict on an inexact resume refers to this report for the details.
+    earlier = summary["incidents"][:-_LISTED_INCIDENTS]
+    shown = [incident for incident in earlier if incident["resume"] == "differs"]
+    shown += summary["incidents"][-_LISTED_INCIDENTS:]
     if omitted := summary["incident_count"] - len(shown):
         output.data(f"\n{format_count(omitted, 'earlier incident')} not shown; --json lists more")
     for incident in shown:
@@ -121,6 +126,8 @@ def _show_incident(incident: dict[str, Any], bound: str) -> None:
         title += f" (node {incident['node']})"
     output.data(f"{title}, {', '.join(facts)}")
     output.data(_wrap(incident["cause"], "  cause: "))
+    for finding in incident["resume_findings"]:
+        output.data(_wrap(finding, "  resume: "))
 
     seconds: dict[str, float] = {}
     for phase in incident["phases"]:

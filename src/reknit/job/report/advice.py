@@ -43,7 +43,7 @@ def advise(
     if differing:
         advice.append(
             f"The steps after incident {differing[0]} differed from the original ones, so State "
-            "is probably incomplete. `reknit status` shows the difference, and `--test-resume` "
+            "is probably incomplete. That incident lists the differences, and `--test-resume` "
             "verifies a correction."
         )
     if report["goodput_is_upper_bound"] and incidents:

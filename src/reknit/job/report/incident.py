@@ -117,6 +117,7 @@ class Incident:
     # The result of comparing the repeated steps with the original ones.
     verdict: str | None = None
     compared_steps: int = 0
+    findings: tuple[str, ...] = ()
     # Restart mode: the number of steps that are complete when the incident ends.
     reached_step: int | None = None
     # The steps that an operator's rollback has abandoned, counted from 0.

@@ -120,6 +120,7 @@ def _apply_to_attempt(timeline: Timeline, event: Event, status: Status, at: floa
                 _recovery_index(timeline),
                 verdict=event.verdict,
                 compared_steps=event.compared_steps,
+                findings=event.findings,
             )
         case NumericalFaultReported(run=status.run, generation=attempt.generation):
             timeline = _apply_numerical_fault(timeline, event, at)

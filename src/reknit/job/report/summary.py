@@ -95,6 +95,13 @@ def summarize(timeline: Timeline, status: Status, now: float | None = None) -> d
         "has_lost_events": timeline.has_lost_events,
         "seconds_without_nodes": seconds_without_nodes,
         "phases": [_phase_total(timeline, phase, value, wall) for phase, value in seconds.items()],
+        # A job with a new event log resumes during its startup, which is not listed.
+        "resume_findings": [
+            finding
+            for incident in timeline.incidents
+            if incident.kind == "start"
+            for finding in incident.findings
+        ],
         "incident_count": len(incidents),
         "incidents": incidents[-MAX_LISTED_INCIDENTS:],
         "nodes": _failing_nodes(incidents),
@@ -183,6 +190,7 @@ def _describe_incident(
         "repeated_steps": incident.repeated_steps,
         "resume": incident.verdict,
         "compared_steps": incident.compared_steps,
+        "resume_findings": list(incident.findings),
         "trace": trace,
         "phases": [
             {

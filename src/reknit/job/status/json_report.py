@@ -226,7 +226,7 @@ def _plan(status: Status) -> dict[str, Any]:
 
 
 def _resume(status: Status) -> dict[str, Any]:
-    """Describe the first resume that differed and the verdict of `--test-resume`."""
+    """Describe the resume that differed most and the verdict of `--test-resume`."""
     checks = {"mismatch": status.resumes.mismatch, "test": decisive_test(status)}
     resume: dict[str, Any] = {}
     for name, check in checks.items():

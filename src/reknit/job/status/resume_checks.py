@@ -24,8 +24,10 @@ def describe_check(check: ResumeChecked, *, detail: bool = True) -> str:
     return text
 
 
-def summarize_checks(status: Status, *, ended: bool, detail: bool = True) -> list[str]:
-    """Describe the run's first resume that differed and the result of `--test-resume`.
+def summarize_checks(
+    status: Status, *, ended: bool, detail: bool = True, verified: bool = True
+) -> list[str]:
+    """Describe the run's least exact resume and the result of `--test-resume`.
 
     Most runs have neither.
 
@@ -33,9 +35,13 @@ def summarize_checks(status: Status, *, ended: bool, detail: bool = True) -> lis
         status: The status of the job.
         ended: Whether the run has ended, so that a test without a verdict will not get one.
         detail: Whether to include what differs.
+        verified: Whether to list the tests that have passed.
     """
+    least_exact = status.resumes.mismatch or status.resumes.inconclusive
     checks = dict.fromkeys(
-        check for check in (status.resumes.mismatch, *status.resumes.tests) if check is not None
+        check
+        for check in (least_exact, *status.resumes.tests)
+        if check is not None and (verified or check.verdict != "verified")
     )
     lines = [describe_check(check, detail=detail) for check in checks]
     if status.resumes.tests and status.resumes.mismatch is None:

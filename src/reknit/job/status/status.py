@@ -242,17 +242,20 @@ class RestartStatus:
 class ResumeVerdicts:
     """The results of comparing the steps that were repeated after a resume with the originals."""
 
-    # The first comparison that found a difference. It affects all later steps.
+    # The first of the most serious differences. It affects all later steps.
     mismatch: ResumeChecked | None = None
+    # The latest resume outside a test that may not have been exact.
+    inconclusive: ResumeChecked | None = None
     # The verdicts of `--test-resume` and `--test-resume-at`.
     tests: tuple[ResumeChecked, ...] = ()
-    # The latest inconclusive comparison outside a test.
+    # The latest resume outside a test that was nondeterministic or not compared.
     unverified: ResumeChecked | None = None
 
     def after(self, event: ResumeChecked) -> ResumeVerdicts:
         """Return the verdicts after a further comparison."""
         verdicts = self
-        if event.verdict == "differs" and self.mismatch is None:
+        is_most_serious = self.mismatch is None or event.severity > self.mismatch.severity
+        if event.verdict == "differs" and is_most_serious:
             verdicts = frozen.replace(self, mismatch=event)
         if event.test:
             # A difference that is found after the repeated steps replaces the verdict of its test.
@@ -260,6 +263,8 @@ class ResumeVerdicts:
             return frozen.replace(verdicts, tests=(*other_tests, event))
         if event.verdict in {"verified", "differs"}:
             return verdicts
+        if event.verdict == "inconclusive":
+            return frozen.replace(verdicts, inconclusive=event)
         return frozen.replace(verdicts, unverified=event)
 
 

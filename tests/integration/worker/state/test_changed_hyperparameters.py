@@ -11,7 +11,7 @@ import pytest
 import torch
 from torch.optim import lr_scheduler
 
-from reknit.worker.state.checks.changes import ScriptChanges
+from reknit.worker.state.checks.restore_check import ScriptChanges
 from reknit.worker.state.checks.verdict import Condition
 from reknit.worker.state.items.items import Items
 

@@ -199,18 +199,35 @@ def test_other_verdicts_are_not_reported_without_a_test(verdict: str) -> None:
     ("verdict", "color"),
     [("verified", "green"), ("nondeterministic", "yellow"), ("differs", "red")],
 )
-def test_verdict_of_a_test_is_always_reported(verdict: str, color: str) -> None:
+def test_summary_repeats_the_verdict_of_a_test_unless_it_has_passed(
+    verdict: str, color: str
+) -> None:
     job = Job(test_resume=True)
     job.check(verdict, test=True)
     job.check("verified", 80)
     line = job.complete()
     detail = " (24 compared steps)" if verdict == "verified" else ": the details"
-    assert (line[0].split("; ")[1], line[1]) == (
-        f"resume test: {verdict} after step 40{detail}",
-        color,
-    )
+    expected = f"resume test: {verdict} after step 40{detail}"
+    assert (expected in line[0], line[1]) == (verdict != "verified", color)
+    assert expected in report(job.state.status)["resume"]["summary"]
     assert report(job.state.status)["resume"]["test"]["verdict"] == verdict
     assert bool(job.raised("resume-differs")) == (verdict == "differs")
+
+
+def test_summary_names_the_most_serious_difference() -> None:
+    job = Job()
+    for severity, detail in (4, "a generator"), (8, "a missing epoch"), (5, "a weight"):
+        job.publish(ResumeChecked("r", job.generation, 40, "differs", detail, severity=severity))
+    assert job.complete()[0].endswith("resume differs after step 40: a missing epoch")
+
+
+def test_summary_names_an_inconclusive_resume() -> None:
+    job = Job()
+    job.check("inconclusive")
+    job.check("not compared", 80)
+    text, color = job.complete()
+    assert text.endswith("resume inconclusive after step 40: the details")
+    assert color == "yellow"
 
 
 def test_summary_states_what_the_tests_do_not_cover() -> None:

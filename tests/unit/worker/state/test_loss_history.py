@@ -12,10 +12,7 @@ import pytest
 from reknit.worker.state.loss_history import (
     MAX_SPIKES,
     WINDOW,
-    Loss,
     LossHistory,
-    observe,
-    start_training,
 )
 
 STEADY = [2.0, 2.1] * 100
@@ -27,7 +24,7 @@ def after(
     history = history or LossHistory()
     start = history.first_step if history.latest_step is None else history.latest_step + every
     for index, value in enumerate(values):
-        history = observe(history, Loss(start + index * every, value))
+        history.observe(start + index * every, value)
     return history
 
 
@@ -79,7 +76,8 @@ def test_divergence_is_one_spike_and_can_be_saved() -> None:
 def test_further_training_neither_spikes_nor_recovers() -> None:
     history = after([*STEADY, 90, 90])
     for level in (0.1, 1000):
-        assert after([level] * 200, start_training(history, 202)).spikes == history.spikes
+        further = LossHistory(first_step=202, spikes=history.spikes)
+        assert after([level] * 200, further).spikes == history.spikes
 
 
 def test_history_is_bounded_and_keeps_the_spike_with_lasting_damage() -> None:

@@ -10,9 +10,16 @@ import pytest
 import torch
 from torch import nn
 
-from reknit.worker.state.checks import levels, rules
-from reknit.worker.state.checks.finite_check import FiniteCheck
-from reknit.worker.state.checks.rules import Level, OriginEvidence, ReplicaDigest
+from reknit.events.numerics import NumericalFault
+from reknit.worker.state.checks.guard import Evidence, with_origin
+from reknit.worker.state.checks.numerics import (
+    FiniteCheck,
+    Level,
+    Replica,
+    find_divergences,
+    imbalance,
+    worst_level,
+)
 from reknit.worker.state.items.items import Items
 
 
@@ -37,11 +44,8 @@ def test_levels_agree_with_elementwise_tests(
     wide = tensor.to(torch.complex128)
     expected = Level.NAN if wide.isnan().any() else Level(int(wide.isinf().any()))
     with torch.autocast("cpu"):
-        assert levels.measure([tensor[:0], tensor, torch.arange(3)]) == [
-            Level.FINITE,
-            expected,
-            Level.FINITE,
-        ]
+        assert worst_level([tensor[:0], torch.arange(3), None]) is Level.FINITE
+        assert worst_level([tensor[:0], tensor, torch.arange(3)]) is expected
 
 
 def test_only_unintended_values_are_suspect() -> None:
@@ -67,25 +71,21 @@ def test_only_unintended_values_are_suspect() -> None:
 def test_replica_is_named_only_against_a_majority(
     digests: tuple[int, ...], outvoted: list[int] | None
 ) -> None:
-    other_group = [ReplicaDigest(len(digests), 2, 99)] * 2
-    replicas = [ReplicaDigest(0, len(digests), digest) for digest in digests] + other_group
-    total = sum(rules.imbalance([replica], rank) for rank, replica in enumerate(replicas))
-    found = rules.find_divergences([{"model": replica} for replica in replicas])
+    other_group = [Replica(len(digests), 2, 99)] * 2
+    replicas = [Replica(0, len(digests), digest) for digest in digests] + other_group
+    total = sum(imbalance([replica], rank) for rank, replica in enumerate(replicas))
+    found = find_divergences([{"model": replica} for replica in replicas])
     assert bool(total) == bool(found) == (outvoted is not None)
     assert [one.rank for one in found.values() if one.is_outvoted] == (outvoted or [])
 
 
 def test_origin_is_the_earliest_rank_that_stands_out() -> None:
-    spread = OriginEvidence(5, non_finite_gradients=True, non_finite_loss=True)
-    assert rules.find_origin([None, None], 8) == (8, None)
-    assert rules.find_origin([spread, spread], 8) == (5, None)
-    assert rules.find_origin([spread, OriginEvidence(4, non_finite_loss=True)], 8) == (4, 1)
-    assert rules.find_origin(
-        [
-            spread,
-            OriginEvidence(
-                5, non_finite_gradients=True, non_finite_loss=True, non_finite_batch=True
-            ),
-        ],
-        8,
-    ) == (5, 1)
+    def origin(*evidence: Evidence | None) -> tuple[int, int | None]:
+        fault = with_origin(NumericalFault("non-finite", 8, 0, "weight"), evidence)
+        return fault.step, fault.rank
+
+    spread = Evidence(5, {"gradients", "loss"})
+    assert origin(None, None) == (8, None)
+    assert origin(spread, spread) == (5, None)
+    assert origin(spread, Evidence(4, {"loss"})) == (4, 1)
+    assert origin(spread, Evidence(5, {"gradients", "loss", "batch"})) == (5, 1)

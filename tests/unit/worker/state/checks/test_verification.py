@@ -9,12 +9,12 @@ from reknit.job.run.resume_test_plan import ResumeTestPlan, most_advanced
 from reknit.worker.state.checks.verdict import (
     Comparison,
     Condition,
-    changed_conditions,
-    compare,
-    has_unexplained_difference,
-    verdict,
+    Finding,
+    Severity,
+    Trace,
+    judge,
 )
-from reknit.worker.state.snapshots.parts import DIGEST_FIELDS, StepDigests
+from reknit.worker.state.snapshots.parts import StepDigests
 
 SAME = StepDigests(*[0] * len(StepDigests._fields))
 
@@ -24,30 +24,49 @@ def trace(**changes: int) -> dict[int, StepDigests]:
     return {5: SAME, 6: SAME._replace(**changes)}
 
 
+def compare(*traces: Trace) -> Comparison:
+    comparison = Comparison()
+    for step in traces[0]:
+        comparison.add(step, *(one[step] for one in traces))
+    return comparison
+
+
+def verdict(comparisons: list[Comparison], *, deterministic_kernels: bool = True) -> Finding:
+    return judge(comparisons, deterministic_kernels=deterministic_kernels)[0]
+
+
 def test_verdict_claims_only_what_was_compared() -> None:
-    assert (
-        verdict([compare(trace(), {7: SAME})], deterministic_kernels=True).outcome == "not compared"
-    )
-    outcome, detail = verdict([compare(trace(), trace()), Comparison()], deterministic_kernels=True)
-    assert outcome == "verified"
-    assert "2 compared steps (up to step 6) on 1 of 2 ranks" in detail
+    found = verdict([Comparison(is_data_order_checked=True)])
+    assert found.outcome == "not compared"
+    assert "batch contents and step results were not compared" in found.summary
+    found = verdict([compare(trace(), trace()), Comparison()])
+    assert found.outcome == "verified"
+    assert "2 compared steps (up to step 6) on 1 of 2 ranks" in found.summary
 
 
-@pytest.mark.parametrize("field", DIGEST_FIELDS)
+def test_most_serious_difference_precedes_earlier_ones() -> None:
+    comparison = Comparison(differing={"torch_generators": 5, "weights": 6})
+    comparison.reported += [
+        Finding(Severity.OBSERVED, "differs", "another order"),
+        Finding(Severity.LOST_STEPS, "differs", "a missing epoch"),
+    ]
+    findings = judge([comparison, comparison], deterministic_kernels=True)
+    for finding, subject in zip(findings, ["epoch", "order", "weight", "generator"], strict=True):
+        assert subject in finding.summary
+
+
+@pytest.mark.parametrize("field", sorted(set(StepDigests._fields) - {"has_nan"}))
 def test_only_different_weights_are_excused_by_nondeterministic_kernels(field: str) -> None:
     comparison = compare(trace(), trace(**{field: 1}))
-    assert verdict([comparison], deterministic_kernels=True).outcome == "differs"
+    assert verdict([comparison]).outcome == "differs"
     expected = "nondeterministic" if field == "weights" else "differs"
     assert verdict([comparison], deterministic_kernels=False).outcome == expected
-    assert has_unexplained_difference(comparison, deterministic_kernels=False) == (
-        expected == "differs"
-    )
 
 
 def test_verdict_names_the_earliest_cause() -> None:
     comparisons = [compare(trace(), trace(weights=1)), compare(trace(), trace(weights=1, batch=1))]
-    detail = verdict(comparisons, deterministic_kernels=True).detail
-    assert "in step 6, the batch of rank 1" in detail
+    _, _, summary, detail = verdict(comparisons)
+    assert "in step 6, the batch of rank 1" in summary
     assert "state.loop(loader, replay=True)" in detail
     assert "data position" in detail
 
@@ -55,7 +74,7 @@ def test_verdict_names_the_earliest_cause() -> None:
 @pytest.mark.parametrize("field", ["weights", "torch_generators"])
 def test_verdict_names_the_data_position_when_the_loop_does_not_yield_batches(field: str) -> None:
     """If a loop over a range calls next(iterator), the digests of its batches never differ."""
-    outcome, detail = verdict([compare(trace(), trace(**{field: 1}))], deterministic_kernels=True)
+    _, outcome, _, detail = verdict([compare(trace(), trace(**{field: 1}))])
     assert outcome == "differs"
     assert "data position" in detail
 
@@ -73,7 +92,7 @@ def test_second_replay_separates_nondeterminism_from_lost_state(
     first: dict, second: dict, expected: str
 ) -> None:
     comparison = compare(trace(), trace(**first), trace(**second))
-    assert verdict([comparison], deterministic_kernels=True).outcome == expected
+    assert verdict([comparison]).outcome == expected
 
 
 @pytest.mark.parametrize(
@@ -88,27 +107,22 @@ def test_second_replay_separates_nondeterminism_from_lost_state(
 def test_change_on_any_rank_excuses_only_what_it_affects(
     condition: Condition, changes: dict, expected: str
 ) -> None:
-    comparisons = [compare(trace(), trace(**changes)), Comparison(changed=frozenset({condition}))]
-    assert verdict(comparisons, deterministic_kernels=True).outcome == expected
-
-
-def test_unknown_condition_is_not_a_change() -> None:
-    assert changed_conditions({"hardware": "a"}, {"hardware": "b", "thread count": "1"}) == {
-        Condition.HARDWARE
-    }
+    comparisons = [compare(trace(), trace(**changes)), Comparison(changed={condition})]
+    assert verdict(comparisons).outcome == expected
 
 
 def test_difference_that_a_loop_reports_is_never_excused() -> None:
-    reported = Comparison(reported_difference="the epoch is short", changed=frozenset(Condition))
+    finding = Finding(Severity.OBSERVED, "differs", "the order has changed")
+    reported = Comparison(reported=[finding], changed=set(Condition))
     found = verdict([compare(trace(), trace()), reported], deterministic_kernels=False)
-    assert found == ("differs", "on rank 1, the epoch is short.")
+    assert found == finding
 
 
 @pytest.mark.parametrize("unchecked", [Comparison(), compare(trace(), trace())])
 def test_data_order_is_claimed_only_when_all_ranks_have_checked_it(unchecked: Comparison) -> None:
     checked = replace(unchecked, is_data_order_checked=True)
-    assert "data order" in verdict([checked, checked], deterministic_kernels=True).detail
-    assert "data order" not in verdict([checked, unchecked], deterministic_kernels=True).detail
+    assert "data order" in verdict([checked, checked]).explanation
+    assert "data order" not in verdict([checked, unchecked]).explanation
 
 
 def test_plan_runs_each_test_once_when_nodes_hold_older_plans() -> None:
