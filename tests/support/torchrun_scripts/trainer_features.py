@@ -99,11 +99,24 @@ class Trainer(hf.Trainer):
             log(f"trained-{RANK}", f"{self.state.global_step + 1} {rows.index(row) if row in rows else 'masked'}")
         return super().training_step(model, inputs, *args, **kwargs)
 
+class Loss(torch.nn.Module):
+    """Holds the model, and non-persistent buffers, one of which its first call creates."""
+    def __init__(self, model):
+        super().__init__()
+        self.model = model
+        self.register_buffer("scale", torch.tensor(0.5), persistent=False)
+
+    def forward(self, errors):
+        if not hasattr(self, "first"):
+            self.register_buffer("first", errors.detach().mean(), persistent=False)
+        return self.scale * (errors - self.first).square().mean()
+
 class Distiller(Trainer):
     """Holds a teacher that follows the model, an optimized parameter, and a head with its own optimizer."""
     def __init__(self, *args, **kwargs):
         super().__init__(*args, **kwargs)
         self.teachers = [copy.deepcopy(self.model).eval()]
+        self.loss = Loss(self.model)
         self.weight = torch.nn.Parameter(torch.ones(()))
         self.head = torch.nn.Linear(64, 1)
         self.head_optimizer = torch.optim.Adam(self.head.parameters())
@@ -117,7 +130,7 @@ class Distiller(Trainer):
                 average.data.lerp_(parameter, 0.1)
             targets = self.teachers[0](**inputs).logits
         outputs = model(**inputs)
-        return self.weight * outputs.loss + self.head(outputs.logits - targets).square().mean()
+        return self.weight * outputs.loss + self.loss(self.head(outputs.logits - targets))
 
 def reach(event):
     name = f"{event}:{trainer.state.global_step}"
