@@ -347,9 +347,11 @@ def _describe_saved_steps(summary: RunSummary) -> str | None:
     status = summary.status
     saved = status.saving.step if status.saving.step is not None else status.saving.restored
     reached = _reached_step(status)
+    # The step in which a script leaves its loop is not counted, but it may have been completed.
+    bound = "at least " if status.finished and status.finished.left_loop_early else ""
     if saved is None:
         if reached:
-            return f"no checkpoint; {format_count(reached, 'step')} not saved"
+            return f"no checkpoint; {bound}{format_count(reached, 'step')} not saved"
         if reached is None and status.reported.step is not None:
             return "no checkpoint"
         return None
@@ -358,7 +360,7 @@ def _describe_saved_steps(summary: RunSummary) -> str | None:
     if reached is None:
         parts.append("the ranks could not report their last step")
     elif reached > saved:
-        parts.append(f"{format_count(reached - saved, 'later step')} not saved")
+        parts.append(f"{bound}{format_count(reached - saved, 'later step')} not saved")
     if summary.outcome == "stopped":
         parts.append(f"to resume, repeat the command with --job {status.job}")
     return "; ".join(parts)

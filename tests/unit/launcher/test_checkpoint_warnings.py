@@ -160,3 +160,19 @@ def test_summary_uses_the_singular_for_one_step() -> None:
     assert checkpoint_warning(stopped, "stopped") == (
         "no checkpoint was written: the 1 step of this run cannot be resumed"
     )
+
+
+def test_count_of_unsaved_steps_is_a_lower_bound_after_an_early_exit() -> None:
+    expected = "latest checkpoint at step 14; at least 5 later steps not saved"
+    found = Status("j")
+    for event in (
+        JobSubmitted(run="r", script="t.py", mode="restart"),
+        committed("a", 14),
+        LastStepReported("r", 1, 19),
+        JobFinished(run="r", outcome="completed", left_loop_early=True),
+    ):
+        found = apply_event(found, event, 0.0)
+    assert any(
+        expected in text
+        for text, _ in final_summary(RunSummary("completed", "SIGTERM", 1.0, found, Failures()))
+    )
