@@ -13,10 +13,10 @@ from __future__ import annotations
 
 import collections
 import math
-from collections.abc import Callable
 from typing import Any, NamedTuple, TypedDict
 
 from .accumulation import declared_batch
+from .checks.resume_check import ResumeCheck
 from .group import Group
 from .items.items import Items, OptimizerSteps
 from .resizing import require_size
@@ -39,8 +39,8 @@ _SPANS_EPOCHS = (
     f"each epoch; {_RESTARTED_INDEX}"
 )
 _MISSED_LAST_UPDATE = (
-    "the script steps its optimizer in the last batch of other epochs, but did not in a "
-    f"resumed epoch, so the weights differ from those of an uninterrupted run; {_RESTARTED_INDEX}"
+    "The script steps its optimizer in the last batch of other epochs, but did not in a "
+    f"resumed epoch, so the weights differ from those of an uninterrupted run; {_RESTARTED_INDEX}."
 )
 _COUNTER_HINT = (
     "if the script counts micro-batches, reset the counter after each optimizer step, or convert "
@@ -236,12 +236,12 @@ class BatchWatcher:
         items: Items,
         optimizer_steps: OptimizerSteps,
         group: Group,
-        report_difference: Callable[[str], None],
+        resume_check: ResumeCheck,
     ) -> None:
         self._items = items
         self._optimizer_steps = optimizer_steps
         self._group = group
-        self._report_difference = report_difference
+        self._resume_check = resume_check
         self.meter = BatchMeter(group.size)
         self._saved_world_size = group.size
         self._counted_step: int | None = None
@@ -310,9 +310,10 @@ class BatchWatcher:
                     "reknit.accumulation_steps() can keep it constant"
                 )
             case ShortUpdate(iterations, expected, can_discard=False):
-                self._group.report(
-                    f"warning: the first optimizer step after the resize had only {iterations} of "
-                    f"{expected} micro-batches, and remains in the weights; {_COUNTER_HINT}"
+                self._resume_check.note_caveat(
+                    f"the first optimizer step after the resize had only {iterations} of "
+                    f"{expected} micro-batches",
+                    f"It remains in the weights; {_COUNTER_HINT}.",
                 )
             case ShortUpdate(iterations, expected):
                 reason = (
@@ -334,4 +335,6 @@ class BatchWatcher:
             self._has_missed_update = self._optimizer_steps.is_accumulating(self._items, step)
         if self._steps_at_epoch_end and self._has_missed_update:
             self._has_missed_update = False
-            self._report_difference(_MISSED_LAST_UPDATE)
+            self._resume_check.report_difference(
+                "the resumed epoch has missed its last optimizer step", _MISSED_LAST_UPDATE
+            )

@@ -73,12 +73,6 @@ def restrict_for_snapshot(part: Part, items: Items, group: Group) -> None:
 def restrict_for_resume(saved: SavedState, items: Items, group: Group) -> None:
     """Report the restrictions of a state to restore."""
     _restrict_for_state(saved.header, items, group, is_reshardable=saved.is_reshardable)
-    if saved.resized and saved.header.inside_accumulation:
-        group.report_once(
-            f"warning: a training ended inside a gradient accumulation at step {saved.step}; if "
-            "the script applies these gradients later, they are weighted for the previous world "
-            "size"
-        )
 
 
 def _restrict_for_state(part: Part, items: Items, group: Group, *, is_reshardable: bool) -> None:

@@ -185,9 +185,7 @@ class Session:
     def _set_items(self, items: Items) -> None:
         self._items = items
         self.optimizer_steps.search_again()
-        self.batches = BatchWatcher(
-            items, self.optimizer_steps, self.group, self.resume_check.report_difference
-        )
+        self.batches = BatchWatcher(items, self.optimizer_steps, self.group, self.resume_check)
         self.resume_check.items = items
         self.bucket_orders.set_items(items)
 
@@ -207,6 +205,12 @@ class Session:
         """Move the counters and checks to a saved step. The loops load the items later."""
         saved = found.saved
         resizing.restrict_for_resume(saved, self._items, self.group)
+        if saved.resized and saved.header.inside_accumulation:
+            self.resume_check.note_caveat(
+                f"a training ended inside a gradient accumulation at step {saved.step}",
+                "If the script applies these gradients later, they are weighted for the previous "
+                "world size.",
+            )
         self._losses.restore(saved.losses)
         if self.trainings.is_skipped:
             self._steps.skip_to(saved.step)

@@ -252,6 +252,7 @@ class BufferedGenerations:
                 "all ranks generate the buffered completions again, because a rank failed to "
                 "save its buffers"
             )
+            self._loops.note_caveat("the buffered completions are generated again")
             for name in names:
                 delattr(self._trainer, name)
             vars(self._trainer).update(self._initial)

@@ -158,9 +158,9 @@ class ResumeCheck:
         """Record that the samples that this rank has skipped are those that it had consumed."""
         self._comparison.is_data_order_checked = True
 
-    def note_caveat(self, caveat: str) -> None:
+    def note_caveat(self, caveat: str, explanation: str = "") -> None:
         """Record a possible effect of this resume that the digests cannot show."""
-        self._report(Finding(Severity.CAVEAT, "inconclusive", caveat))
+        self._report(Finding(Severity.CAVEAT, "inconclusive", caveat, explanation))
 
     def report_difference(
         self, reason: str, explanation: str = "", severity: Severity = Severity.OBSERVED

@@ -89,12 +89,16 @@ class BucketOrders:
             for path, model, order in self._orders()
         }
 
-    def restore(self, saved: Mapping[str, SavedBuckets], *, early: bool = False) -> None:
+    def restore(self, saved: Mapping[str, SavedBuckets], *, early: bool = False) -> bool:
         """Give each model its saved buckets, unless the script now configures it differently.
 
         An ``early`` call precedes a regular one. It handles only the models whose saved gradients
         will be loaded directly into their buckets, and does not warn.
+
+        Returns:
+            False if it has warned that a model's buckets cannot be restored.
         """
+        is_exact = True
         for path, model, order in self._orders():
             if path not in saved or (early and not model.gradient_as_bucket_view):
                 continue
@@ -106,10 +110,12 @@ class BucketOrders:
             if wanted != _HALFWAY and set_order(model, wanted):
                 self._final_orders[model] = wanted
             elif not early:
+                is_exact = False
                 self._report(
                     f"warning: the gradient buckets of {path} cannot be restored, so rounding may "
                     "differ"
                 )
+        return is_exact
 
     def _orders(self, *, rebuilds: bool = False) -> list[tuple[str, DistributedDataParallel, str]]:
         if not self._is_available:

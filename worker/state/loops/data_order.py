@@ -31,7 +31,7 @@ from reknit._compat.torch_features import LOADER_ITERATOR
 from reknit._compat.torch_internals import persistent_iterator
 from reknit._utils.errors import StateError
 from reknit.worker.state.checks.step_digests import of_value
-from reknit.worker.state.checks.verdict import Condition
+from reknit.worker.state.checks.verdict import Condition, Severity
 from reknit.worker.state.items import random_state
 from reknit.worker.state.items.items import Items
 
@@ -79,6 +79,14 @@ class Context:
         """Print once why a loop may not resume exactly."""
         self.session.group.report_once(
             f"warning: a loop over a {type(iterable).__name__} may not resume exactly: {reason}"
+        )
+
+    def warn_inexact(self, iterable: object, reason: str) -> None:
+        """Warn about a problem that has affected this resume, and add it to the verdict."""
+        self.warn(iterable, reason)
+        self.session.resume_check.note_caveat(
+            f"the {type(iterable).__name__} may yield other data than without the restart",
+            f"Cause: {reason}.",
         )
 
     def names_of(self, value: object) -> set[str]:
@@ -180,10 +188,11 @@ class DataOrder:
             # A new loader with the same seed looks the same, so these values are not restored.
             unclaimed = self._pipeline.match(self._context.unclaimed)
             if any(variable.digest == saved["initial"] for variable, saved in unclaimed):
-                self._warn(
+                self._context.warn_inexact(
+                    self._iterable,
                     "the loader may have been used by a training that finished before the restart. "
                     "In that case, its random generators and epoch counters were not restored, so "
-                    "earlier shuffles repeat. Create a new loader for each training"
+                    "earlier shuffles repeat. Create a new loader for each training",
                 )
         if site.follows_restart and site.is_length_exact:
             self._on_short_epoch = "raise" if site.has_loaded_position else "report"
@@ -199,12 +208,13 @@ class DataOrder:
                     variable.restore(saved)
                     self._site.assumed += (saved["paths"][0],)
                 case "changed":
-                    self._warn(_ONLY_WHILE_IN_USE)
+                    self._context.warn_inexact(self._iterable, _ONLY_WHILE_IN_USE)
                 case "unknown":
-                    self._warn(
+                    self._context.warn_inexact(
+                        self._iterable,
                         f"{self._describe(saved)} was not restored, because one epoch could not "
                         "show whether the next one continues from it. If it counts epochs, set it "
-                        "before each epoch"
+                        "before each epoch",
                     )
 
     def _observe_between_loops(self, previous: list[tuple[Variable, SavedVariable]]) -> None:
@@ -218,9 +228,10 @@ class DataOrder:
             site.between_loops[path] = "reset" if is_initial else "changed"
             if path in site.assumed:
                 self._session.resume_check.report_difference(
+                    "one epoch may have had a different data order",
                     f"State restored {self._describe(saved)} to its value at the end of the "
-                    "previous epoch, but the script changes it between epochs, so one epoch may "
-                    "have had a different data order; derive the order from the epoch"
+                    "previous epoch, but the script changes it between epochs; derive the order "
+                    "from the epoch.",
                 )
         site.assumed = ()
 
@@ -328,6 +339,7 @@ class DataOrder:
             )
         session.group.report(f"warning: {problem}")
         session.resume_check.note_change(Condition.DATASET)
+        session.resume_check.note_caveat("the dataset has changed", f"Cause: {problem}.")
         self.has_dataset_length_changed = True
 
     @contextmanager
@@ -344,15 +356,16 @@ class DataOrder:
                 advice = "a stream that depends on the training needs state_dict()"
             self._session.resume_check.report_difference(
                 f"the data order of the {self._name} is not the one that was consumed before the "
-                "restart, so this epoch may repeat some samples and omit others. Likely cause: "
-                "the data or the batch size has changed, or the order depends on a value that "
-                f"State cannot find; {advice}"
+                f"restart; {advice}",
+                "This epoch may repeat some samples and omit others. Likely cause: the data or the "
+                "batch size has changed, or the order depends on a value that State cannot find.",
             )
         elif outcome == "partly equal":
-            self._warn(
+            self._context.warn_inexact(
+                self._iterable,
                 "the data order is unchanged, but some fields of the batches differ from those "
                 "before the restart. If the dataset has its own random generator, for example for "
-                "augmentation, pass that generator to State()"
+                "augmentation, pass that generator to State()",
             )
         # Even equal marks cover only a few batches, and the draws may have changed the others.
         elif self.wrapped_loaders and self.digest.has_drawn_since_first_item():
@@ -397,8 +410,9 @@ class DataOrder:
                 "not read to its end; to accept the shorter epoch, add --allow-dataset-change",
             )
         self._session.resume_check.report_difference(
-            f"{problem} after the restart. Likely cause: its saved position is ahead of training, "
-            "or omits buffered samples"
+            f"{problem} after the restart",
+            "Likely cause: its saved position is ahead of training, or omits buffered samples.",
+            Severity.LOST_STEPS,
         )
 
     def end(self, count: int, total: int | None) -> None:

@@ -140,9 +140,9 @@ class Loops:
             order = DataOrder(self.context, iterable, enclosing.order, ordinal)
             enclosing.inner_loop_ends.append(self.resume.skip_loop(order, depth, ordinal))
             self.session.resume_check.note_caveat(
-                "the code after a finished inner state.loop() ran again with the restored weights, "
-                "so any model file or score that it wrote may be wrong; if it writes one, make the "
-                "enclosing loop a plain loop"
+                "the code after a finished inner state.loop() ran again with the restored weights",
+                "Any model file or score that it wrote may be wrong. If it writes one, make the "
+                "enclosing loop a plain loop.",
             )
             return
 
@@ -353,7 +353,8 @@ class Loops:
     def complete_step(self, *, irregular: bool, resumable: bool) -> None:
         """Count a step, and save the state if that is due. See ``Session.step_completed``."""
         session = self.session
-        self._changes.step_completed(self.context.items)
+        if self._changes.pending:
+            self._changes.step_completed(self.context.items)
         if session.step_work is None:
             session.step_work = step_work(self._stack[-1].iterable, self._group.size)
         session.step_completed(

@@ -205,10 +205,11 @@ class OpenLoop:
                 self.loader_iterator = tracked
                 self._skip(tracked, count - tracked.position, loads=not workers)
                 if workers and tracked.sampler.differs:
-                    self.warn(
+                    self.context.warn_inexact(
+                        self.iterable,
                         "its sampler yielded other indices after the restart; the prefetched "
                         "batches were restored, but later ones may differ; give the sampler its "
-                        "own generator, seeded from the epoch"
+                        "own generator, seeded from the epoch",
                     )
                 return tracked
         items = digest.observe_items(iter(source))

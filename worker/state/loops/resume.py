@@ -228,7 +228,7 @@ class LoopResume:
                     self._group,
                 )
             if repeated_samples or loop.wrapped.may_reorder:
-                loop.warn(_ESTIMATED_POSITION)
+                loop.context.warn_inexact(loop.iterable, _ESTIMATED_POSITION)
         return source
 
     def _convert_count(self, loop: OpenLoop, old: Frame) -> None:
@@ -248,9 +248,10 @@ class LoopResume:
                 or frame.fingerprint != old.fingerprint
                 or not is_enumeration(loop.iterable)
             ):
-                loop.warn(
+                loop.context.warn_inexact(
+                    loop.iterable,
                     "it continues after the same number of items at the new world size, which "
-                    "repeats or omits samples if the items are divided among the ranks"
+                    "repeats or omits samples if the items are divided among the ranks",
                 )
             return
         # If the stream loads its position, this count only tracks the progress.
@@ -259,7 +260,7 @@ class LoopResume:
         )
         frame.is_estimated = True
         if method is TransferMethod.ESTIMATE:
-            loop.warn(_ESTIMATED_POSITION)
+            loop.context.warn_inexact(loop.iterable, _ESTIMATED_POSITION)
 
     def _position_to_load(self, loop: OpenLoop, old: Frame) -> Any:
         """Return the argument for the ``load_state_dict()`` of the innermost iterable, if any."""
@@ -307,7 +308,8 @@ class LoopResume:
         # epoch start at the saved position too.
         names = self._names - iterated[-1] if saves_position(innermost.iterable) else self._names
 
-        session.bucket_orders.restore(self.values["buckets"], early=False)
+        if not session.bucket_orders.restore(self.values["buckets"], early=False):
+            session.resume_check.note_caveat("DDP may round the gradients differently")
         self._restorer.restore(names, is_true_on_all=group.is_true_on_all)
         check_restored(
             items, saved, not_iterated - items.expand(self.options.skip_restore_check), group
@@ -338,6 +340,7 @@ class LoopResume:
                     "size; unless that position is valid at any size, samples may be repeated or "
                     "omitted"
                 )
+                session.resume_check.note_caveat(f"{name} may repeat or omit samples")
 
     def _check_fingerprint(self, loop: OpenLoop, old: Frame) -> None:
         # A resize may change this rank's share of the iterable.

@@ -55,6 +55,7 @@ class TrainerLoops:
         self.run = session.context.run
         self.report: Callable[[str], None] = session.group.report
         self.report_difference = session.resume_check.report_difference
+        self.note_caveat = session.resume_check.note_caveat
         self.is_true_on_all = session.group.is_true_on_all
         self.mark_save = session.mark_trainer_save
         session.guard.can_skip_steps = False  # `start_step` rejects `--skip-steps`.

@@ -19,6 +19,7 @@ from reknit.worker.state.group import Group
 from reknit.worker.state.items.items import Items, OptimizerSteps
 from reknit.worker.state.loops.loaders import WrappedLoader, find_wrapped
 from reknit.worker.state.resizing import convert
+from support.loops import unsaved_session
 
 SAMPLES: Any = range(100)
 
@@ -72,10 +73,10 @@ def test_missed_last_update_is_reported_only_when_index_restarts(form: str) -> N
     """The first of four epochs resumes after 4 of its 10 batches."""
     weight = torch.zeros(1, requires_grad=True)
     optimizer = torch.optim.SGD([weight], 1.0)
+    check = unsaved_session().resume_check
     differences: list[str] = []
-    watcher = BatchWatcher(
-        Items({"optimizer": optimizer}), OptimizerSteps(), Group(), differences.append
-    )
+    check.report_difference = lambda *texts: differences.extend(texts)
+    watcher = BatchWatcher(Items({"optimizer": optimizer}), OptimizerSteps(), Group(), check)
     step = 4
     for start in (4, 0, 0, 0):
         watcher.loop_starts(step, is_inside_epoch=bool(start))

@@ -49,7 +49,9 @@ class Attempt:
         self.is_checked = False
         self.saved = copy.deepcopy(saved or {})
         session = unsaved_session()
-        session.resume_check.report_difference = self.differences.append
+        session.resume_check.report_difference = lambda *parts: self.differences.append(
+            ". ".join(map(str, parts))
+        )
         session.resume_check.note_data_order_checked = self.note_data_order_checked
         self.group = session.group
         self._context: Any = Context(session)
