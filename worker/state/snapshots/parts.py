@@ -97,10 +97,6 @@ class StepDigests(NamedTuple):
     has_nan: int  # 1 if they contain NaN, and otherwise 0. Records consist only of integers.
 
 
-# The fields that a resume compares.
-DIGEST_FIELDS = StepDigests._fields[:-1]
-
-
 def loss_history_of(parts: Sequence[Part]) -> LossHistory | None:
     """Return the loss history of a snapshot, given all its parts."""
     return next((part.losses for part in parts if part.losses is not None), None)
