@@ -14,7 +14,7 @@ from reknit._utils import msgpack_codec
 from reknit._utils.large_buffers import Buffer
 from reknit.checkpoint.description import Description, Slice, aligned
 from reknit.worker.state.group import Group
-from reknit.worker.state.tensors import shard_table
+from reknit.worker.state.tensors.blocks import encode_shard_table, shard_paths_digest
 from reknit.worker.state.tensors.checksums import checksums, uses_device_checksum
 
 from .memory import copy_pieces
@@ -154,7 +154,7 @@ def append_metadata(
         header = replace(header, first_shard_digest=digest([entry.checksum for entry in shards]))
 
     encoded = msgpack_codec.encode(description)
-    table = shard_table.encode(description)
+    table = encode_shard_table(description)
     *shared, private = slices
     extended_size = private.size + aligned(len(encoded) + len(table))
     part = replace(
@@ -165,7 +165,7 @@ def append_metadata(
         description_digest=xxhash.xxh3_64_intdigest(encoded),
         shard_table_size=len(table),
         shard_table_digest=xxhash.xxh3_64_intdigest(table),
-        shard_paths_digest=shard_table.paths_digest(description),
+        shard_paths_digest=shard_paths_digest(description),
         size=private.offset + extended_size,
     )
     return part, encoded + table

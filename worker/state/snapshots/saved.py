@@ -25,8 +25,12 @@ from reknit._utils.large_buffers import Buffer
 from reknit.checkpoint.codec import parse_dtype
 from reknit.checkpoint.description import Description, StoredTensor
 from reknit.config.child_process_env import RunContext
-from reknit.worker.state.tensors import shard_table
-from reknit.worker.state.tensors.blocks import Block, expected_holders
+from reknit.worker.state.tensors.blocks import (
+    Block,
+    decode_shard_table,
+    expected_holders,
+    shard_paths_digest,
+)
 from reknit.worker.state.tensors.checksums import RunningChecksum
 from reknit.worker.state.tensors.dtensors import copy_overlap, local, own_block, placeholder
 from reknit.worker.state.tensors.tensor_bytes import raw
@@ -188,7 +192,7 @@ class SavedState:
         paths = {stored.path for stored in self.description.tensors}.union(self.description.aliases)
         # One table for each set of paths suffices, so the cost does not grow with the world size.
         ranks = {part.shard_paths_digest: part.rank for part in self._source.parts}
-        for digest in ranks.keys() - {None, shard_table.paths_digest(self.description)}:
+        for digest in ranks.keys() - {None, shard_paths_digest(self.description)}:
             if missing := self._shard_table(ranks[digest]).keys() - paths:
                 raise StateError(
                     f"{min(missing)} cannot be resharded, because only some ranks have saved it",
@@ -224,7 +228,7 @@ class SavedState:
             data = _read_metadata(
                 self._source, rank, offset, part.shard_table_size, part.shard_table_digest
             )
-            self._shard_tables[rank] = shard_table.decode(data)
+            self._shard_tables[rank] = decode_shard_table(data)
         return self._shard_tables[rank]
 
     def _load(self, stored: StoredTensor, target: torch.Tensor | None, wanted: Block) -> None:

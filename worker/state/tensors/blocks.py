@@ -1,12 +1,17 @@
-"""The geometry of rectangular blocks of a tensor. This module is pure."""
+"""The geometry of shards, and the table of those that a rank has saved. This module is pure."""
 
 from __future__ import annotations
 
 import math
+import zlib
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from reknit.checkpoint.description import ShardGrid, StoredTensor
+import msgspec
+import xxhash
+
+from reknit._utils import msgpack_codec
+from reknit.checkpoint.description import Description, ShardGrid, StoredTensor
 
 
 class Block(NamedTuple):
@@ -114,3 +119,29 @@ def expected_holders(grid: ShardGrid, shape: tuple[int, ...], wanted: Block) -> 
                 smaller.append((number * count + chunk, shard))
         cells = smaller
     return [grid.ranks[number] for number, _ in cells]
+
+
+def encode_shard_table(description: Description) -> bytes:
+    """Return a rank's shards, which a resize reads instead of its much larger description."""
+    shards = _shards(description)
+    return zlib.compress(msgpack_codec.encode(shards), zlib.Z_BEST_SPEED) if shards else b""
+
+
+def decode_shard_table(data: bytes | memoryview) -> dict[str, StoredTensor]:
+    """Return the shards in a verified table, by path."""
+    shards = msgpack_codec.decode(zlib.decompress(data), list[StoredTensor]) if data else []
+    return {stored.path: stored for stored in shards}
+
+
+def shard_paths_digest(description: Description) -> int | None:
+    """Return a digest that shows whether two ranks have saved the same DTensors, if any."""
+    paths = sorted(stored.path for stored in _shards(description))
+    return xxhash.xxh3_64_intdigest(msgpack_codec.encode(paths)) if paths else None
+
+
+def _shards(description: Description) -> list[StoredTensor]:
+    shards = [stored for stored in description.tensors if stored.sharded_like]
+    # A tied DTensor is stored once, but each of its paths gets an entry.
+    for path, index in description.aliases.items():
+        shards.append(msgspec.structs.replace(description.tensors[index], path=path))
+    return shards

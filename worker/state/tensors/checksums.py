@@ -48,15 +48,13 @@ _MIX_MULTIPLIERS = np.array([0xBF58476D1CE4E5B9, 0x94D049BB133111EB], np.uint64)
 
 def checksums(tensors: Sequence[torch.Tensor]) -> list[int]:
     """Return the checksum of each tensor's bytes. Each accelerator is synchronized once."""
-    on_devices = [tensor for tensor in tensors if uses_device_checksum(tensor)]
-    device_results = iter(device_checksums(on_devices))
-    results = []
-    for tensor in tensors:
-        if uses_device_checksum(tensor):
-            results.append(next(device_results))
-        else:
-            results.append(xxhash.xxh3_64_intdigest(tensor_bytes.raw(tensor).data))
-    return results
+    on_devices = iter(device_checksums(list(filter(uses_device_checksum, tensors))))
+    return [
+        next(on_devices)
+        if uses_device_checksum(tensor)
+        else xxhash.xxh3_64_intdigest(tensor_bytes.raw(tensor).data)
+        for tensor in tensors
+    ]
 
 
 def uses_device_checksum(tensor: torch.Tensor) -> bool:
@@ -164,11 +162,8 @@ def _sum_on_host(data: npt.NDArray[np.uint8]) -> npt.NDArray[np.int64]:
     whole, rest = np.split(data, [len(data) - len(data) % _ROW_BYTES])
     last_row = np.concatenate([rest, np.zeros(_row_padding(len(rest)), np.uint8)])
     keys = _keys(HOST).numpy()
-    sums = []
-    for part in (whole, last_row):
-        rows = part.view(np.int32).reshape(-1, _ROW_WORDS)
-        sums.append(np.einsum("ij,j->i", rows, keys))
-    return np.concatenate(sums)
+    matrices = (part.view(np.int32).reshape(-1, _ROW_WORDS) for part in (whole, last_row))
+    return np.concatenate([np.einsum("ij,j->i", rows, keys) for rows in matrices])
 
 
 def _sum_on_device(tensors: Sequence[torch.Tensor], total_bytes: int) -> torch.Tensor:

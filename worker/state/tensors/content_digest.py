@@ -12,7 +12,8 @@ from __future__ import annotations
 
 import dataclasses
 import enum
-from collections.abc import Mapping, Sequence, Set
+import itertools
+from collections.abc import Iterable, Mapping, Sequence, Set
 from typing import Any
 
 import numpy as np
@@ -38,121 +39,81 @@ _PLAIN = (
     torch.dtype,
     torch.device,
 )
-# The common dtypes, which `_hash_tensor` reads through NumPy for speed.
+# The common dtypes, which `_tensor_data` reads through NumPy for speed.
 _NUMPY_DTYPES = frozenset({torch.float32, torch.float64, torch.int32, torch.int64, torch.uint8})
 _MAX_DEPTH = 12
 """Maximum nesting depth. A more deeply nested value is assumed to contain a reference cycle."""
 
 
-class OpaqueValueError(TypeError):
-    """A value contains an object whose content cannot be read, such as a file or a function."""
-
-
 def digest(value: Any) -> int:
-    """Return a digest of ``value``, or ``UNREADABLE`` if a part of its content cannot be read.
-
-    Two ``UNREADABLE`` results do not imply equal content.
-    """
-    hasher = xxhash.xxh3_64()
+    """Return a digest of ``value``, or ``UNREADABLE`` if a part of its content cannot be read."""
     try:
-        _update(hasher, value, depth=0)
-    except (OpaqueValueError, RuntimeError, ValueError, AttributeError):
+        return max(_digest(value, 0), UNREADABLE + 1)
+    except (RuntimeError, ValueError, AttributeError):
         # An unusual sample must not stop training. For example, a meta tensor raises RuntimeError,
         # a closed image raises ValueError, and an unset dataclass field raises AttributeError.
         return UNREADABLE
-    return max(hasher.intdigest(), UNREADABLE + 1)
+
+
+def _digest(value: Any, depth: int) -> int:
+    hasher = xxhash.xxh3_64()
+    _update(hasher, value, depth)
+    return hasher.intdigest()
 
 
 def _update(hasher: xxhash.xxh3_64, value: Any, depth: int) -> None:
-    """Add a value to the hash.
-
-    The order of the cases matters: ``np.float64`` is also a float, and strings and bytes are also
-    sequences.
-    """
     if depth > _MAX_DEPTH:
-        raise OpaqueValueError("the value is nested too deeply")
+        raise ValueError("the value is nested too deeply")
+    header, data, children = _split(value, depth)
+    # The header distinguishes `[[1], 2]` from `[[1, 2]]`.
+    hasher.update("\0".join(map(str, header)).encode(errors="surrogatepass") + b"\n")
+    hasher.update(data)
+    for child in children:
+        _update(hasher, child, depth + 1)
+
+
+def _split(value: Any, depth: int) -> tuple[Sequence[object], Any, Iterable[Any]]:  # noqa: PLR0911
+    """Return a value's type and size, its bytes, and the values that it contains."""
+    if type(value) in (tuple, list):  # Most samples have these types, and the checks are slow.
+        return ("sequence", len(value)), b"", value
+    # The order matters: `np.float64` is also a float, and strings and bytes are also sequences.
     match value:
-        # Most samples are of these types, and the checks below are slow.
-        case _ if type(value) in (tuple, list):
-            _hash_sequence(hasher, value, depth + 1)
         case torch.Tensor():
-            _hash_tensor(hasher, value)
+            return ("tensor", value.dtype, tuple(value.shape)), _tensor_data(value), ()
         case np.ndarray() | np.generic() if not value.dtype.hasobject:
-            _hash_header(hasher, "array", value.dtype, value.shape)
-            hasher.update(np.ascontiguousarray(value).tobytes())
+            return ("array", value.dtype, value.shape), value.tobytes(), ()
         case _ if isinstance(value, _PLAIN):
-            # repr() is exact, including for floats.
-            _hash_header(hasher, type(value).__name__, repr(value))
+            return (type(value).__name__, repr(value)), b"", ()
         case bytes() | bytearray():
-            _hash_header(hasher, "bytes", len(value))
-            hasher.update(value)
-        case np.ndarray():
-            _hash_header(hasher, "objects", value.shape)
-            _hash_items(hasher, value.ravel().tolist(), depth + 1)
-        case Mapping():
-            _hash_header(hasher, "mapping", len(value))
-            keys_and_values = [part for pair in value.items() for part in pair]
-            _hash_items(hasher, keys_and_values, depth + 1)
-        case Set():
-            digests = sorted(_separate_digest(item, depth + 1) for item in value)
-            _hash_header(hasher, "set", *digests)
+            return ("bytes", len(value)), value, ()
         case Sequence():
-            _hash_sequence(hasher, value, depth + 1)
-        case _:
-            _hash_object(hasher, value, depth + 1)
+            return ("sequence", len(value)), b"", value
+        case np.ndarray():
+            return ("objects", value.shape), b"", value.ravel().tolist()
+        case Mapping():
+            return ("mapping", len(value)), b"", itertools.chain(*value.items())
+        case Set():
+            return ("set", *sorted(_digest(item, depth + 1) for item in value)), b"", ()
+    return ("object", type(value).__qualname__), b"", [_attributes(value)]
 
 
-def _hash_items(hasher: xxhash.xxh3_64, items: list[Any], depth: int) -> None:
-    for item in items:
-        _update(hasher, item, depth)
+def _tensor_data(tensor: torch.Tensor) -> memoryview | bytes:
+    if tensor.layout is not torch.strided:
+        tensor = tensor.detach().to_dense()
+    if type(tensor) is torch.Tensor and tensor.dtype in _NUMPY_DTYPES:
+        # The calls into torch below would take longer than hashing a typical sample.
+        return np.ascontiguousarray(tensor.numpy(force=True)).data
+    if not tensor.numel():
+        return b""
+    return tensor_bytes.on_device(tensor.cpu(), 0, tensor.nbytes).numpy().data
 
 
-def _hash_sequence(hasher: xxhash.xxh3_64, value: Sequence[Any], depth: int) -> None:
-    _hash_header(hasher, "sequence", len(value))
-    for item in list(value):
-        _update(hasher, item, depth)
-
-
-def _hash_header(hasher: xxhash.xxh3_64, *fields: object) -> None:
-    """Hash a value's type and size, which distinguish ``[[1], 2]`` from ``[[1, 2]]``."""
-    hasher.update("\0".join(map(str, fields)).encode(errors="surrogatepass") + b"\n")
-
-
-def _hash_tensor(hasher: xxhash.xxh3_64, tensor: torch.Tensor) -> None:
-    is_plain = type(tensor) is torch.Tensor and tensor.layout is torch.strided
-    if is_plain and tensor.dtype in _NUMPY_DTYPES:
-        # The result is the same as below, where the calls into torch take longer than hashing a
-        # typical sample.
-        array = tensor.numpy(force=True)
-        _hash_header(hasher, "tensor", tensor.dtype, array.shape)
-        hasher.update(np.ascontiguousarray(array).data)
-        return
-
-    plain = tensor.detach()
-    if plain.layout is not torch.strided:
-        plain = plain.to_dense()
-    plain = plain.cpu()
-    _hash_header(hasher, "tensor", plain.dtype, tuple(plain.shape))
-    if plain.numel():
-        hasher.update(tensor_bytes.on_device(plain, 0, plain.nbytes).numpy().data)
-
-
-def _separate_digest(value: Any, depth: int) -> int:
-    hasher = xxhash.xxh3_64()
-    _update(hasher, value, depth)
-    return int(hasher.intdigest())
-
-
-def _hash_object(hasher: xxhash.xxh3_64, value: Any, depth: int) -> None:
-    """Hash an image, or an object that stores its content in attributes."""
-    _hash_header(hasher, "object", type(value).__qualname__)
+def _attributes(value: Any) -> object:
     if callable(getattr(value, "tobytes", None)) and hasattr(value, "size"):
         # This recognizes a PIL image without importing that optional package.
-        _update(hasher, (getattr(value, "mode", ""), value.size, value.tobytes()), depth)
-    elif dataclasses.is_dataclass(value):
-        fields = {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
-        _update(hasher, fields, depth)
-    elif callable(value) or not hasattr(value, "__dict__"):
-        raise OpaqueValueError(type(value).__name__)
-    else:
-        _update(hasher, vars(value), depth)
+        return getattr(value, "mode", ""), value.size, value.tobytes()
+    if dataclasses.is_dataclass(value):
+        return {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
+    if callable(value):
+        raise ValueError("a function has no content")  # noqa: TRY004
+    return value.__dict__
