@@ -16,7 +16,7 @@ from reknit.checkpoint.description import Description, StoredTensor
 from reknit.worker.process import script_snapshot
 from reknit.worker.state.group import Group
 from reknit.worker.state.items.capture import CapturedState, EncodedItem, capture
-from reknit.worker.state.items.items import Items, is_data_source
+from reknit.worker.state.items.items import Items, is_data_source, root_name
 from reknit.worker.state.items.optimizers import Hyperparameters, changed_hyperparameters
 from reknit.worker.state.items.restore import with_saved_names
 from reknit.worker.state.snapshots.saved import SavedState
@@ -63,7 +63,7 @@ def check_restored(items: Items, saved: SavedState, names: Collection[str], grou
             f"{name} was not restored correctly: {difference}",
             hint=(
                 "make load_state_dict() load everything that state_dict() returns; if the "
-                f"difference is intended, pass skip_restore_check=[{name!r}] to State"
+                f"difference is intended, pass skip_restore_check=[{root_name(name)!r}] to State"
             ),
         )
     # Usually, all ranks find the same items, so one broadcast replaces an all-gather.
