@@ -11,6 +11,7 @@ from urllib.parse import urljoin
 
 import httpx
 
+from harness.processes import service_process
 from harness.sandbox import Sandbox
 from harness.state_directory import dashboard_token
 from harness.waiting import TIMEOUT, until
@@ -64,7 +65,7 @@ def test_url_in_the_log_shows_the_job_and_only_the_access_token_controls_it(
         assert driver.get_cookies() == []
         assert token not in f"{run.shown} {sandbox.processes()}"
 
-        (monitor,) = (pid for pid, title in sandbox.processes().items() if "monitor" in title)
+        (monitor,) = sandbox.pids(service_process("monitor"))
         os.kill(monitor, signal.SIGKILL)
         page.shows("#connection", "Reconnecting")
         until(lambda: not page.text("#connection"), "the page to reconnect", TIMEOUT, 0.1)
