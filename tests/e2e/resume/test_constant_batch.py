@@ -63,7 +63,7 @@ def test_resizes_give_weights_of_fixed_size(sandbox: Sandbox, expected: Weights)
         sandbox.call("scale", str(ranks), "--job=batch")
 
     assert job.wait() == 0, job.shown
-    assert job.shown.count("because the world size has changed") == len(RESIZES), job.shown
+    assert job.shown.count("after a change of the world size") == len(RESIZES), job.shown
     assert "reknit: warning" not in job.shown, job.shown
     assert "changed the global batch" not in job.shown, job.shown
     assert_matches(sandbox, expected, FORMS)

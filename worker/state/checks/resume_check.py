@@ -170,9 +170,9 @@ class ResumeCheck:
         self._report(Finding(severity, "differs", summary, explanation))
 
     def _report(self, finding: Finding) -> None:
-        reported = self._comparison.reported
-        if all(earlier.severity != finding.severity for earlier in reported):
-            reported.append(finding)
+        reported = by_severity([*self._comparison.reported, finding])
+        if reported != self._comparison.reported:
+            self._comparison.reported = reported
             self._unpublished = max(self._unpublished, finding.severity)
 
     # The verdict

@@ -134,9 +134,12 @@ def judge(
 
 
 def by_severity(findings: Sequence[Finding]) -> list[Finding]:
-    """Return the first finding of each severity, since most ranks and steps repeat it."""
-    first = {finding.severity: finding for finding in reversed(findings)}
-    return sorted(first.values(), reverse=True)
+    """Return each caveat, and the first finding of any other severity, which most ranks repeat."""
+    first: dict[object, Finding] = {}
+    for finding in sorted(findings, key=lambda finding: -finding.severity):
+        is_caveat = finding.severity is Severity.CAVEAT
+        first.setdefault(finding if is_caveat else finding.severity, finding)
+    return list(first.values())
 
 
 def _judge_differences(

@@ -295,11 +295,9 @@ def _members(value: Any) -> dict[Any, Any]:
         return arguments_of(value)
     if _has_type(value, class_if_imported("tqdm", "tqdm")):
         return {"iterable": value.iterable}  # The counters of a progress bar order no data.
-    members = {
+    members = {  # A counter may have its first value in the class.
         name: member
-        for base in reversed(
-            type(value).__mro__
-        )  # A counter may have its first value in the class.
+        for base in reversed(type(value).__mro__)
         for name, member in vars(base).items()
         if type(member) is int and not name.startswith("__")
     }

@@ -18,6 +18,7 @@ def test_later_finding_is_printed_only_when_it_is_more_serious(
     attached = agent_channel.Attached(1, {}, "", 0, 0.0)
     context = RunContext(endpoint=Endpoint(url=""), job="job", run="run", node="a")
     agent, rank = agent_channel.pair()
+    findings: list[str] = []
     with agent, rank:
         check = ResumeCheck(Group(), rank, attached, context, before_restart=lambda: None)
 
@@ -27,10 +28,15 @@ def test_later_finding_is_printed_only_when_it_is_more_serious(
             assert not check.has_mismatch()
             message, _ = agent_channel.receive(agent, wait=False)
             assert isinstance(message, agent_channel.ResumeCompared)
+            findings.extend(message.event.findings)
             return message.event.detail, capsys.readouterr().err
 
         check.note_caveat("rounding may differ")
         assert publish()[1] == "reknit: resume check is inconclusive: rounding may differ\n"
+
+        check.note_caveat("an update was short")
+        assert publish() == ("rounding may differ", "")
+        assert "an update was short." in findings
 
         check.report_difference("an epoch is missing", severity=Severity.LOST_STEPS)
         assert publish()[1] == "reknit: warning: resume differs: on rank 0, an epoch is missing\n"
