@@ -33,7 +33,7 @@ from torch.utils.data import Sampler
 
 from reknit._utils.errors import StateError, UsageError
 from reknit.worker.state.api import State
-from reknit.worker.state.items.items import has_state_dict
+from reknit.worker.state.items.items import Items, has_state_dict
 from reknit.worker.state.loops.loaders import GlobalPosition
 
 from .horovod import (
@@ -103,8 +103,9 @@ class TorchState:
 
     def sync(self) -> None:
         """Overwrite the state of all ranks with the state of rank 0."""
-        for name in self._names:
-            item = getattr(self, name)
+        # The objects in a list or dictionary must also be updated in place, and not replaced.
+        items = Items({name: getattr(self, name) for name in self._names})
+        for name, item in list(items.values.items()):
             if isinstance(item, torch.nn.Module):
                 _broadcast_module(item)
             elif isinstance(item, torch.optim.Optimizer):
@@ -112,7 +113,9 @@ class TorchState:
             elif has_state_dict(item):
                 item.load_state_dict(broadcast_object(item.state_dict()))
             else:
-                setattr(self, name, broadcast_object(item))
+                items.replace(name, broadcast_object(item))
+        for name, value in items.declared.items():
+            setattr(self, name, value)
 
     def _call(self, function: Callable[[], Any]) -> Any:
         """Run an elastic function inside an endless ``State`` loop, from its latest commit.

@@ -62,6 +62,10 @@ model = Tagged(1, 1)
 sgd = torch.optim.SGD(model.parameters(), lr=np.float64(1 + rank))
 hvd.elastic.TorchState(model, sgd).sync()
 assert (model.tag, sgd.param_groups[0]["lr"]) == (0, 1)
+sgd.param_groups[0]["lr"] = 2 + rank
+state = hvd.elastic.TorchState(optimizers=(sgd, rank), epoch=rank)
+state.sync()
+assert (state.optimizers, state.epoch, sgd.param_groups[0]["lr"]) == ((sgd, 0), 0, 2)
 with pytest.raises(UsageError, match="in place"):
     hvd.broadcast_parameters(model.state_dict(), 0)
 print("RESULT passed")
