@@ -59,7 +59,8 @@ _UNDECLARED = (
 )
 _CAUSES = {
     "batch": (
-        "a data position that is not restored, as with a missing sampler.set_epoch(); or a random "
+        "a data position that is not restored, as with a missing sampler.set_epoch(); a stream "
+        "that depends on the training, which needs state_dict(); or a random "
         "generator inside the dataset, which needs state.loop(loader, replay=True) if the loader "
         "has worker processes"
     ),

@@ -117,7 +117,7 @@ class OpenLoop:
     loader_iterator: LoaderIterator | None = None  # `iterator`, or the source of Accelerate's.
     items_fetched: int = 0  # By this process, without the skipped ones.
     is_exhausted: bool = False
-    has_loaded_position: bool = False
+    resumes_litdata: bool = False  # The iterable is a loader of litdata that has loaded a position.
     before_fetch: Any = None  # The position of a resizable stream before a prefetched item.
     # Without this moment, no snapshot can be taken in an inner loop of the current iteration.
     iteration_start: Moment | None = None
@@ -185,7 +185,9 @@ class OpenLoop:
         """Open ``source`` after ``count`` items, in the cheapest way that applies."""
         if position is not None:
             source.load_state_dict(position)
-            self.has_loaded_position = True
+            self.resumes_litdata = isinstance(
+                self.iterable, class_if_imported("litdata", "StreamingDataLoader")
+            )
             return iter(source)
         if isinstance(source, range):  # Its fingerprint already determines its order.
             return iter(source[count:])
@@ -227,6 +229,15 @@ class OpenLoop:
     def fetch_and_check(self) -> Any:
         """Return one of the first two items, and warn if it draws from a global generator."""
         iterable = self.iterable
+        if (
+            self.resumes_litdata
+            and self.items_fetched == 1
+            and self.frame.started
+            and iterable.generator is None
+        ):
+            # It draws the seed of its workers only now, but the saved epoch had already drawn one.
+            with random_state.preserved(None):
+                return next(self.iterator, END)
         # A wrapper may start its loader, which draws a seed, when the first batch is requested.
         is_wrapped = is_prepared(iterable) or self.order.wrapped_loaders
         is_checked = self.items_fetched == (2 if is_wrapped else 1)
@@ -291,8 +302,5 @@ class OpenLoop:
             self.iterator.release()
         # litdata starts every epoch at a loaded position until an iterator is read past its end,
         # which neither Lightning nor a loop with `break` does.
-        loader = self.iterable
-        if self.has_loaded_position and isinstance(
-            loader, class_if_imported("litdata", "StreamingDataLoader")
-        ):
+        if self.resumes_litdata:
             self.iterable.restore = False

@@ -11,6 +11,7 @@ import itertools
 import random
 import weakref
 from collections.abc import Callable, Iterator
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -510,3 +511,32 @@ def test_stream_that_replays_other_items_is_advised_to_save_its_position() -> No
     attempt = Attempt(attempt.saved)
     attempt.epoch(forward(range(1, 9)))
     assert "needs state_dict()" in attempt.differences[0]
+
+
+@pytest.mark.slow
+def test_litdata_resumes_when_its_epochs_are_not_read_past_their_end(tmp_path: Path) -> None:
+    litdata = pytest.importorskip("litdata")
+    writer = litdata.streaming.writer.BinaryWriter(str(tmp_path), chunk_size=4)
+    for index in SAMPLES:
+        writer[index] = index
+    writer.done()
+    writer.merge()
+    original, restarted = (
+        litdata.StreamingDataLoader(
+            litdata.StreamingDataset(str(tmp_path), shuffle=True), batch_size=3
+        )
+        for _ in range(2)
+    )
+    batches = iter(original)
+    steps(itertools.islice(batches, 5))
+    position, generators = original.state_dict(), random_state.capture(None)
+    expected = steps(itertools.islice(batches, 3)) + steps(original)
+
+    loops = start_training()
+    loop = loops.enter(restarted)
+    loop.frame.started = 5
+    loop.open(restarted, position)
+    random_state.restore(generators, None)
+    actual = steps(loops.advance(loop) for _ in range(3))
+    loops.leave(loop)
+    assert actual + steps(loops.run(restarted)) == expected
