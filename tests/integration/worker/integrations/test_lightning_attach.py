@@ -22,7 +22,7 @@ from reknit._utils.errors import StateError, UsageError
 from reknit.worker.integrations.lightning import _compat, batches, fit
 from reknit.worker.integrations.lightning.files import CheckpointFiles
 from reknit.worker.state.group import Group
-from reknit.worker.state.loops.pipeline import Pipeline
+from reknit.worker.state.loops.pipeline import Histories, Pipeline
 from reknit.worker.state.resizing import BatchPlanner
 
 pytestmark = pytest.mark.slow  # Importing Lightning takes several seconds.
@@ -96,7 +96,8 @@ def test_generator_of_a_wrapped_sampler_is_found(package: Any) -> None:
     wrapper = package.trainer.connectors.data_connector.DistributedSamplerWrapper
     sampler = RandomSampler(range(8), generator=torch.Generator())
     loader: Any = DataLoader(range(8), sampler=wrapper(sampler, num_replicas=2, rank=0))
-    assert any(variable.owner is sampler.generator for variable in Pipeline(loader).variables)
+    variables = Pipeline(loader, Histories()).variables
+    assert any(variable.owner is sampler.generator for variable in variables)
 
 
 def test_attach_changes_nothing_outside_reknit_run(package: Any) -> None:
