@@ -5,9 +5,10 @@ from __future__ import annotations
 import contextlib
 import os
 import socket
-from collections.abc import Iterator
+from collections.abc import Callable, Collection, Iterator
 
 import pytest
+import torch
 
 from reknit._utils import memfd
 from reknit.config.child_process_env import Endpoint, RunContext
@@ -15,9 +16,12 @@ from reknit.network.links import peer_connection
 from reknit.network.links.listener import Listener
 from reknit.worker.process.agent_channel import Attached
 from reknit.worker.state.group import Group
+from reknit.worker.state.items.capture import capture
+from reknit.worker.state.items.items import Items
 from reknit.worker.state.snapshots import protocol
+from reknit.worker.state.snapshots.contents import WrittenPart
 from reknit.worker.state.snapshots.memory import SnapshotFile
-from reknit.worker.state.snapshots.parts import Part, PartCopy, StepDigests
+from reknit.worker.state.snapshots.parts import Part, PartCopy, SnapshotId, StepDigests
 from reknit.worker.state.snapshots.replicated import Journal, ReplicatedSnapshots
 
 
@@ -77,3 +81,32 @@ def test_header_can_have_any_size(trainings: int) -> None:
     file.seal(part)
     assert protocol.read_header(file.descriptor) == part
     assert set(file.allocate(part.size)) == {7}
+
+
+def take(
+    memory: ReplicatedSnapshots,
+    step: int,
+    size: int = 64,
+    *,
+    in_use: Collection[SnapshotId] = (),
+    free_previous: Callable[[], None] | None = None,
+) -> WrittenPart | None:
+    values = {"weight": torch.full((size,), step, dtype=torch.uint8)}
+    header = Part(step=step, rank=0, world_size=1)
+    contents = memory.divide(capture(Items(values), values), b"", header)
+    return memory.store(contents, leaving=False, in_use=in_use, free_previous=free_previous)
+
+
+def test_older_snapshot_is_overwritten_unless_it_is_in_use(memory: ReplicatedSnapshots) -> None:
+    written = list(filter(None, (take(memory, step, in_use=[(1, 2)]) for step in (1, 2, 3, 4))))
+    assert [one.data[0] for one in written] == [3, 2, 3, 4]
+    assert [one.part.previous for one in written] == [None, (1, 1), (1, 2), (1, 3)]
+
+
+def test_only_checkpoints_get_a_copy_beyond_the_budget(memory: ReplicatedSnapshots) -> None:
+    take(memory, 1)
+    assert take(memory, 2, 2**21) is None
+    freed = []
+    written = take(memory, 3, free_previous=lambda: freed.append(True))
+    assert written is not None
+    assert (written.data[0], freed, memory.latest, memory.fits) == (3, [True], (1, 1), False)
