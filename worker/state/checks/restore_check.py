@@ -15,10 +15,11 @@ from reknit.checkpoint.codec import leaves, tensor_index
 from reknit.checkpoint.description import Description, StoredTensor
 from reknit.worker.process import script_snapshot
 from reknit.worker.state.group import Group
-from reknit.worker.state.items.capture import CapturedState, EncodedItem, capture
+from reknit.worker.state.items.capture import EncodedItem, capture
 from reknit.worker.state.items.items import Items, is_data_source, root_name
 from reknit.worker.state.items.optimizers import Hyperparameters, changed_hyperparameters
 from reknit.worker.state.items.restore import with_saved_names
+from reknit.worker.state.snapshots.contents import CapturedState
 from reknit.worker.state.snapshots.saved import SavedState
 from reknit.worker.state.tensors.checksums import checksums, device_checksums, uses_device_checksum
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 import functools
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
@@ -20,6 +19,7 @@ from reknit._utils.formatting import format_count, format_names
 from reknit.checkpoint.codec import Encoder, check_tensor, dtype_name, has_plain_data
 from reknit.checkpoint.description import Description, ShardGrid, StoredTensor
 from reknit.checkpoint.export import config_files, is_parallel
+from reknit.worker.state.snapshots.contents import CapturedState
 from reknit.worker.state.tensors.checksums import checksums
 from reknit.worker.state.tensors.dtensors import (
     device_offset,
@@ -51,17 +51,6 @@ class EncodedItem(NamedTuple):
     # A module has its extras here. A parameter has "grad", and a container has "origins", which
     # maps the keys of its parts to their entries in `Items.containers`.
     extras: Any = None
-
-
-@dataclasses.dataclass(frozen=True, slots=True)
-class CapturedState:
-    """The serialized items of a ``State``, and the live tensors that they refer to by index."""
-
-    description: Description  # Its tensors have no checksums and no locations yet.
-    tensors: list[torch.Tensor]
-    optimizer_tensors: list[int]  # The indices of the tensors that belong to optimizers.
-    indices: Mapping[Any, int]  # The index of each tensor, by its `identity`.
-    checksums: list[int] | None = None  # Those of the tensors, if they have already been computed.
 
 
 def capture(items: Items, values: Mapping[str, Any], *, gradients: bool = True) -> CapturedState:

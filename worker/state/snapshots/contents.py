@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Collection, Mapping, Sequence
-from typing import Protocol
+from typing import Any
 
 import torch
 import xxhash
@@ -34,24 +34,15 @@ from .placement import (
 BufferContents = Collection[tuple[int, ...]]
 
 
-class Captured(Protocol):
-    """A rank's serialized state."""
+@dataclasses.dataclass(frozen=True, slots=True)
+class CapturedState:
+    """The serialized items of a ``State``, and the live tensors that they refer to by index."""
 
-    @property
-    def description(self) -> Description:
-        """The metadata, whose tensors have no checksums and no locations yet."""
-
-    @property
-    def tensors(self) -> Sequence[torch.Tensor]:
-        """The live tensors, in the order of the description."""
-
-    @property
-    def optimizer_tensors(self) -> Sequence[int]:
-        """The indices of the tensors that belong to optimizers."""
-
-    @property
-    def checksums(self) -> Sequence[int] | None:
-        """The checksums of the tensors, if they have already been computed."""
+    description: Description  # Its tensors have no checksums and no locations yet.
+    tensors: list[torch.Tensor]
+    optimizer_tensors: list[int]  # The indices of the tensors that belong to optimizers.
+    indices: Mapping[Any, int]  # The index of each tensor, by its `identity`.
+    checksums: list[int] | None = None  # Those of the tensors, if they have already been computed.
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -80,7 +71,7 @@ class PartContents:
     @classmethod
     def agree(
         cls,
-        captured: Captured,
+        captured: CapturedState,
         position: bytes,
         header: Part,
         group: Group,

@@ -32,7 +32,7 @@ from reknit.worker.process.agent_channel import (
 from reknit.worker.state.group import Group, report
 
 from . import protocol
-from .contents import BufferContents, Captured, PartContents, WrittenPart
+from .contents import BufferContents, CapturedState, PartContents, WrittenPart
 from .memory import (
     SnapshotFile,
     SnapshotMemory,
@@ -146,7 +146,7 @@ class ReplicatedSnapshots:
         copies = [] if self._newer.snapshot else self.inherited.copies
         return {entry.node: entry.address for entry in copies + self.inherited.inventories}
 
-    def divide(self, captured: Captured, position: bytes, header: Part) -> PartContents:
+    def divide(self, captured: CapturedState, position: bytes, header: Part) -> PartContents:
         """Number the next snapshot, and return this rank's part of it. This is collective."""
         self._count += 1
         header = replace(

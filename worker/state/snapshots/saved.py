@@ -23,7 +23,7 @@ from reknit._utils import msgpack_codec
 from reknit._utils.errors import CheckpointError, StateError
 from reknit._utils.large_buffers import Buffer
 from reknit.checkpoint.codec import parse_dtype
-from reknit.checkpoint.description import Description, StoredTensor
+from reknit.checkpoint.description import Description, StoredTensor, aligned
 from reknit.config.child_process_env import RunContext
 from reknit.worker.state.tensors.blocks import (
     Block,
@@ -90,7 +90,7 @@ class SavedState:
         self.resized = current_world_size != self.world_size
         self.rank_is_new = rank >= self.world_size
         self.is_reshardable = is_reshardable(source.parts)
-        self.description = read_description(source, rank % self.world_size)
+        self.description = _read_description(source, rank % self.world_size)
         # A loader's workers would otherwise keep the memory allocated after this rank has freed it.
         os.register_at_fork(after_in_child=functools.partial(_close_if_alive, weakref.ref(self)))
 
@@ -122,24 +122,17 @@ class SavedState:
         if self.resized and self.is_reshardable:
             self._reject_partly_saved_tensors()
 
-        # Keeping the smallest tensors saves the most requests.
-        kept = set()
-        total = 0
-        for stored in sorted(needed, key=lambda stored: stored.size):
-            total += stored.size
-            if total <= _CACHE_BYTES:
-                kept.add(stored)
+        kept = _allocate_cache(needed)
 
         def check(stored: StoredTensor) -> None:
+            self._load(stored, kept.get(stored), Block.of(stored))
             if stored in kept:
-                self._cache[stored] = self.read(stored)
-            else:
-                self._load(stored, None, Block.of(stored))
+                self._cache[stored] = kept[stored]
 
         needed.sort(key=lambda stored: (stored.segment, stored.offset))
         with ThreadPoolExecutor(_READ_THREADS, "reknit-read") as pool:
             list(pool.map(check, needed))  # The first error cancels the remaining calls.
-        return total
+        return sum(stored.size for stored in needed)
 
     def needed_tensors(
         self, new_block: Callable[[StoredTensor], Block | None]
@@ -337,7 +330,7 @@ class MemorySource:
 
         A tensor that is split across several parts has only one checksum, so a resume verifies it.
         """
-        description = read_description(self, part.rank)
+        description = _read_description(self, part.rank)
         available = self._by_rank[part.rank]
         # A private mapping shares the pages of the file until a download overwrites them.
         mapping = mmap.mmap(self._files[available[0].name], 0, access=mmap.ACCESS_COPY)
@@ -366,7 +359,7 @@ class MemorySource:
             connection.close()
 
 
-def read_description(source: PartSource, rank: int) -> Description:
+def _read_description(source: PartSource, rank: int) -> Description:
     """Return the metadata that a rank has saved, or raise ``CheckpointError`` if it is damaged."""
     part = source.parts[rank]
     data = _read_metadata(
@@ -399,6 +392,19 @@ def _try_copies(source: PartSource, name: str, read_copy: Callable[[int], bool])
         except CheckpointError as error:
             problems.append(str(error))
     raise CheckpointError(problems[0])
+
+
+def _allocate_cache(needed: Sequence[StoredTensor]) -> dict[StoredTensor, torch.Tensor]:
+    """Return memory for the smallest tensors, because keeping those saves the most requests."""
+    # NumPy requests huge pages for a large array, whereas each page of a new tensor would fault.
+    size = min(_CACHE_BYTES, sum(aligned(stored.size) for stored in needed))
+    free = torch.from_numpy(np.empty(size, np.uint8))
+    cache = {}
+    for stored in sorted(needed, key=lambda stored: stored.size):
+        if stored.size <= len(free):
+            cache[stored] = free[: stored.size].view(parse_dtype(stored.dtype)).view(stored.shape)
+            free = free[aligned(stored.size) :]
+    return cache
 
 
 def _memory_of(tensor: torch.Tensor | None, dtype: torch.dtype) -> Buffer | None:

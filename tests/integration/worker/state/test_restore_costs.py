@@ -257,3 +257,16 @@ def test_resize_reads_the_tables_of_overlapping_shards(is_grid_right: bool) -> N
     assert [shard.segment for shard in needed] == [37, 38]
     if is_grid_right:
         assert [rank for rank, _ in source.reads] == [30, 37, 38]
+
+
+@pytest.mark.parametrize("form", ["detach", "t", "conj", "cdouble"])
+def test_read_into_has_the_effect_of_copy(form: str) -> None:
+    """Only the first form can receive the saved bytes directly."""
+    original = torch.rand(16, 16, dtype=torch.cfloat)
+    target = getattr(torch.zeros_like(original), form)()
+    stale = (target * torch.ones(1, requires_grad=True)).real.sum()
+    saved = SavedState(snapshot_of(value=original), 0, 1)
+    saved.read_into(saved.description.tensors[0], target)
+    assert torch.equal(target.cfloat(), original)
+    with pytest.raises(RuntimeError, match="modified by an inplace operation"):
+        stale.backward()
