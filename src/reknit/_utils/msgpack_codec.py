@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import functools
 import zlib
-from typing import Any, TypeVar
+from typing import Any, TypeVar, overload
 
 import msgpack
 import msgspec
@@ -54,19 +54,21 @@ def encode(value: Any) -> bytes:
     return pack(plain(value))
 
 
-def decode(data: bytes | memoryview, kind: type[T] | Any) -> T:
+@overload
+def decode(data: bytes | memoryview, kind: type[T]) -> T: ...
+@overload
+def decode(data: bytes | memoryview, kind: Any) -> Any: ...
+def decode(data: bytes | memoryview, kind: Any) -> Any:
     """Deserialize a struct or tagged union of type `kind`.
 
     Raise `WireError` if the data does not match it.
     """
-    result: T
     try:
         # The fast path matters, because services decode thousands of heartbeats per second.
-        result = _decoder(kind).decode(data)  # type: ignore[arg-type]  # every type is hashable
+        return _decoder(kind).decode(data)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
         # The slow path handles non-UTF-8 text or raises `WireError`.
-        result = typed(unpack(data), kind)
-    return result
+        return typed(unpack(data), kind)
 
 
 @functools.cache

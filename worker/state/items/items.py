@@ -417,7 +417,7 @@ def root_name(name: str) -> str:
 
 def _member_keys(name: str, collection: Any) -> dict[str, Any]:
     """Return the keys of a collection by item name, which ends with a string key or a position."""
-    keys = {}
+    keys: dict[str, Any] = {}
     for position, (key, _) in enumerate(members(collection)):
         # Dots separate the name of an item from the path of a tensor.
         label = key.replace(".", "_").replace("/", "_") if isinstance(key, str) else position
@@ -568,7 +568,7 @@ class OptimizerSteps:
 
 def _find_nested_optimizers(items: Items) -> list[weakref.ref[Optimizer]]:
     """Search the items breadth first, without running their properties or the code of a proxy."""
-    found = {}
+    found: dict[int, Any] = {}
     level = [item for item in items if has_state_dict(item) and not is_data_source(item)]
     for _ in range(_MAX_DEPTH):
         children = itertools.chain.from_iterable(map(_children, level))

@@ -308,7 +308,7 @@ class Restorer:
         reader = self._reader
         kind, state, encoded_extras = self._encoded[name]
         extras = _with_indices(encoded_extras) or {}
-        original = items.originals.get(name) if kind == "declared value" else None
+        original: Any = items.originals.get(name) if kind == "declared value" else None
         origins = extras.get("origins", {})
         containers = self._containers.setdefault(name, {})
         containers |= {

@@ -351,7 +351,8 @@ def _search_iterator(iterator: Any, depth: int) -> WrappedLoader | None:
     elif type(iterator).__module__ == DataLoader.__module__ and not ITERATOR_SAMPLER.problem():
         # This is the result of `iter(loader)`, whose classes are private.
         batches: Any = torch_internals.unstarted_index_sampler(iterator)
-        if type(batches) is BatchSampler and type(batches.sampler) is DistributedSampler:
-            samples = batches.batch_size * batches.sampler.num_replicas
+        sampler: object = batches.sampler if type(batches) is BatchSampler else None
+        if type(sampler) is DistributedSampler:
+            samples = batches.batch_size * sampler.num_replicas
             return WrappedLoader(samples, len(batches), torch_internals.has_workers(iterator))
     return None

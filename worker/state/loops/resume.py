@@ -127,7 +127,7 @@ class LoopResume:
     def skip_loop(self, order: DataOrder, depth: int, ordinal: int) -> Moment | None:
         """Restore and return the moment at which an earlier inner loop had ended."""
         order.skip_finished(rank_is_new=self.saved.rank_is_new)
-        moment = self._loops[depth - 1]["inner_loop_ends"][ordinal]
+        moment: Moment | None = self._loops[depth - 1]["inner_loop_ends"][ordinal]
         self._return_to(moment)
         return moment
 

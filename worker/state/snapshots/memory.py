@@ -76,7 +76,7 @@ class SnapshotFile:
             self._remap(size + headroom(size))
         if pin_for and size and not self._has_tried_pinning:
             _pin(self._data, pin_for)
-            self._has_tried_pinning = True
+            self._has_tried_pinning: bool = True
         return self._data[:size]
 
     def invalidate(self) -> None:
