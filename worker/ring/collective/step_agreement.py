@@ -473,7 +473,7 @@ def is_applicable(
 
 # ------------------------------------------------------------------------------------ Serialization
 
-_HEADS = {
+_HEADS: dict[type[StepRequests | StepDecision], bytes] = {
     kind: msgpack_codec.pack([kind.__name__.lower(), None])[:-1]
     for kind in (StepRequests, StepDecision)
 }
