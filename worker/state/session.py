@@ -82,6 +82,7 @@ class Session:
         self._saving = self._steps.counter.saving  # Counts a block's time as saving.
         self.step_work: float | None = None  # The loops set this before the first step.
         self._restored_step: int | None = None
+        self._is_unfinished: bool | None = None
 
         self.attached = agent_channel.attach(agent, self._steps.counter.descriptor)
         self._report_milestone("setup", step=0)
@@ -262,7 +263,10 @@ class Session:
 
     def set_unfinished(self, is_unfinished: bool) -> None:
         """Record whether a step has started since the latest final state was taken."""
-        self._agent.set_unfinished(is_unfinished)
+        if is_unfinished != self._is_unfinished:
+            self._is_unfinished = is_unfinished
+            # The agent is notified now, because `os._exit` would skip an exit handler.
+            agent_channel.send(self._socket, agent_channel.TrainingChanged(is_unfinished))
 
     def protecting_workers(self, loader: object) -> AbstractContextManager[None]:
         """Make the ``DataLoader`` workers that start in this context ignore a deferred SIGTERM."""
@@ -762,7 +766,7 @@ class Session:
             return
         if not self._agent.has_stopped:
             self.guard.end_replay()
-            if self._agent.is_unfinished:
+            if self._is_unfinished:
                 self.group.report(
                     "the training loop was left early, so reknit's latest checkpoint may be older "
                     "than the final weights"

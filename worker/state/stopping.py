@@ -66,7 +66,6 @@ class AgentLink:
         self.requested_step = 0
         self.is_terminating = False
         self.is_resize_deferred = False
-        self.is_unfinished: bool | None = None
         self.has_stopped = False
         self.sigterm = DeferredSigterm(self._is_signal_urgent)
 
@@ -119,12 +118,6 @@ class AgentLink:
             # This also runs while a loop unwinds, where an error would hide the script's own.
             with suppress(OSError):
                 agent_channel.send(self._socket, message)
-
-    def set_unfinished(self, is_unfinished: bool) -> None:
-        """Notify the agent of a change now, because ``os._exit`` would skip an exit handler."""
-        if is_unfinished != self.is_unfinished:
-            self.is_unfinished = is_unfinished
-            agent_channel.send(self._socket, agent_channel.TrainingChanged(is_unfinished))
 
     def accumulation_timeout(self, now: float) -> float:
         """Return the seconds for which a stop may wait for an update."""

@@ -65,6 +65,8 @@ def is_data_source(item: object) -> bool:
 
 def needs_object(item: object) -> bool:
     """Return whether the state of an item can only be loaded into an existing object."""
+    if type(item) in _SCALAR_TYPES:  # Scripts assign their counters in every step.
+        return False
     return has_state_dict(item) or is_rng(item) or is_accelerator(item)
 
 
@@ -254,6 +256,9 @@ class Items:
 
     def replace(self, name: str, value: Any) -> None:
         """Set an item without the checks of :meth:`assign`."""
+        if name in self.declared and name not in self._collections:
+            self.declared[name] = self._values[name] = value
+            return
         self._update_values()
         parent, container, key = self._places.get(name, ("", self.declared, name))
         if isinstance(container, tuple):
