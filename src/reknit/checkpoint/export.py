@@ -5,18 +5,15 @@ from __future__ import annotations
 import collections
 import contextlib
 import dataclasses
-import json
 import os
 import shutil
 import warnings
-import weakref
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any, Literal, NamedTuple, get_args
 
 import torch
 from safetensors.torch import save_file
-from torch.nn.parallel import DataParallel, DistributedDataParallel
 
 from reknit._compat import torch_internals
 from reknit._utils.atomic_file import make_directory, sync_directory, temporary_path
@@ -62,10 +59,6 @@ _LOADABLE_TYPES = (
     torch.Size,
     torch.dtype,
     torch.device,
-)
-
-_config_cache: weakref.WeakKeyDictionary[torch.nn.Module, dict[str, str]] = (
-    weakref.WeakKeyDictionary()
 )
 
 
@@ -389,43 +382,3 @@ def _find_unloadable(value: Any, path: str) -> Iterator[str]:
             yield from _find_unloadable(item, f"{path}.{number}")
     elif kind is not torch.Tensor and kind not in _LOADABLE_TYPES:
         yield f"{path} is a {kind.__module__}.{kind.__qualname__}"
-
-
-# What a snapshot records about a module for a later export
-
-
-def is_parallel(module: torch.nn.Module) -> bool:
-    """Return whether DDP or DataParallel wraps a module, which adds `module.` to its names."""
-    return isinstance(torch_internals.uncompiled(module), DistributedDataParallel | DataParallel)
-
-
-def config_files(module: torch.nn.Module) -> dict[str, str]:
-    """Return the contents of each configuration file that `save_pretrained` would write, if any.
-
-    A model with adapters has none, because it would be loaded with newly initialized layers.
-    """
-    if module not in _config_cache:  # This takes milliseconds, and every snapshot needs it.
-        _config_cache[module] = {}
-        # A configuration that cannot be serialized must not prevent the checkpoint.
-        with contextlib.suppress(Exception):
-            _config_cache[module] = _config_files(module)
-    return _config_cache[module]
-
-
-def _config_files(module: torch.nn.Module) -> dict[str, str]:
-    model: Any = torch_internals.uncompiled(module)
-    if is_parallel(model):
-        model = model.module
-    kinds = {kind.__name__ for kind in type(model).__mro__}  # Avoids importing transformers.
-    if "PreTrainedModel" not in kinds or getattr(model, "peft_config", None):
-        return {}
-
-    config = json.loads(model.config.to_json_string(use_diff=False))
-    config |= {
-        "architectures": [type(model).__name__],
-        "dtype": str(model.dtype).removeprefix("torch."),
-    }
-    files = {"config.json": json.dumps(config, indent=2, sort_keys=True) + "\n"}
-    if model.can_generate() and getattr(model, "generation_config", None) is not None:
-        files["generation_config.json"] = model.generation_config.to_json_string()
-    return files

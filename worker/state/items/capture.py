@@ -18,7 +18,6 @@ from reknit._utils.errors import StateError
 from reknit._utils.formatting import format_count, format_names
 from reknit.checkpoint.codec import Encoder, check_tensor, dtype_name, has_plain_data
 from reknit.checkpoint.description import Description, ShardGrid, StoredTensor
-from reknit.checkpoint.export import config_files, is_parallel
 from reknit.worker.state.snapshots.contents import CapturedState
 from reknit.worker.state.tensors.checksums import checksums
 from reknit.worker.state.tensors.dtensors import (
@@ -35,7 +34,7 @@ from reknit.worker.state.tensors.dtensors import (
 from . import _compat, optimizers, random_state
 from .frameworks import reject_part_of_engine
 from .items import Items, accessors, is_rng, needs_object, walk
-from .modules import read_extras
+from .modules import config_files, is_parallel, read_extras
 
 # Applied gradients are reported from this share of a snapshot. With AdamW, they make up a quarter.
 _MIN_STALE_SHARE = 0.1

@@ -1,16 +1,24 @@
-"""The *extras* of a module, which ``state_dict()`` omits: gradients, flags and some buffers."""
+"""What a snapshot records about a module apart from its ``state_dict()``.
+
+A resume needs the *extras*: gradients, flags and some buffers. An export needs the configuration.
+"""
 
 from __future__ import annotations
 
+import contextlib
+import json
+import weakref
 from collections.abc import Callable
 from typing import Any
 
 import torch
 from torch import nn
-from torch.nn.parallel import DistributedDataParallel
+from torch.nn.parallel import DataParallel, DistributedDataParallel
 
 from reknit._compat import torch_internals
 from reknit.checkpoint.codec import has_plain_data
+
+_config_cache: weakref.WeakKeyDictionary[nn.Module, dict[str, str]] = weakref.WeakKeyDictionary()
 
 
 def read_extras(module: nn.Module, *, gradients: bool) -> dict[str, Any]:
@@ -150,3 +158,40 @@ def is_expanded(tensor: torch.Tensor) -> bool:
 def has_same_form(left: torch.Tensor, right: torch.Tensor) -> bool:
     """Return whether a copy between two tensors needs no cast or broadcast."""
     return left.shape == right.shape and left.dtype == right.dtype
+
+
+def is_parallel(module: nn.Module) -> bool:
+    """Return whether DDP or DataParallel wraps a module, which adds `module.` to its names."""
+    return isinstance(torch_internals.uncompiled(module), DistributedDataParallel | DataParallel)
+
+
+def config_files(module: nn.Module) -> dict[str, str]:
+    """Return the contents of each configuration file that `save_pretrained` would write, if any.
+
+    A model with adapters has none, because it would be loaded with newly initialized layers.
+    """
+    if module not in _config_cache:  # This takes milliseconds, and every snapshot needs it.
+        _config_cache[module] = {}
+        # A configuration that cannot be serialized must not prevent the checkpoint.
+        with contextlib.suppress(Exception):
+            _config_cache[module] = _config_files(module)
+    return _config_cache[module]
+
+
+def _config_files(module: nn.Module) -> dict[str, str]:
+    model: Any = torch_internals.uncompiled(module)
+    if is_parallel(model):
+        model = model.module
+    kinds = {kind.__name__ for kind in type(model).__mro__}  # Avoids importing transformers.
+    if "PreTrainedModel" not in kinds or getattr(model, "peft_config", None):
+        return {}
+
+    config = json.loads(model.config.to_json_string(use_diff=False))
+    config |= {
+        "architectures": [type(model).__name__],
+        "dtype": str(model.dtype).removeprefix("torch."),
+    }
+    files = {"config.json": json.dumps(config, indent=2, sort_keys=True) + "\n"}
+    if model.can_generate() and getattr(model, "generation_config", None) is not None:
+        files["generation_config.json"] = model.generation_config.to_json_string()
+    return files
