@@ -72,8 +72,8 @@ def sees_pending_gradients(engine: Any) -> bool:
 
 def assert_shard_is_located_on(rank: int, dtensor: Any) -> None:
     """Check that a restore would look for the local shard, unless it is empty, on this rank."""
-    from reknit.worker.state.tensors import blocks, dtensors
+    from reknit.worker.state.tensors import dtensors
 
     own = dtensors.own_block(dtensor)
     if own.numel:
-        assert blocks.expected_holders(dtensors.shard_grid(dtensor), dtensor.shape, own) == [rank]
+        assert dtensors.expected_holders(dtensors.shard_grid(dtensor), dtensor.shape, own) == [rank]

@@ -26,7 +26,6 @@ from reknit.checkpoint.ring_format import (
     encode_skeleton,
 )
 from reknit.worker.state.tensors import dtensors
-from reknit.worker.state.tensors.blocks import Block
 
 from .snapshot_contents import Snapshot
 
@@ -139,7 +138,7 @@ class FlatState:
         wanted = dtensors.own_block(target)
         offset = stored.offset
         # The blocks are consecutive in the buffer. Those outside this rank's shard are not read.
-        for block in Block.of(stored).split(_PIECE_BYTES // dtype.itemsize):
+        for block in dtensors.Block.of(stored).split(_PIECE_BYTES // dtype.itemsize):
             size = block.numel * dtype.itemsize
             if block.intersect(wanted).numel:
                 raw = torch.frombuffer(self._read(offset, size), dtype=torch.uint8)

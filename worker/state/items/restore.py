@@ -34,9 +34,9 @@ from reknit.checkpoint.description import Description, StoredTensor
 from reknit.worker.process.accelerator import HOST
 from reknit.worker.process.failure import is_communication_error
 from reknit.worker.state.group import report
-from reknit.worker.state.tensors.blocks import Block
 from reknit.worker.state.tensors.checksums import checksums, device_checksums
 from reknit.worker.state.tensors.dtensors import (
+    Block,
     is_dtensor,
     local,
     own_block,

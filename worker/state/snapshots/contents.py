@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import zlib
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
@@ -12,9 +13,8 @@ from msgspec.structs import replace
 
 from reknit._utils import msgpack_codec
 from reknit._utils.large_buffers import Buffer
-from reknit.checkpoint.description import Description, Slice, aligned
+from reknit.checkpoint.description import Description, Slice, StoredTensor, aligned
 from reknit.worker.state.group import Group
-from reknit.worker.state.tensors.blocks import encode_shard_table, shard_paths_digest
 from reknit.worker.state.tensors.checksums import checksums, uses_device_checksum
 
 from .memory import copy_pieces
@@ -145,7 +145,7 @@ def append_metadata(
         header = replace(header, first_shard_digest=digest([entry.checksum for entry in shards]))
 
     encoded = msgpack_codec.encode(description)
-    table = encode_shard_table(description)
+    table = _encode_shard_table(description)
     *shared, private = slices
     extended_size = private.size + aligned(len(encoded) + len(table))
     part = replace(
@@ -160,3 +160,29 @@ def append_metadata(
         size=private.offset + extended_size,
     )
     return part, encoded + table
+
+
+def _encode_shard_table(description: Description) -> bytes:
+    """Return a rank's shards, which a resize reads instead of its much larger description."""
+    shards = _shards(description)
+    return zlib.compress(msgpack_codec.encode(shards), zlib.Z_BEST_SPEED) if shards else b""
+
+
+def decode_shard_table(data: bytes | memoryview) -> dict[str, StoredTensor]:
+    """Return the shards in a verified table, by path."""
+    shards = msgpack_codec.decode(zlib.decompress(data), list[StoredTensor]) if data else []
+    return {stored.path: stored for stored in shards}
+
+
+def shard_paths_digest(description: Description) -> int | None:
+    """Return a digest that shows whether two ranks have saved the same DTensors, if any."""
+    paths = sorted(stored.path for stored in _shards(description))
+    return xxhash.xxh3_64_intdigest(msgpack_codec.encode(paths)) if paths else None
+
+
+def _shards(description: Description) -> list[StoredTensor]:
+    shards = [stored for stored in description.tensors if stored.sharded_like]
+    # A tied DTensor is stored once, but each of its paths gets an entry.
+    for path, index in description.aliases.items():
+        shards.append(replace(description.tensors[index], path=path))
+    return shards

@@ -25,18 +25,19 @@ from reknit._utils.large_buffers import Buffer
 from reknit.checkpoint.codec import parse_dtype
 from reknit.checkpoint.description import Description, StoredTensor, aligned
 from reknit.config.child_process_env import RunContext
-from reknit.worker.state.tensors.blocks import (
-    Block,
-    decode_shard_table,
-    expected_holders,
-    shard_paths_digest,
-)
 from reknit.worker.state.tensors.checksums import RunningChecksum
-from reknit.worker.state.tensors.dtensors import copy_overlap, local, own_block, placeholder
+from reknit.worker.state.tensors.dtensors import (
+    Block,
+    copy_overlap,
+    expected_holders,
+    local,
+    own_block,
+    placeholder,
+)
 from reknit.worker.state.tensors.tensor_bytes import raw
 
 from . import protocol
-from .contents import WrittenPart
+from .contents import WrittenPart, decode_shard_table, shard_paths_digest
 from .memory import MIB
 from .parts import Part, PartCopy, is_reshardable, loss_history_of, slices_by_segment
 from .placement import piece_within, pieces_of

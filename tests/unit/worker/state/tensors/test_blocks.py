@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from reknit.checkpoint.description import ShardGrid
-from reknit.worker.state.tensors.blocks import Block, expected_holders
+from reknit.worker.state.tensors.dtensors import Block, expected_holders
 
 
 @pytest.mark.parametrize("shape", [(), (7,), (5, 3), (1, 9), (2, 1, 3, 5)])
