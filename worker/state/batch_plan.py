@@ -198,8 +198,3 @@ def accumulation_steps(run_plan: BatchPlan, script_plan: BatchPlan) -> int:
             ),
         )
     return run_plan.global_batch_size // script_plan.samples_per_batch
-
-
-def ends_interval(interval: int, *, before: int, after: int) -> bool:
-    """Return whether a multiple of ``interval`` is above ``before`` and at most ``after``."""
-    return after // interval > before // interval

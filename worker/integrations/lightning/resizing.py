@@ -24,9 +24,10 @@ from typing import Any
 
 from torch.utils.data import DataLoader
 
+from reknit.checkpoint.policy import passed_multiple
 from reknit.worker.state.accumulation import declared_batch
 from reknit.worker.state.api import TrainerHandle
-from reknit.worker.state.batch_plan import BatchPlan, Constraints, ends_interval
+from reknit.worker.state.batch_plan import BatchPlan, Constraints
 from reknit.worker.state.group import report
 from reknit.worker.state.loops.loaders import can_redistribute, is_indexed, length
 
@@ -170,11 +171,8 @@ class BatchSettings:
         after = self._to_planned(started + 1)
         if epoch_length is not None and started + 1 == trainer.num_training_batches:
             after = epoch_length  # The padding of the last batch depends on the world size.
-        is_due = ends_interval(
-            self._validation_interval,
-            before=earlier + self._to_planned(started),
-            after=earlier + after,
-        )
+        before = self._to_planned(started)
+        is_due = passed_multiple(earlier + after, earlier + before, self._validation_interval)
         # Lightning validates when the batch number is a multiple of this: always, or never.
         trainer.val_check_batch = 1 if is_due else sys.maxsize
 
