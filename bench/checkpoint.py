@@ -43,10 +43,13 @@ STALL, DURABLE, OVERHEAD = 0.5, 0.75, 3.0
 """Targets: the maximum stall and time to durability relative to DCP, and the maximum throughput
 loss in percent.
 """
+RESTORE = 1.5
+"""The maximum duration of a restore relative to DCP, which verifies no checksums."""
 LIMITS = (
     ("reknit", "stall_ms", STALL),
     ("reknit", "durable_ms", DURABLE),
     ("reknit_restart", "stall_ms", STALL),
+    ("reknit_restart", "restore_s", RESTORE),
 )
 WINDOW = 10
 """Number of steps after a save that can be slowed down by it.
