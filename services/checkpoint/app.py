@@ -19,6 +19,7 @@ from reknit.checkpoint.commit import Fenced, RunRecords, sync_and_clean
 from reknit.checkpoint.directory import (
     delete,
     delete_uncommitted,
+    delete_unused_base,
     has_manifest,
     list_manifests,
     remove_reports,
@@ -137,6 +138,7 @@ def clean_up_checkpoints(
     for name, path in directories.items():
         if name.checkpoint in catalog.kept:
             remove_reports(path)
+    delete_unused_base(root / job)
     return deleted
 
 

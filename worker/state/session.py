@@ -26,6 +26,7 @@ from reknit.worker.process import agent_channel, rank_exit, step_counter
 from . import resizing
 from .accumulation import declared_batch
 from .batch_watcher import BatchWatcher
+from .checkpoints.frozen_base import FrozenBase
 from .checkpoints.rank_checkpoints import Checkpoints, Wait
 from .checks.guard import LossWatcher, NumericalGuard
 from .checks.resume_check import ResumeCheck, StepRecorder
@@ -37,6 +38,7 @@ from .items.ddp import BucketOrders
 from .items.items import Items, OptimizerSteps
 from .options import Options
 from .schedule import Measurements, ResizeWindow, SavePlan, Schedule
+from .snapshots.memory import SnapshotMemory
 from .snapshots.parts import Part
 from .snapshots.replicated import ReplicatedSnapshots
 from .snapshots.saved import SavedState
@@ -95,6 +97,7 @@ class Session:
         self._checkpoints = Checkpoints(
             group, agent, context, attached.event_log, announced=attached.latest_checkpoint
         )
+        self._base = FrozenBase(group)
         finder = self._checkpoints.finder
         self.trainings = Trainings(group, context, attached, self._memory, finder)
         self._schedule = Schedule(
@@ -180,6 +183,7 @@ class Session:
             else:
                 saved = found.saved
                 self._resume(found)
+        self._base = FrozenBase(self.group, saved)
         resizing.restrict_for_schedulers(items, saved, self.group)
         return saved
 
@@ -534,7 +538,7 @@ class Session:
             self.guard.annotate(captured.description), conditions=self.resume_check.conditions()
         )
         captured = dataclasses.replace(captured, description=description)
-        contents = self._memory.divide(captured, position, header)
+        contents = self._memory.divide(self._base.mark(captured), position, header)
 
         # A failed collective, including one in a `state_dict()`, leaves wrong values in tensors.
         # The check must follow the read, and precede the write, which replaces a good snapshot.
@@ -542,14 +546,16 @@ class Session:
         # The agent must know the usable world sizes before a restart can find this snapshot.
         resizing.restrict_for_snapshot(contents.part, self._items, self.group)
         written = self._memory.store(
-            contents,
-            leaving=self._agent.is_leaving,
-            in_use=self._checkpoints.snapshots_in_use,
-            free_previous=self._checkpoints.commit_and_wait if checkpoint else None,
+            contents, leaving=self._agent.is_leaving, in_use=self._checkpoints.snapshots_in_use
         )
         schedule.in_memory = self._memory.fits
         if schedule.in_memory:
             self._steps.counter.store_snapshot_step(step)
+        if not measured.is_stopping and not is_result:
+            checkpoint |= self._base.is_due(self._checkpoints, can_wait=schedule.in_memory)
+        if checkpoint and written is None:  # A checkpoint gets a copy even beyond the budget.
+            self._checkpoints.commit_and_wait()  # The node may have no memory for a second one.
+            written, _ = contents.write(SnapshotMemory().reserve(contents.part.size))
 
         now = time.monotonic()
         # Later snapshots reuse the memory, so its allocation does not predict their cost.
@@ -562,7 +568,7 @@ class Session:
             return
         self.guard.good_step = step
         if checkpoint:
-            self._checkpoints.start([written])
+            self._checkpoints.start([written], is_stopping=measured.is_stopping)
             schedule.record_checkpoint(step, now)
             self._recorder.record = CheckpointRecord(self.group, *self._checkpoints.watch_newest())
 
@@ -579,6 +585,7 @@ class Session:
         computed = checksums(captured.tensors)
         self.guard.scan_tensors({key: computed[index] for key, index in captured.indices.items()})
         self.guard.roll_back_if_faulty(self.step)
+        self._base.update(captured, computed, self._items)
         if self._reports_stale_gradients and self.group.rank == 0 and not measured.accumulating:
             applied = self.optimizer_steps.applied_gradients(self._items)
             if advice := describe_stale(applied, captured):

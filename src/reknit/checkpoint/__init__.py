@@ -8,6 +8,7 @@
             manifest.json                        written last, which commits the checkpoint
             pinned                               optional; exempts the checkpoint from retention
             step-record                          optional; the digests of the following steps
+        base/<hash>.safetensors …                chunks of frozen weights, which checkpoints share
         run-records/                             terms, leases, rollbacks and skips; see `commit`
         numbers/                                 the commit order, only in an object store
 

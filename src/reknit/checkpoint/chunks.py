@@ -27,9 +27,9 @@ import xxhash
 from reknit._utils.atomic_file import PAGE, DurableFile, make_directory
 from reknit._utils.errors import CheckpointError, StoreUnreachable
 
-from .directory import read_manifest, write_manifest
+from .directory import locate_file, read_manifest, write_manifest
 from .local_cache import CACHE_PERMISSIONS, NOT_UPLOADED, cached_directory
-from .manifest import INDEX_NUMBER, Manifest, StoredFile
+from .manifest import BASE, INDEX_NUMBER, Manifest, StoredFile
 from .storage import ObjectPath, StoragePath, trying_to
 
 # Direct I/O needs aligned data.
@@ -111,6 +111,19 @@ def write_chunk(
     return xxhash.xxh3_128_hexdigest(header + table)
 
 
+def encode_chunk(
+    data: memoryview, on_block: Callable[[int], None]
+) -> tuple[list[bytes | memoryview], str]:
+    """Return the pieces and the hash of the file that `write_chunk` would write, without a copy."""
+    header = _header(len(data))
+    blocks = [data[start : start + BLOCK_BYTES] for start in range(0, len(data), BLOCK_BYTES)]
+    table = b""
+    for number, block in enumerate(blocks):
+        table += xxhash.xxh3_128_digest(block)
+        on_block(number)
+    return [header, *blocks, table], xxhash.xxh3_128_hexdigest(header + table)
+
+
 def _header(size: int) -> bytes:
     """Return the header of a chunk file, which is a 64-bit length followed by padded JSON.
 
@@ -132,7 +145,8 @@ class _File:
         self.size = data_size(stored)
         self._path = path
         self._stored = stored
-        self._name = f"{path.parent.name}/{stored.file}"
+        directory = path.parent.name
+        self._name = f"{directory}/{path.name if directory == BASE else stored.file}"
         self._hashes: bytes | None = None
 
     def read_index(self) -> bytes:
@@ -218,7 +232,7 @@ def verify(path: Path) -> Manifest:
     """Verify every file of a checkpoint, and return its manifest."""
     manifest = read_manifest(path)
     for stored in manifest.files:
-        verify_file(path / stored.file, stored)
+        verify_file(fetch_file(path, stored), stored)
     return manifest
 
 
@@ -236,7 +250,7 @@ def fetch(path: StoragePath) -> Path:
 
 def fetch_file(path: StoragePath, stored: StoredFile) -> Path:
     """Return a local path of one file. Download it, unless the cache has an intact copy."""
-    source = path / stored.file
+    source = locate_file(path, stored)
     if isinstance(source, Path):
         return source
     with _downloading(path) as local:
@@ -250,7 +264,7 @@ def fetch_file(path: StoragePath, stored: StoredFile) -> Path:
                     file.write(data)
             except FileNotFoundError as error:
                 raise CheckpointError(
-                    f"{path.name}/{stored.file} is missing from {path.parent.parent}"
+                    f"{source.parent.name}/{source.name} is missing from {path.parent.parent}"
                 ) from error
             verify_file(file.temp, stored)
     return copy
@@ -310,7 +324,7 @@ class StoredData:
     def _open(self, stored: StoredFile, *, download: bool) -> _File:
         may_stay_remote = isinstance(self.path, ObjectPath) and not download
         if may_stay_remote and not (cached_directory(self.path) / stored.file).exists():
-            return _File(self.path / stored.file, stored)
+            return _File(locate_file(self.path, stored), stored)
         with self._locks[stored]:
             if stored not in self._files:
                 self._files[stored] = _File(fetch_file(self.path, stored), stored)

@@ -43,6 +43,7 @@ from .directory import (
     claim,
     has_manifest,
     list_manifests,
+    locate_file,
     read_manifest,
     remove_leftover_files,
     term_end_path,
@@ -50,7 +51,7 @@ from .directory import (
     write_manifest,
 )
 from .lineage import highest_number, usable_manifests
-from .manifest import MANIFEST, Manifest, encode_manifest, run_of
+from .manifest import BASE, MANIFEST, Manifest, encode_manifest, run_of
 from .storage import (
     ObjectPath,
     StoragePath,
@@ -132,16 +133,20 @@ def _existing_manifest(path: StoragePath, term: int | None) -> Manifest | None:
 
 def _check_files(path: StoragePath, draft: Manifest, on_checked: Callable[[str], None]) -> None:
     # An object store's listing includes the sizes, which saves a request for each file.
-    listed = {file.name: file for file in children(path)} if isinstance(path, ObjectPath) else {}
+    listed: dict[str, StoragePath] = {}
+    if isinstance(path, ObjectPath):
+        base = children(path.parent / BASE) if draft.base_files else []
+        listed = {file.name: file for file in children(path) + base}
     for stored in draft.files:
-        file = listed.get(stored.file, path / stored.file)
+        file = locate_file(path, stored)
+        file = listed.get(file.name, file)
         with trying_to(f"check {file}"):
             try:
                 size = file.stat().st_size
             except FileNotFoundError as error:
                 raise CheckpointError(
-                    f"{stored.file}, written by {stored.worker}, is not visible in {path} on this "
-                    f"machine: {error.strerror}",
+                    f"{file.name}, written by {stored.worker}, is not visible in {file.parent} on "
+                    f"this machine: {error.strerror}",
                     hint="all nodes must see the same checkpoint directory",
                 ) from error
         if size != stored.bytes:

@@ -74,6 +74,7 @@ class StoredTensor(msgspec.Struct, frozen=True, array_like=True):
     sharded_like: str = ""  # For a DTensor: a module tensor with the same mesh and placements.
     device_checksum: bool = False  # Whether the checksum has the algorithm for accelerators.
     device_offset: int = 0  # The index of the device, relative to that of `Items.device()`.
+    in_base: bool = False  # Whether the tensor belongs to the frozen base.
 
 
 class ShardGrid(msgspec.Struct, frozen=True, array_like=True):
@@ -144,6 +145,7 @@ class StoredPart(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     description_size: int = 0
     description_digest: int = 0
     size: int = 0
+    base_size: int = 0  # The bytes at the start of the part that belong to the frozen base.
     replicated_digest: int = 0  # Covers the parameters and optimizer states that are not DTensors.
 
 

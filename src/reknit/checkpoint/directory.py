@@ -35,6 +35,7 @@ from .lineage import (
     recency_key,
 )
 from .manifest import (
+    BASE,
     MANIFEST,
     PIN,
     DirectoryName,
@@ -42,15 +43,26 @@ from .manifest import (
     StoredFile,
     decode_manifest,
     encode_manifest,
+    is_base_file,
     is_checkpoint_file,
     parse_directory,
 )
-from .storage import ObjectPath, StoragePath, children, exists, is_outage, read_if_exists, trying_to
+from .storage import (
+    ObjectPath,
+    StoragePath,
+    children,
+    exists,
+    is_outage,
+    read_if_exists,
+    trying_to,
+    write_record,
+)
 
 RUN_RECORDS = "run-records"
 CLAIMS_DIRECTORY = "numbers"
 KEPT_CLAIMS = 64  # More than a stale listing is expected to omit.
 STEP_RECORD = "step-record"
+_CONDEMNED = "condemned"  # Lists the files in `BASE` that are being deleted.
 _CHECKSUM_BYTES = 8
 _REPORTS = ".reports"  # The committer can poll this directory without listing all chunks.
 _TEMPORARY_FILE = re.compile(r"\.(.+)\.[^.]*\.tmp")  # See `atomic_file.temporary_path`.
@@ -80,6 +92,20 @@ def read_manifest(path: StoragePath) -> Manifest:
     if manifest.directory != path.name:
         raise CheckpointError(f"{path.name}: its manifest belongs to {manifest.directory}")
     return manifest
+
+
+def locate_file(checkpoint: StoragePath, stored: StoredFile) -> StoragePath:
+    """Return the path of a file that a checkpoint's manifest lists."""
+    if not stored.in_base:
+        return checkpoint / stored.file
+    shared = checkpoint.parent / BASE / stored.base_file
+    if isinstance(checkpoint, Path):
+        # A download has all files in one directory, and a link may lead to another job's directory.
+        linked = Path(os.path.realpath(checkpoint)).parent / BASE / stored.base_file
+        for path in (checkpoint / stored.file, linked):
+            if os.access(path, os.F_OK):
+                return path
+    return shared
 
 
 def has_manifest(path: StoragePath) -> bool:
@@ -353,6 +379,45 @@ def delete_uncommitted(path: StoragePath) -> None:
     (path / MANIFEST).unlink(missing_ok=True)
     remove_step_record(path)
     remove_directory(path)
+
+
+def delete_unused_base(job_directory: StoragePath) -> None:
+    """Delete the frozen weights that no checkpoint needs, unless one is being written.
+
+    A writer may be about to reuse such a file, and no lock spans the machines. This function
+    publishes the names, and then looks for writers again. A writer stores its own files, and then
+    calls `condemned_base_files`. At least one of them therefore sees the other.
+    """
+    base = job_directory / BASE
+    if isinstance(base, Path) and (base.is_symlink() or not base.is_dir()):
+        return  # A link may lead to the files of another job.
+    names = {path.name for path in children(base)}
+    if unused := _unused_base_files(job_directory, set(filter(is_base_file, names))):
+        write_record(base / _CONDEMNED, " ".join(unused).encode(), overwrite=True)
+        for name in _unused_base_files(job_directory, unused):
+            (base / name).unlink(missing_ok=True)
+    if unused or _CONDEMNED in names:  # An earlier call may have been interrupted.
+        (base / _CONDEMNED).unlink(missing_ok=True)
+
+
+def _unused_base_files(job_directory: StoragePath, names: set[str]) -> set[str]:
+    if not names:
+        return names
+    directories = checkpoint_directories(job_directory)
+    manifests = readable_manifests(list_manifests(job_directory.parent, job_directory.name))
+    known = {manifest.directory for manifest in manifests}
+    for path in directories:
+        # Without a readable manifest, a checkpoint may need any of the files.
+        if path.name not in known and any(is_checkpoint_file(one.name) for one in children(path)):
+            return set()
+    return names.difference(*(manifest.base_files for manifest in manifests))
+
+
+def condemned_base_files(job_directory: StoragePath) -> list[str]:
+    """Return the names in `BASE` that a writer must not use, because they are being deleted."""
+    _revalidate(job_directory / BASE)
+    names = read_if_exists(job_directory / BASE / _CONDEMNED) or b""
+    return names.decode(errors="replace").split()
 
 
 def remove_leftover_files(path: StoragePath, keep: Container[str]) -> None:

@@ -24,6 +24,7 @@ from reknit.job.sampling.sample_order import known_schedule
 FORMAT = 3  # Increase this whenever the code can no longer read existing checkpoints.
 MANIFEST = "manifest.json"
 PIN = "pinned"
+BASE = "base"  # The directory of a job's frozen weights.
 INDEX_NUMBER = -1  # File number of a checkpoint's index. Chunks are numbered from 0.
 
 _DIRECTORY_PATTERN = re.compile(r"step-(\d{8,})-([A-Za-z0-9][A-Za-z0-9_-]*)")
@@ -93,18 +94,29 @@ def is_checkpoint_file(name: str) -> bool:
     return _FILE_PATTERN.fullmatch(name) is not None
 
 
-class StoredFile(msgspec.Struct, frozen=True, array_like=True, gc=False):
+def is_base_file(name: str) -> bool:
+    """Return whether `name` is a valid name for a chunk in `BASE`."""
+    return re.fullmatch(r"[0-9a-f]{32}\.safetensors", name) is not None
+
+
+class StoredFile(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True, gc=False):
     """One file of a checkpoint. It is stored as an array, because there may be thousands."""
 
     number: int  # The chunk number, or `INDEX_NUMBER`.
     bytes: int
     hash: str  # XXH3-128 of the index, or of the header and block hashes of a chunk.
     worker: str  # The writer.
+    in_base: bool = False  # Whether the chunk is in `BASE`, where checkpoints share it.
 
     @property
     def file(self) -> str:
         """The file name within the checkpoint's directory."""
         return chunk_file(self.number, self.worker)
+
+    @property
+    def base_file(self) -> str:
+        """The file name within `BASE`."""
+        return f"{self.hash}.safetensors"
 
 
 class Manifest(Record, frozen=True):
@@ -121,7 +133,7 @@ class Manifest(Record, frozen=True):
     chunks: tuple[StoredFile, ...]  # Ordered by number.
     generation: int = 0
     workers: int = 0  # The number of workers that held this state, or 0 if unknown.
-    bytes: int = 0  # The total size of all files.
+    bytes: int = 0  # The total size of all files outside `BASE`.
     created: float = 0.0  # The Unix time of the commit.
     finite: bool = True
     # A failing job wrote the checkpoint from its last snapshot, which may have caused the failure.
@@ -170,12 +182,23 @@ class Manifest(Record, frozen=True):
         """The index file, followed by the files with the tensor data."""
         return (self.index, *self.chunks)
 
+    @property
+    def base_files(self) -> dict[str, int]:
+        """The size of each file that the checkpoint needs in `BASE`, by name."""
+        return {chunk.base_file: chunk.bytes for chunk in self.chunks if chunk.in_base}
+
     def verified_steps_for(self, terms: RunConfiguration | None) -> int:
         """Return `verified_steps` if `terms` gives each step the same samples, and otherwise 0."""
         # With other samples, a resumed run would report batches as verified that it never used.
         if self.terms and terms and _batching(self.terms) == _batching(terms):
             return self.verified_steps
         return 0
+
+
+def base_bytes(*manifests: Manifest) -> int:
+    """Return the size of the frozen weights that some checkpoints need, without duplicates."""
+    files = {file for manifest in manifests for file in manifest.base_files.items()}
+    return sum(size for _, size in files)
 
 
 def draft_manifest(
@@ -193,7 +216,7 @@ def draft_manifest(
         step=step,
         index=index,
         chunks=tuple(chunks),
-        bytes=index.bytes + sum(chunk.bytes for chunk in chunks),
+        bytes=index.bytes + sum(chunk.bytes for chunk in chunks if not chunk.in_base),
         terms=terms,
         epoch=schedule.epoch_of(step) if schedule else 0,
         seed=terms.seed if terms else 0,
@@ -245,6 +268,8 @@ def decode_manifest(data: bytes) -> Manifest:
     for number, stored in enumerate(manifest.files, INDEX_NUMBER):
         if stored.number != number or not manifest.chunks:
             raise CheckpointError(f"{MANIFEST} does not list the index and each chunk exactly once")
+        if stored.in_base and not is_base_file(stored.base_file):
+            raise CheckpointError(f"{MANIFEST} lists the invalid hash {stored.hash!r}")
         if not is_checkpoint_file(stored.file):
             raise CheckpointError(
                 f"{MANIFEST} lists {stored.file!r}, which is not a valid checkpoint file name"

@@ -15,7 +15,7 @@ from reknit._utils.formatting import format_bytes, format_count
 from reknit.checkpoint.description import StoredTensor
 from reknit.checkpoint.lineage import Listed
 from reknit.checkpoint.local_cache import describe_location
-from reknit.checkpoint.manifest import Manifest
+from reknit.checkpoint.manifest import BASE, Manifest
 
 State = Literal["committed", "verified", "abandoned", "damaged"]
 
@@ -147,6 +147,9 @@ def _object_name(path: str) -> str:
 def manifest_fields(manifest: Manifest) -> dict[str, Any]:
     """Return a manifest as a JSON document."""
     files = [{**msgspec.structs.asdict(stored), "file": stored.file} for stored in manifest.files]
+    for entry, stored in zip(files, manifest.files, strict=True):
+        if entry.pop("in_base"):
+            entry["file"] = f"../{BASE}/{stored.base_file}"
     index, *chunks = files
     # The output uses the stored names of the fields, and includes their defaults.
     fields = {

@@ -17,11 +17,12 @@ from reknit.checkpoint.directory import (
     RUN_RECORDS,
     delete,
     delete_uncommitted,
+    delete_unused_base,
     has_manifest,
     remove_directory,
 )
 from reknit.checkpoint.local_cache import local_directory
-from reknit.checkpoint.manifest import parse_directory
+from reknit.checkpoint.manifest import BASE, parse_directory
 from reknit.checkpoint.ring_format import run_of_saver_claim
 from reknit.checkpoint.storage import StoragePath, call_within, is_address, storage_path
 from reknit.config.home import JobDirectory
@@ -83,6 +84,8 @@ def delete_checkpoints(checkpoint_dir: str, job: str) -> None:
             else:
                 delete_uncommitted(path)
 
+    delete_unused_base(directory)
+    remove_directory(directory / BASE)
     if _is_real_directory(directory):
         records = directory / RUN_RECORDS
         for parent in (records / "leases", records / "marks"):

@@ -12,6 +12,7 @@ from reknit._utils.output import Screen
 from reknit.bus.bus import Bus
 from reknit.checkpoint.lineage import Listed, RunSelection, candidates, readable_manifests
 from reknit.checkpoint.local_cache import list_within
+from reknit.checkpoint.manifest import base_bytes
 from reknit.checkpoint.storage import in_thread
 from reknit.deploy.job_reader import read_timeline
 from reknit.events import (
@@ -114,7 +115,7 @@ async def update_status_from_storage(observer: RunObserver, screen: Screen) -> N
 def describe_stored(listed: Sequence[Listed]) -> str:
     """Return the number, size and location of a job's checkpoints. There must be at least one."""
     manifests = readable_manifests(listed)
-    size = format_bytes(sum(manifest.bytes for manifest in manifests))
+    size = format_bytes(sum(manifest.bytes for manifest in manifests) + base_bytes(*manifests))
     return (
         f"keeping {format_count(len(manifests), 'checkpoint')} ({size}) in {listed[0].path.parent}"
     )

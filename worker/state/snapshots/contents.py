@@ -96,7 +96,9 @@ class PartContents:
             stored[index] for index in (*description.parameters, *captured.optimizer_tensors)
         ]
         replicated = digest([entry.checksum for entry in trained if not entry.sharded_like])
-        header = replace(header, replicated_digest=replicated)
+        base_segments = {entry.segment for entry in stored if entry.in_base}
+        base_size = sum(entry.size for entry in slices if entry.segment in base_segments)
+        header = replace(header, replicated_digest=replicated, base_size=base_size)
         part, metadata = append_metadata(header, slices, description)
         return cls(part, holders, captured.tensors, description, metadata)
 
@@ -108,6 +110,8 @@ class PartContents:
         for piece in pieces_of(self.description.tensors, self.part.slices):
             stored = self.description.tensors[piece.tensor]
             pieces[stored.checksum, stored.size, piece.start, piece.size, piece.offset] = piece
+            if stored.in_base:  # Its files are named by their hashes, which cover the padding.
+                buffer[piece.offset + piece.size : piece.offset + aligned(piece.size)] = 0
         copy_pieces(self.tensors, [pieces[key] for key in pieces if key not in present], buffer)
         buffer.data[self.part.description_offset :][: len(self.metadata)] = self.metadata
         return WrittenPart(self.part, self.description, buffer), set(pieces)

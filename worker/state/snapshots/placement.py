@@ -76,10 +76,13 @@ def digest(*values: object) -> int:
 def make_buckets(tensors: Sequence[StoredTensor]) -> list[Bucket]:
     """Group tensors with checksums. Buckets that several ranks have are in one order on all."""
     # The kinds separate tensors that probably differ between ranks from the other ones.
+    # The frozen base sorts first, so that its bytes are at the start of each part.
     kinds = collections.defaultdict(list)
     for index, tensor in enumerate(tensors):
         item = tensor.path.partition(".")[0]
-        kinds[item, bool(tensor.sharded_like), tensor.size < _SMALL_BYTES].append(index)
+        kinds[
+            not tensor.in_base, item, bool(tensor.sharded_like), tensor.size < _SMALL_BYTES
+        ].append(index)
 
     identities = [(one.path, one.global_offset, one.size, one.checksum) for one in tensors]
     buckets = []
@@ -140,7 +143,10 @@ def place(
     """
     segments: dict[Holders, list[int]] = collections.defaultdict(list)
     for bucket in buckets:
-        segments[holders[bucket.id]] += bucket.indices
+        sharing = holders[bucket.id]
+        if tensors[bucket.indices[0]].in_base:  # Its layout must not depend on other tensors.
+            sharing = sharing._replace(segment=digest(sharing.segment, "base"))
+        segments[sharing] += bucket.indices
     private = Holders.of([rank], rank)
     segments[private] = segments.pop(private, [])  # This moves the private segment to the end.
 

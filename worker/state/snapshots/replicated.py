@@ -10,7 +10,7 @@ import os
 import socket
 import struct
 import time
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from typing import NamedTuple
@@ -35,7 +35,6 @@ from . import protocol
 from .contents import BufferContents, CapturedState, PartContents, WrittenPart
 from .memory import (
     SnapshotFile,
-    SnapshotMemory,
     describe_shortage,
     headroom,
     memory_budget,
@@ -162,25 +161,16 @@ class ReplicatedSnapshots:
         *,
         leaving: bool,
         in_use: Collection[SnapshotId],
-        free_previous: Callable[[], object] | None,
     ) -> WrittenPart | None:
-        """Copy a part to shared memory, or else to private memory or nowhere. This is collective.
+        """Copy a part to shared memory, unless it exceeds the budget. This is collective.
 
         Args:
             contents: The result of :meth:`divide`.
             leaving: Whether this node is leaving the job, so that it must not be given replicas.
             in_use: The snapshots that checkpoints are reading, which must not be overwritten.
-            free_previous: Given if a checkpoint needs a copy even beyond the budget. It must end
-                the earlier checkpoints, because the node may have no memory for a second copy.
         """
         self.fits = self.fits and self.prepare(contents.part.size, leaving=leaving)
-        if self.fits:
-            return self._write(contents, in_use)
-        if not free_previous:
-            return None
-        free_previous()
-        written, _ = contents.write(SnapshotMemory().reserve(contents.part.size))
-        return written
+        return self._write(contents, in_use) if self.fits else None
 
     def prepare(self, size: int, *, leaving: bool) -> bool:
         """Place the replicas, and return whether all ranks' parts fit. This is collective."""

@@ -11,7 +11,7 @@ import socket
 import threading
 import time
 import weakref
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, Protocol
 
@@ -22,7 +22,7 @@ import xxhash
 from reknit._utils import msgpack_codec
 from reknit._utils.errors import CheckpointError, StateError
 from reknit._utils.large_buffers import Buffer
-from reknit.checkpoint.codec import parse_dtype
+from reknit.checkpoint.codec import has_plain_data, parse_dtype
 from reknit.checkpoint.description import Description, StoredTensor, aligned
 from reknit.config.child_process_env import RunContext
 from reknit.worker.state.tensors.checksums import RunningChecksum
@@ -76,6 +76,7 @@ class SavedState:
         header: The header of rank 0's part, which also describes the state as a whole.
         world_size: The number of ranks that saved the state.
         description: What this rank loads. A new rank loads the values of ``rank % world_size``.
+        damage: The error of each tensor of the frozen base for which the script's own stands in.
     """
 
     def __init__(self, source: PartSource, rank: int, current_world_size: int) -> None:
@@ -83,6 +84,8 @@ class SavedState:
         self._new_world_size = current_world_size
         self._segments = slices_by_segment(source.parts)
         self._cache: dict[StoredTensor, torch.Tensor] = {}
+        self._stand_ins: dict[StoredTensor, torch.Tensor] = {}
+        self.damage: dict[StoredTensor, str] = {}
         self._shard_tables: dict[int, dict[str, StoredTensor]] = {}
         self.header = source.parts[0]
         self.step = self.header.step
@@ -108,10 +111,15 @@ class SavedState:
                 ),
             )
 
-    def verify(self, templates: Callable[[], Mapping[str, Any]]) -> int:
+    def verify(
+        self,
+        templates: Callable[[], Mapping[str, Any]],
+        weights: Callable[[], Iterable[tuple[str, torch.Tensor]]] = tuple,
+    ) -> int:
         """Verify the tensors that this rank needs, and return their size in bytes.
 
         ``templates`` returns the live DTensors by path, which determine the shards after a resize.
+        ``weights`` returns the live tensors that can replace damaged ones of the frozen base.
         """
         templates = functools.cache(templates)
 
@@ -126,13 +134,25 @@ class SavedState:
         kept = _allocate_cache(needed)
 
         def check(stored: StoredTensor) -> None:
-            self._load(stored, kept.get(stored), Block.of(stored))
-            if stored in kept:
-                self._cache[stored] = kept[stored]
+            try:
+                self._load(stored, kept.get(stored), Block.of(stored))
+                if stored in kept:
+                    self._cache[stored] = kept[stored]
+            except CheckpointError as error:
+                if not stored.in_base:
+                    raise
+                self.damage[stored] = str(error)
 
         needed.sort(key=lambda stored: (stored.segment, stored.offset))
         with ThreadPoolExecutor(_READ_THREADS, "reknit-read") as pool:
             list(pool.map(check, needed))  # The first error cancels the remaining calls.
+        if self.damage:
+            # A script may wrap its model in DDP only at some world sizes.
+            live = {path.replace(".module.", "."): tensor for path, tensor in weights()}
+            for stored in self.damage:
+                if (tensor := live.get(stored.path.replace(".module.", "."))) is not None:
+                    self._stand_ins[stored] = tensor
+                self._read_stand_in(stored)
         return sum(stored.size for stored in needed)
 
     def needed_tensors(
@@ -174,6 +194,7 @@ class SavedState:
     def close(self) -> None:
         """Close the source, and free the tensors."""
         self._cache.clear()
+        self._stand_ins.clear()
         self._shard_tables.clear()
         self._source.close()
 
@@ -231,6 +252,9 @@ class SavedState:
         The checksum is known only at the end. If it is wrong, the next copy overwrites the target.
         """
         whole = Block.of(stored)
+        if target is not None and stored in self.damage:
+            copy_overlap(target, wanted, self._read_stand_in(stored), whole)
+            return
         if target is not None and stored in self._cache:
             copy_overlap(target, wanted, self._cache[stored], whole)
             return
@@ -252,6 +276,24 @@ class SavedState:
             return checksum.value() == stored.checksum
 
         _try_copies(self._source, stored.path, read_copy)
+
+    def _read_stand_in(self, stored: StoredTensor) -> torch.Tensor:
+        """Return a copy of the script's version of a damaged tensor, if its checksum matches."""
+        live = self._stand_ins.get(stored)
+        shape = stored.global_shape or stored.shape
+        if live is not None and live.shape == shape and has_plain_data(local(live)):
+            copy = torch.zeros(stored.shape, dtype=parse_dtype(stored.dtype), device="cpu")
+            copy_overlap(copy, Block.of(stored), local(live).detach(), own_block(live))
+            checksum = RunningChecksum(device_checksum=stored.device_checksum)
+            checksum.update(raw(copy))
+            if checksum.value() == stored.checksum:
+                return copy
+        advice = "load the original frozen weights before the loop"
+        if self.resized and stored.sharded_like:
+            advice += f", and run with {self.world_size} ranks"
+        raise CheckpointError(
+            f"{self.damage[stored]}, and the script's {stored.path} cannot replace it ({advice})"
+        )
 
     def _read_segment(self, segment: int, offset: int, target: Buffer, copy: int) -> None:
         """Read a byte range of a segment, which may span the parts of several ranks."""

@@ -16,11 +16,11 @@ from reknit._utils.errors import CheckpointError, UsageError
 from reknit._utils.formatting import format_bytes, format_names
 from reknit.checkpoint.chunks import fetch
 from reknit.checkpoint.chunks import verify as verify_files
-from reknit.checkpoint.directory import delete, list_manifests
+from reknit.checkpoint.directory import delete, delete_unused_base, list_manifests
 from reknit.checkpoint.lineage import Listed
 from reknit.checkpoint.local_cache import list_checkpoints
 from reknit.checkpoint.lookup import LATEST, JobLocation, find, find_listed
-from reknit.checkpoint.manifest import MANIFEST, PIN, parse_directory
+from reknit.checkpoint.manifest import MANIFEST, PIN, base_bytes, parse_directory
 from reknit.checkpoint.policy import find_dependent_run, find_kept_for_spikes
 from reknit.checkpoint.storage import is_address
 from reknit.cli import checkpoint_tables, options
@@ -259,10 +259,8 @@ def verify(
     if as_json:
         output.document(checkpoint_tables.manifest_fields(manifest))
     else:
-        output.data(
-            f"{manifest.checkpoint}: {len(manifest.files)} files, {format_bytes(manifest.bytes)}, "
-            "all hashes match"
-        )
+        size = format_bytes(manifest.bytes + base_bytes(manifest))
+        output.data(f"{manifest.checkpoint}: {len(manifest.files)} files, {size}, all hashes match")
     return 1 if skipped else 0
 
 
@@ -415,4 +413,5 @@ def rm(
             hint="add --last to delete it anyway",
         )
     delete(listed.path)
+    delete_unused_base(job_directory)
     output.note(f"deleted {name}")

@@ -1,0 +1,274 @@
+"""Checkpoints that share frozen weights, on a disk and in an object store."""
+
+from __future__ import annotations
+
+import shutil
+import socket
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+import torch
+from torch import nn
+
+import reknit
+from reknit._utils.errors import CheckpointError
+from reknit.checkpoint import directory
+from reknit.checkpoint.chunks import HEADER_BYTES, fetch, verify
+from reknit.checkpoint.directory import delete, delete_unused_base, read_manifest
+from reknit.checkpoint.storage import ObjectPath, StoragePath, children, storage_path
+from reknit.config.child_process_env import Endpoint, WorkerContext
+from reknit.services.checkpoint.app import clean_up_checkpoints
+from reknit.services.checkpoint.decide import Catalog
+from reknit.worker.process import agent_channel
+from reknit.worker.state.checkpoints import frozen_base
+from reknit.worker.state.checkpoints.finder import CheckpointSource
+from reknit.worker.state.checkpoints.frozen_base import FrozenBase, live_weights
+from reknit.worker.state.checkpoints.rank_checkpoints import Checkpoints
+from reknit.worker.state.group import Group
+from reknit.worker.state.items.capture import capture
+from reknit.worker.state.items.items import Items
+from reknit.worker.state.items.restore import Restorer
+from reknit.worker.state.snapshots.contents import PartContents, WrittenPart
+from reknit.worker.state.snapshots.parts import Part
+from reknit.worker.state.snapshots.saved import SavedState
+from reknit.worker.state.tensors.checksums import checksums
+from support.checkpoints import JOB, RUN
+
+on_both_storages = pytest.mark.parametrize("root", ["disk", "store"], indirect=True)
+
+
+def create_model(seed: int = 0) -> nn.ModuleDict:
+    torch.manual_seed(seed)
+    base = nn.Linear(301, 301).requires_grad_(False)  # Its size needs padding.
+    ema = nn.Linear(64, 64).requires_grad_(False)
+    return nn.ModuleDict({"adapter": nn.Linear(64, 64), "base": base, "ema": ema})
+
+
+class Rank:
+    def __init__(self, root: str, agent: socket.socket) -> None:
+        self.job = storage_path(root) / JOB
+        self.step = 0
+        self._agent = agent
+        self._context = WorkerContext(
+            endpoint=Endpoint(url=""),
+            job=JOB,
+            run=RUN,
+            node="n",
+            worker="n-0",
+            incarnation=1,
+            checkpoint_dir=root,
+        )
+        self.restart(create_model())
+
+    def restart(self, model: nn.Module) -> None:
+        self.model = model
+        self.base = FrozenBase(Group())
+        self.checkpoints = Checkpoints(Group(), self._agent, self._context)
+        self.checkpoints.finder.find_latest_position()
+
+    def snapshot(self, *changed: str, is_result: bool = False) -> WrittenPart:
+        self.step += 1
+        for name in changed:
+            self.model[name].weight.data += 1
+        items = Items({"model": self.model})
+        captured = capture(items, items.values)
+        self.base.update(captured, checksums(captured.tensors), items)
+        header = Part(
+            step=self.step, rank=0, world_size=1, snapshot=(1, self.step), is_result=is_result
+        )
+        contents = PartContents.agree(self.base.mark(captured), b"", header, Group())
+        return contents.write(np.full(contents.part.size, self.step, np.uint8))[0]
+
+    def is_due_after(self, *changed: str) -> bool:
+        self.snapshot(*changed)
+        return self.base.is_due(self.checkpoints, can_wait=True)
+
+    def save(self, *changed: str, is_result: bool = False) -> StoragePath:
+        self.checkpoints.start([self.snapshot(*changed, is_result=is_result)])
+        assert self.checkpoints.commit_and_wait()
+        return self.job / self.checkpoints.newest_directory
+
+    def base_files(self) -> list[StoragePath]:
+        return children(self.job / "base")
+
+    def assert_saved_in(self, path: StoragePath) -> None:
+        verify(fetch(path))
+        assert_equal(reknit.load(str(path))["model"], self.model)
+
+
+def assert_equal(weights: dict[str, torch.Tensor], model: nn.Module) -> None:
+    torch.testing.assert_close(dict(weights), dict(model.state_dict()), rtol=0, atol=0)
+
+
+def flip_bit(file: StoragePath) -> None:
+    data = bytearray(file.read_bytes())
+    data[HEADER_BYTES] ^= 1
+    file.write_bytes(bytes(data))
+
+
+@pytest.fixture(scope="module")
+def server() -> Iterator[Any]:
+    pytest.importorskip("moto")
+    from support.servers.object_server import ObjectServer
+
+    # A cached client would keep the address of another module's server.
+    clear_clients = pytest.importorskip("s3fs").S3FileSystem.clear_instance_cache
+    clear_clients()
+    server = ObjectServer()
+    yield server
+    server.close()
+    clear_clients()
+
+
+@pytest.fixture
+def root(
+    request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> Iterator[str]:
+    monkeypatch.setenv("REKNIT_HOME", str(tmp_path / "home"))
+    if getattr(request, "param", "disk") == "disk":
+        yield str(tmp_path)
+        return
+    for name, value in request.getfixturevalue("server").env.items():
+        monkeypatch.setenv(name, value)
+    files = ObjectPath.at("s3://frozen").filesystem
+    files.mkdir("frozen")
+    yield "s3://frozen/runs"
+    files.rm("frozen", recursive=True)
+
+
+@pytest.fixture
+def rank(root: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[Rank]:
+    for name, value in {"WORLD_SIZE": "1", "LOCAL_WORLD_SIZE": "1", "LOCAL_RANK": "0"}.items():
+        monkeypatch.setenv(name, value)
+    monkeypatch.setattr(frozen_base, "_MIN_BYTES", 1)
+    agent, own = agent_channel.pair()
+    with agent, own:
+        yield Rank(root, own)
+
+
+@on_both_storages
+def test_base_is_written_once_after_the_first_update(rank: Rank) -> None:
+    assert not rank.is_due_after()
+    assert not rank.is_due_after()
+    assert rank.is_due_after("adapter", "ema")
+    rank.assert_saved_in(rank.save())
+    assert not rank.is_due_after("adapter", "ema")
+    rank.restart(rank.model)
+    assert not rank.is_due_after()
+    assert not rank.is_due_after("adapter", "ema")
+    latest = rank.save("adapter", "ema")
+    rank.assert_saved_in(latest)
+    (file,) = rank.base_files()
+    assert read_manifest(latest).bytes < file.stat().st_size / 5
+
+
+def test_weights_that_change_without_gradients_form_no_base(rank: Rank) -> None:
+    assert not rank.is_due_after()
+    assert not rank.is_due_after("adapter", "base")
+    rank.assert_saved_in(rank.save())
+    assert not rank.base_files()
+
+
+@on_both_storages
+def test_retention_keeps_exactly_the_files_in_use(rank: Rank) -> None:
+    pinned = rank.save()
+    (pinned / "pinned").write_bytes(b"")
+    rank.save("ema")  # This late change creates a second base.
+    latest = rank.save("ema")
+    assert len(clean_up_checkpoints(rank.job.parent, JOB, RUN, keep=1, catalog=Catalog())) == 1
+    assert_equal(reknit.load(str(pinned))["model"], create_model())
+    (pinned / "pinned").unlink()
+    clean_up_checkpoints(rank.job.parent, JOB, RUN, keep=1, catalog=Catalog())
+    assert len(rank.base_files()) == 1
+    rank.assert_saved_in(latest)
+
+
+@on_both_storages
+def test_uncommitted_checkpoint_protects_the_base(rank: Rank) -> None:
+    rank.checkpoints.start([rank.snapshot()], saver=1)
+    assert rank.checkpoints.wait_for_writes(None)
+    delete_unused_base(rank.job)
+    assert rank.checkpoints.commit_and_wait()
+    rank.assert_saved_in(rank.job / rank.checkpoints.newest_directory)
+
+
+@on_both_storages
+@pytest.mark.parametrize("after_listing", [1, 2])
+def test_checkpoint_survives_a_concurrent_deletion(
+    rank: Rank, monkeypatch: pytest.MonkeyPatch, after_listing: int
+) -> None:
+    delete(rank.save())
+    list_manifests = directory.list_manifests
+    listings = []
+
+    def list_and_save(*args: Any) -> Any:
+        listings.append(list_manifests(*args))
+        if len(listings) == after_listing:
+            rank.save()
+        return listings[-1]
+
+    monkeypatch.setattr(directory, "list_manifests", list_and_save)
+    delete_unused_base(rank.job)
+    rank.assert_saved_in(rank.job / rank.checkpoints.newest_directory)
+
+
+@on_both_storages
+@pytest.mark.parametrize("damage", [flip_bit, lambda file: file.unlink()], ids=["flip", "delete"])
+def test_only_matching_weights_replace_a_damaged_base(rank: Rank, damage: Any) -> None:
+    path = rank.save("adapter")
+    damage(*rank.base_files())
+
+    def restore(model: nn.Module) -> nn.Module:
+        items = Items({"model": model})
+        saved = SavedState(CheckpointSource(path), 0, 1)
+        saved.verify(dict, lambda: live_weights(items))
+        Restorer(items, saved).restore(["model"])
+        return model
+
+    with pytest.raises(CheckpointError):
+        reknit.load(str(path))
+    with pytest.raises(CheckpointError, match="load the original frozen weights"):
+        restore(create_model(seed=1))
+    assert_equal(restore(create_model()).state_dict(), rank.model)
+    rank.restart(rank.model)
+    rank.save()
+    rank.assert_saved_in(path)
+
+
+def test_final_checkpoint_repairs_damage_during_the_run(rank: Rank) -> None:
+    rank.save()
+    flip_bit(*rank.base_files())
+    rank.assert_saved_in(rank.save("adapter", is_result=True))
+
+
+def test_linked_checkpoint_and_copied_job_find_the_base(rank: Rank, tmp_path: Path) -> None:
+    path = rank.save()
+    link = tmp_path / "other" / path.name
+    link.parent.mkdir()
+    link.symlink_to(str(path))
+    rank.assert_saved_in(link)
+    copy = shutil.copytree(tmp_path / JOB, tmp_path / "copy")
+    shutil.rmtree(tmp_path / JOB)
+    delete_unused_base(copy)
+    rank.assert_saved_in(copy / path.name)
+
+
+def test_recipe_in_the_guide_saves_a_peft_adapter(
+    rank: Rank, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    peft = pytest.importorskip("peft")
+
+    def with_adapter(seed: int) -> nn.Module:
+        config = peft.LoraConfig(target_modules=["base"], init_lora_weights=False)
+        return peft.get_peft_model(create_model(seed), config)
+
+    rank.restart(with_adapter(seed=0))
+    guide = (Path(__file__).parents[5] / "docs/how-to/checkpoints.md").read_text()
+    recipe = guide.partition("### Get a PEFT adapter")[2].split("```")[1].removeprefix("python")
+    monkeypatch.chdir(tmp_path)
+    exec(recipe, {"reknit": reknit, "model": with_adapter(seed=1), "checkpoint": rank.save()})
+    assert rank.base_files()
+    assert_equal(peft.PeftModel.from_pretrained(create_model(), "adapter").state_dict(), rank.model)
