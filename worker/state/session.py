@@ -627,6 +627,8 @@ class Session:
         agent_channel.send(self._socket, agent_channel.FinalSaveStarted())
         if not measured.stop_requested or not self._checkpoints.has_pending:
             return
+        if self._checkpoints.hurry():
+            return  # The next checkpoint would have to write the same base from its start.
         timeout = self.group.minimum(self._agent.checkpoint_timeout(measured.since_checkpoint))
         with self._saving():
             if math.isfinite(timeout) and not self._checkpoints.wait_for_writes(timeout):

@@ -269,6 +269,7 @@ class Report(msgspec.Struct, frozen=True):
     files: tuple[StoredFile, ...]
     finite: bool
     fingerprint: int  # Identifies the whole state, so it must be equal in all reports.
+    base_seconds: float = 0.0  # The time that it took to write or read the frozen base.
 
 
 def write_report(checkpoint: StoragePath, report: Report) -> None:

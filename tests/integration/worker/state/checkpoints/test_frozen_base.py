@@ -165,6 +165,17 @@ def test_base_is_written_once_after_the_first_update(rank: Rank) -> None:
     assert read_manifest(latest).bytes < file.stat().st_size / 5
 
 
+def test_stop_distinguishes_a_transfer_of_the_base_from_its_reuse(rank: Rank) -> None:
+    for is_transferred in (True, False):
+        rank.checkpoints.start([rank.snapshot("adapter")])
+        assert rank.checkpoints.wait_for_writes(None)
+        assert rank.checkpoints.hurry() == is_transferred
+        assert rank.checkpoints.commit_and_wait()
+        report = directory.read_report(rank.job / rank.checkpoints.newest_directory, "rank0")
+        assert report is not None
+        assert (report.base_seconds > 0) == is_transferred
+
+
 def test_weights_that_change_without_gradients_form_no_base(rank: Rank) -> None:
     assert not rank.is_due_after()
     assert not rank.is_due_after("adapter", "base")
