@@ -7,9 +7,8 @@ from unittest import mock
 
 from reknit.events import StepRanges
 from reknit.worker.state.group import Group
-from reknit.worker.state.items.items import Items
+from reknit.worker.state.items.items import Items, Options
 from reknit.worker.state.loops.nested_loops import Loops
-from reknit.worker.state.options import Options
 from reknit.worker.state.stopping import DeferredSigterm
 
 

@@ -21,9 +21,8 @@ from reknit.config.child_process_env import WORKER, WorkerContext, from_env
 from reknit.worker.process import agent_channel
 
 from .items.capture import capture
-from .items.items import Items
+from .items.items import DEFAULT_MAX_TRAININGS, Items, Options
 from .loops.loaders import Resizable, check_argument, check_declaration
-from .options import DEFAULT_MAX_TRAININGS, Options
 
 if TYPE_CHECKING:
     from .loops.nested_loops import Loops

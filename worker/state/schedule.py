@@ -83,9 +83,9 @@ class Measurements:
     accumulating: bool = False  # An optimizer has not applied its gradients yet.
     update_step: int = 0  # The step in which an optimizer last stepped.
     update_interval: int = 1  # The highest number of steps between two steps of one optimizer.
+    may_resize: bool = False  # The accumulating job is elastic, and keeps snapshots in memory.
 
     # Changes of the cluster.
-    may_resize: bool = False  # The job is elastic, and keeps snapshots in memory.
     resize_window: ResizeWindow = ResizeWindow.ALWAYS
     resize_deferred: bool = False  # A resize is waiting for the end of the epoch.
 

@@ -25,7 +25,6 @@ from reknit.worker.process import agent_channel, rank_exit, step_counter
 
 from . import resizing
 from .accumulation import declared_batch
-from .batch_watcher import BatchWatcher
 from .checkpoints.frozen_base import FrozenBase
 from .checkpoints.rank_checkpoints import Checkpoints, Wait
 from .checks.guard import LossWatcher, NumericalGuard
@@ -34,9 +33,9 @@ from .checks.step_digests import CheckpointRecord, read_trace
 from .group import Group
 from .history_requests import HistoryRequests
 from .items.capture import capture, describe_stale, describe_unsaved
-from .items.ddp import BucketOrders
-from .items.items import Items, OptimizerSteps
-from .options import Options
+from .items.items import Items, OptimizerSteps, Options
+from .items.modules import BucketOrders
+from .resizing import BatchWatcher
 from .schedule import Measurements, ResizeWindow, SavePlan, Schedule
 from .snapshots.memory import SnapshotMemory
 from .snapshots.parts import Part
@@ -44,7 +43,7 @@ from .snapshots.replicated import ReplicatedSnapshots
 from .snapshots.saved import SavedState
 from .steps import Steps
 from .stopping import AgentLink
-from .tensors.checksums import checksums
+from .tensors.tensor_bytes import checksums
 from .trainings import FoundState, RankState, Trainings, copy_to_host, fits_in_memory
 
 Locate = Callable[[], tuple[bytes, Any]]
@@ -112,7 +111,7 @@ class Session:
 
         self._items = Items({})
         self.optimizer_steps = OptimizerSteps()
-        self.bucket_orders = BucketOrders(self._items, group.report)
+        self.bucket_orders = BucketOrders(self._items.modules, group.report)
         self._reports_stale_gradients = attached.reached_step == 0  # Only once for each run.
         self._losses = LossWatcher(group, agent, context.run, finder.latest_step_up_to)
         self.resume_check = ResumeCheck(
@@ -189,10 +188,10 @@ class Session:
 
     def _set_items(self, items: Items) -> None:
         self._items = items
+        self.bucket_orders.modules = items.modules
         self.optimizer_steps.search_again()
         self.batches = BatchWatcher(items, self.optimizer_steps, self.group, self.resume_check)
         self.resume_check.items = items
-        self.bucket_orders.set_items(items)
 
     def _start_from_beginning(self) -> None:
         self.resume_check.start(None, {})
@@ -386,9 +385,13 @@ class Session:
         if not accumulating:
             self.optimizer_steps.observe(self._items, step)
             accumulating = self.optimizer_steps.is_accumulating(self._items, step)
-        # The current accumulation can be longer than all observed ones, as after a resize.
-        expected_interval = self.batches.expected_iterations() if accumulating else 1
-        is_elastic = self.context.min_nodes < self.context.max_nodes or declared_batch() is not None
+        update_interval = self.optimizer_steps.longest_interval
+        may_resize = False
+        if accumulating:
+            # The current accumulation can be longer than all observed ones, as after a resize.
+            update_interval = max(update_interval, self.batches.expected_iterations())
+            has_node_range = self.context.min_nodes < self.context.max_nodes
+            may_resize = schedule.in_memory and (has_node_range or declared_batch() is not None)
 
         now = time.monotonic()
         local = Measurements(
@@ -412,8 +415,8 @@ class Session:
             requested_step=agent.requested_step,
             accumulating=accumulating,
             update_step=self.optimizer_steps.update_step,
-            update_interval=max(self.optimizer_steps.longest_interval, expected_interval),
-            may_resize=is_elastic and schedule.in_memory,
+            update_interval=update_interval,
+            may_resize=may_resize,
             resize_window=self.resize_window(),
             resize_deferred=agent.is_resize_deferred,
             resume_mismatch=self.resume_check.has_mismatch(),

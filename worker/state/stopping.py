@@ -120,10 +120,12 @@ class AgentLink:
                 agent_channel.send(self._socket, message)
 
     def accumulation_timeout(self, now: float) -> float:
-        """Return the seconds for which a stop may wait for an update."""
-        if self.stop is None:
+        """Return the seconds for which this rank's stop, if any, may wait for an update."""
+        if self.stop is not None:
+            return accumulation_timeout(self.stop.deadline - now, self.stop.checkpoint_seconds)
+        if self.sigterm.is_pending:
             return accumulation_timeout(self._grace, None)
-        return accumulation_timeout(self.stop.deadline - now, self.stop.checkpoint_seconds)
+        return math.inf
 
     def checkpoint_timeout(self, age: float) -> float:
         """Return the seconds of the grace period that a checkpoint of this age may still use.

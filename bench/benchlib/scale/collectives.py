@@ -35,8 +35,14 @@ from reknit.worker.state.checks.guard import NumericalGuard
 from reknit.worker.state.checks.resume_check import ResumeCheck
 from reknit.worker.state.group import Group
 from reknit.worker.state.items.items import Items
-from reknit.worker.state.snapshots import placement, protocol
-from reknit.worker.state.snapshots.contents import agree_on_holders
+from reknit.worker.state.snapshots import protocol
+from reknit.worker.state.snapshots.contents import (
+    Bucket,
+    Holders,
+    agree_on_holders,
+    find_holders,
+    make_buckets,
+)
 from reknit.worker.state.snapshots.memory import SnapshotFile
 from reknit.worker.state.snapshots.parts import (
     Part,
@@ -85,13 +91,13 @@ class _Meter:
         return collective(*args, **kwargs)
 
 
-def _buckets(rank: int, shards: int, step: int) -> list[placement.Bucket]:
+def _buckets(rank: int, shards: int, step: int) -> list[Bucket]:
     """Return the buckets of the model, and of a tensor that differs on each rank."""
     values = random.Random(f"{rank % shards} {step}")
     # Sharding over all ranks must give the tensor sizes, and thus the buckets, of the large job.
     described = model.description(rank % shards, RANKS if shards > _RANKS_PER_NODE else shards)
     tensors = [replace(one, checksum=values.getrandbits(64)) for one in described.tensors]
-    return placement.make_buckets(
+    return make_buckets(
         [*tensors, StoredTensor("generator", "uint8", (5056,), "cpu", 5056, rank + step)]
     )
 
@@ -150,7 +156,7 @@ def _run_rank(store: str, size: int, rank: int) -> _Counts:
         memory = ReplicatedSnapshots(group, agent, attached, context)
     assert len(complete_snapshots(memory.inherited.copies)) == len(protocol.FILE_NUMBERS)
     for layout, shards in {"FSDP": size, "HSDP": _RANKS_PER_NODE, "DDP": 1}.items():
-        holders: dict[int, placement.Holders] = {}
+        holders: dict[int, Holders] = {}
         for step, (which, target) in enumerate([("the first", 6_000_000), ("each further", 8000)]):
             with meter.counting(
                 f"to check, divide and place {which} snapshot with {layout}", target=target
@@ -210,7 +216,7 @@ def _decisions(size: int) -> dict[str, Callable[[], object]]:
     keys = [[bucket.key for bucket in buckets]] * size
     return {
         "place replicas in unequal zones while nodes leave": lambda: place_replicas(nodes),
-        "find the ranks with identical tensors": lambda: placement.find_holders(buckets, keys, 0),
+        "find the ranks with identical tensors": lambda: find_holders(buckets, keys, 0),
         "select and locate a snapshot": lambda: (
             complete_snapshots(copies),
             assign_writers(copies),

@@ -15,8 +15,8 @@ The name of an item that reknit adds for itself contains a dot.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import Any
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -181,3 +181,30 @@ class Segments:
             self.starts.setdefault(segment, self.bounds[-1])
             self.bounds.append(self.bounds[-1] + size)
             self.stored_at.append(stored_at)
+
+
+class Piece(NamedTuple):
+    """A range of a tensor's bytes in row-major order, and its place in a buffer."""
+
+    tensor: int  # An index.
+    start: int  # Within the tensor.
+    size: int
+    offset: int  # Within the buffer.
+
+
+def pieces_of(tensors: Sequence[StoredTensor], slices: Iterable[Slice]) -> Iterator[Piece]:
+    """Yield the pieces that fill the slices of a part."""
+    by_segment = {stored.segment: stored for stored in slices}
+    for index, tensor in enumerate(tensors):
+        stored = by_segment.get(tensor.segment)
+        if stored and (piece := piece_within(stored, tensor.offset, tensor.size, index)):
+            yield piece
+
+
+def piece_within(stored: Slice, offset: int, size: int, tensor: int = 0) -> Piece | None:
+    """Return the overlap of a slice with the tensor at ``offset`` in its segment, if any."""
+    start = max(offset, stored.start)
+    end = min(offset + size, stored.start + stored.size)
+    if start >= end:
+        return None
+    return Piece(tensor, start - offset, end - start, stored.offset + start - stored.start)

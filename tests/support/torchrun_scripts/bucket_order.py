@@ -15,7 +15,7 @@ from torch.utils.checkpoint import checkpoint
 import reknit
 from reknit.worker.state.items.capture import capture
 from reknit.worker.state.items.restore import Restorer
-from reknit.worker.state.items.ddp import BucketOrders
+from reknit.worker.state.items.modules import BucketOrders
 from reknit.worker.state.items.items import Items
 
 STEPS = 6
@@ -139,7 +139,7 @@ def build(case, calls):
             backward(model, 0)
             model.zero_grad()
         models[f"model{number}"] = model
-    return models, BucketOrders(Items(models), warnings.append)
+    return models, BucketOrders(Items(models).modules, warnings.append)
 
 
 def restart(case, calls, models, orders, *, restore):

@@ -21,7 +21,7 @@ import torch
 
 from reknit._utils.errors import StateError
 from reknit.checkpoint.codec import Encoder
-from reknit.worker.state.tensors.checksums import checksums
+from reknit.worker.state.tensors.tensor_bytes import checksums
 
 
 def pack(

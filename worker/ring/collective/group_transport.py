@@ -31,7 +31,7 @@ from reknit.network.links.link import Link, LinkBroken
 from reknit.worker.process import accelerator
 from reknit.worker.reduction.flat_layout import Shape
 from reknit.worker.reduction.link_monitor import LinkMonitor
-from reknit.worker.state.tensors.checksums import row_sums
+from reknit.worker.state.tensors.tensor_bytes import row_sums
 
 from . import process_groups
 from .all_reduce import Reduction, RingRoute

@@ -172,7 +172,7 @@ def _view(data: torch.Tensor, bucket: BufferChunk) -> torch.Tensor:
 def _sum_of_words(bucket: torch.Tensor) -> torch.Tensor:
     """Return a checksum that changes if any single bit of the bucket changes.
 
-    It only guards one transfer of a partial sum. The stronger `checksums.row_sums` would write
+    It only guards one transfer of a partial sum. The stronger `row_sums` would write
     temporary tensors of three times the bucket's size, while the next worker waits for the bucket.
     """
     return bucket.view(torch.int32).sum(dtype=torch.int32)

@@ -11,7 +11,7 @@ import torch
 from reknit._compat import torch_internals
 from reknit.worker.process import accelerator
 from reknit.worker.process.accelerator import HOST, Downloads
-from reknit.worker.state.tensors.checksums import row_sums
+from reknit.worker.state.tensors.tensor_bytes import row_sums
 
 from .buffer_strategies import as_real
 from .gradient_layout import GradientLayout, needs_fp64, real_shape

@@ -21,7 +21,7 @@ import xxhash
 
 from reknit.worker.process.accelerator import HOST, Downloads, hash_bytes
 from reknit.worker.state.items.capture import capture
-from reknit.worker.state.tensors.checksums import download_row_sums, row_sums
+from reknit.worker.state.tensors.tensor_bytes import download_row_sums, row_sums
 
 from .tracked import Tracked
 

@@ -10,12 +10,11 @@ import torch
 from reknit._utils.errors import StateError
 from reknit._utils.large_buffers import Buffer
 from reknit.checkpoint.codec import parse_dtype
-from reknit.checkpoint.description import Slice, aligned
+from reknit.checkpoint.description import Piece, Slice, aligned, piece_within
 from reknit.checkpoint.ring_format import Entry, Layout
 from reknit.worker.state.snapshots.memory import copy_pieces
-from reknit.worker.state.snapshots.placement import Piece, piece_within
 from reknit.worker.state.tensors import tensor_bytes
-from reknit.worker.state.tensors.checksums import row_sums
+from reknit.worker.state.tensors.tensor_bytes import row_sums
 
 from .serialization import Capture, Memory
 from .tracked import name_in_signature

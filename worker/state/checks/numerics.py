@@ -24,14 +24,13 @@ from reknit.checkpoint.description import Description
 from reknit.worker.process.accelerator import Downloads
 from reknit.worker.state.group import Group
 from reknit.worker.state.items._compat import is_partitioned, local_weights
-from reknit.worker.state.items.ddp import ddp_models
 from reknit.worker.state.items.frameworks import EngineState
 from reknit.worker.state.items.held_modules import HeldModules
 from reknit.worker.state.items.items import Items, nested_tensors
+from reknit.worker.state.items.modules import ddp_models
 from reknit.worker.state.items.optimizers import is_zero_redundancy, parameters_of
-from reknit.worker.state.tensors.checksums import checksums
 from reknit.worker.state.tensors.dtensors import identity, is_dtensor, local
-from reknit.worker.state.tensors.tensor_bytes import on_device, to_host
+from reknit.worker.state.tensors.tensor_bytes import checksums, on_device, to_host
 
 # The part of an 8-bit tensor that is converted at a time.
 _CONVERTED_BYTES = 2**20
@@ -271,7 +270,7 @@ class ReplicaCheck:
         """Read this rank's replicas for :meth:`compare`, reusing checksums by tensor identity."""
         self._current = {}
         known = dict(cached_checksums)
-        for path, model in ddp_models(items).items():
+        for path, model in ddp_models(items.modules()).items():
             try:
                 ranks = dist.get_process_group_ranks(model.process_group)
             except (KeyError, ValueError):  # The group is not registered, or has been destroyed.

@@ -21,7 +21,11 @@ from reknit.worker.state.items.optimizers import Hyperparameters, changed_hyperp
 from reknit.worker.state.items.restore import with_saved_names
 from reknit.worker.state.snapshots.contents import CapturedState
 from reknit.worker.state.snapshots.saved import SavedState
-from reknit.worker.state.tensors.checksums import checksums, device_checksums, uses_device_checksum
+from reknit.worker.state.tensors.tensor_bytes import (
+    checksums,
+    device_checksums,
+    uses_device_checksum,
+)
 
 from .verdict import Condition
 

@@ -27,8 +27,8 @@ from reknit.worker.state.group import Group
 from reknit.worker.state.items import random_state
 from reknit.worker.state.items.items import Items
 from reknit.worker.state.snapshots.parts import StepDigests
-from reknit.worker.state.tensors.checksums import checksums
 from reknit.worker.state.tensors.dtensors import local
+from reknit.worker.state.tensors.tensor_bytes import checksums
 
 from .numerics import Level, worst_level
 from .verdict import Trace

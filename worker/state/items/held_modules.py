@@ -23,8 +23,8 @@ from torch import nn
 
 from reknit._utils.optional_classes import class_if_imported
 from reknit.checkpoint.codec import has_plain_data
-from reknit.worker.state.tensors.checksums import checksums
 from reknit.worker.state.tensors.dtensors import is_dtensor, local
+from reknit.worker.state.tensors.tensor_bytes import checksums
 
 from ._compat import is_partitioned, local_weights
 from .frameworks import is_engine

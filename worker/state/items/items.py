@@ -1,8 +1,9 @@
-"""The items of a ``State``, and the progress of their gradient accumulation."""
+"""The options and items of a ``State``, and the progress of their gradient accumulation."""
 
 from __future__ import annotations
 
 import collections
+import dataclasses
 import itertools
 import random
 import sys
@@ -28,6 +29,12 @@ from . import frameworks, optimizers
 from .frameworks import EngineState, is_accelerator, unwrap_optimizer
 from .held_modules import HeldModules
 
+# This allows three repetitions of a tenfold cross-validation, but not a checkpoint for each of
+# hundreds of epochs.
+DEFAULT_MAX_TRAININGS = 32
+# The header of a snapshot names a checkpoint for each training, and all ranks receive it.
+_HIGHEST_MAX_TRAININGS = 500
+
 MUTABLE_CONTAINERS = (list, dict, set, collections.deque, bytearray)
 _SCALAR_TYPES = (bool, int, float, str)
 # These limits bound the cost of searching the attributes of declared objects for optimizers. An
@@ -35,6 +42,48 @@ _SCALAR_TYPES = (bool, int, float, str)
 _MAX_DEPTH = 3
 _MAX_OBJECTS = 2000
 _MAX_CONTAINER_LENGTH = 16
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Options:
+    """The arguments of ``State`` that are not items.
+
+    Attributes:
+        snapshot_every: The steps between two snapshots, or None to derive them from their cost.
+        on_resize: Called with the old and the new world size after a resume at another size.
+        skip_restore_check: The names of the items that are not read back after a restore.
+        max_trainings: The most outermost loops or calls of a Trainer that the script may run. Each
+            of them keeps a checkpoint.
+
+    Raises:
+        UsageError: If ``snapshot_every`` or ``max_trainings`` is not an integer in its range.
+    """
+
+    snapshot_every: int | None = None
+    on_resize: Callable[[int, int], object] | None = None
+    skip_restore_check: set[str] = dataclasses.field(default_factory=set)
+    max_trainings: int = DEFAULT_MAX_TRAININGS
+
+    def __post_init__(self) -> None:
+        """Check the numbers."""
+        steps = self.snapshot_every
+        if steps is not None and not _is_positive_integer(steps):
+            raise UsageError(f"snapshot_every must be a positive number of steps, not {steps!r}")
+        limit = self.max_trainings
+        if not _is_positive_integer(limit) or limit > _HIGHEST_MAX_TRAININGS:
+            raise UsageError(
+                f"max_trainings must be between 1 and {_HIGHEST_MAX_TRAININGS}, not {limit!r}"
+            )
+
+    def changed(self) -> list[str]:
+        """Return the names of the options that differ from their defaults."""
+        defaults = Options()
+        names = (field.name for field in dataclasses.fields(self))
+        return [name for name in names if getattr(self, name) != getattr(defaults, name)]
+
+
+def _is_positive_integer(value: object) -> bool:
+    return type(value) is int and value > 0  # `isinstance` would accept True.
 
 
 class Accessors(NamedTuple):

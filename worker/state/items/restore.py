@@ -34,7 +34,6 @@ from reknit.checkpoint.description import Description, StoredTensor
 from reknit.worker.process.accelerator import HOST
 from reknit.worker.process.failure import is_communication_error
 from reknit.worker.state.group import report
-from reknit.worker.state.tensors.checksums import checksums, device_checksums
 from reknit.worker.state.tensors.dtensors import (
     Block,
     is_dtensor,
@@ -45,7 +44,7 @@ from reknit.worker.state.tensors.dtensors import (
     shard_identity,
     sharding,
 )
-from reknit.worker.state.tensors.tensor_bytes import upload
+from reknit.worker.state.tensors.tensor_bytes import checksums, device_checksums, upload
 
 from . import _compat, modules, optimizers, random_state
 from .capture import EncodedItem

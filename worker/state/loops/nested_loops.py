@@ -19,8 +19,7 @@ from reknit._utils.errors import StateError, UsageError
 from reknit.worker.state.checks.restore_check import ScriptChanges
 from reknit.worker.state.checks.verdict import Condition
 from reknit.worker.state.items import random_state
-from reknit.worker.state.items.items import Items
-from reknit.worker.state.options import Options
+from reknit.worker.state.items.items import Items, Options
 from reknit.worker.state.schedule import ResizeWindow
 from reknit.worker.state.session import Session
 

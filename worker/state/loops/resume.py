@@ -16,9 +16,9 @@ from reknit._utils.errors import StateError, UsageError
 from reknit.checkpoint.description import LOOP_STATE_KEY
 from reknit.worker.state.checks.restore_check import check_restored
 from reknit.worker.state.items import random_state
+from reknit.worker.state.items.items import Options
 from reknit.worker.state.items.random_state import RandomState
 from reknit.worker.state.items.restore import Restorer
-from reknit.worker.state.options import Options
 from reknit.worker.state.resizing import require_size, resize_schedulers
 from reknit.worker.state.snapshots.saved import SavedState
 from reknit.worker.state.tensors.dtensors import is_dtensor

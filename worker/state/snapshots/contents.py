@@ -1,11 +1,16 @@
-"""Agrees with the other ranks on what this rank stores, and serializes that part."""
+"""Agrees with the other ranks on what this rank stores, and serializes that part.
+
+Each rank computes the division independently, so all results must be deterministic.
+"""
 
 from __future__ import annotations
 
+import collections
 import dataclasses
+import math
 import zlib
 from collections.abc import Collection, Mapping, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 import xxhash
@@ -13,25 +18,53 @@ from msgspec.structs import replace
 
 from reknit._utils import msgpack_codec
 from reknit._utils.large_buffers import Buffer
-from reknit.checkpoint.description import Description, Slice, StoredTensor, aligned
+from reknit.checkpoint.description import Description, Slice, StoredTensor, aligned, pieces_of
 from reknit.worker.state.group import Group
-from reknit.worker.state.tensors.checksums import checksums, uses_device_checksum
+from reknit.worker.state.tensors.tensor_bytes import checksums, uses_device_checksum
 
 from .memory import copy_pieces
 from .parts import Part
-from .placement import (
-    Bucket,
-    Holders,
-    check_terms,
-    digest,
-    find_holders,
-    make_buckets,
-    pieces_of,
-    place,
-)
+
+# With more buckets, the ranks exchange more keys, but store fewer duplicates if one tensor differs.
+_BUCKETS_PER_KIND = 32
+# The number of values in the all-reduce that checks the holders. If several buckets share a value
+# and one of them fails, the keys of all of them are exchanged.
+_CHECKS = 256
+# Small tensors, such as batch norm statistics, often differ. They get their own buckets.
+_SMALL_BYTES = 16 * 1024
+# All holders must divide a segment identically, even if their kernels have different page sizes.
+_PAGE_BYTES = 4096
 
 # Identifies the pieces that a buffer holds, so that the next snapshot can skip the unchanged ones.
 BufferContents = Collection[tuple[int, ...]]
+
+
+class Bucket(NamedTuple):
+    """Tensors that the ranks compare as a unit, which keeps the exchange small."""
+
+    id: int  # Identifies the bucket across snapshots.
+    key: int  # Also covers the values of its tensors.
+    indices: list[int]
+
+    @property
+    def check(self) -> int:
+        """The position of this bucket in the result of :func:`check_terms`."""
+        return self.id % _CHECKS
+
+
+class Holders(NamedTuple):
+    """The set of ranks on which a bucket is identical, as one of those ranks sees it."""
+
+    segment: int  # A digest of the ranks.
+    rank_count: int
+    position: int  # The index of this rank in the set.
+    previous_rank: int  # The last rank precedes the first one.
+
+    @classmethod
+    def of(cls, ranks: Sequence[int], rank: int) -> Holders:
+        """Describe ascending ``ranks`` that include ``rank``."""
+        position = ranks.index(rank)
+        return cls(digest(*ranks), len(ranks), position, ranks[position - 1])
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -136,6 +169,105 @@ def agree_on_holders(
         keys = group.all_gather([bucket.key for bucket in changed], list[int])
         holders |= find_holders(changed, keys, group.rank)
     return holders
+
+
+def digest(*values: object) -> int:
+    """Return a 64-bit hash of values, whose ``repr`` must be the same in every process."""
+    return xxhash.xxh3_64_intdigest(ascii(values).encode())
+
+
+def make_buckets(tensors: Sequence[StoredTensor]) -> list[Bucket]:
+    """Group tensors with checksums. Buckets that several ranks have are in one order on all."""
+    # The kinds separate tensors that probably differ between ranks from the other ones.
+    # The frozen base sorts first, so that its bytes are at the start of each part.
+    kinds = collections.defaultdict(list)
+    for index, tensor in enumerate(tensors):
+        item = tensor.path.partition(".")[0]
+        is_small = tensor.size < _SMALL_BYTES
+        kinds[not tensor.in_base, item, bool(tensor.sharded_like), is_small].append(index)
+
+    identities = [(one.path, one.global_offset, one.size, one.checksum) for one in tensors]
+    buckets = []
+    for kind, indices in sorted(kinds.items()):
+        length = math.ceil(len(indices) / _BUCKETS_PER_KIND)
+        for first in range(0, len(indices), length):
+            members = indices[first : first + length]
+            key = digest(kind, first, [identities[index] for index in members])
+            buckets.append(Bucket(digest(kind, first), key, members))
+    return buckets
+
+
+def check_terms(
+    buckets: Sequence[Bucket],
+    assumed: Mapping[int, Holders],
+    reference: Mapping[int, int],
+    rank: int,
+) -> list[int]:
+    """Return a rank's input to the XOR all-reduce that checks the assumed holders.
+
+    Each holder hashes its key once with its own rank, and once with that of the previous holder.
+    If all have the same key, each hash occurs twice, and the result is zero.
+
+    That detects only that holders have diverged. ``reference`` has the segment of each key on one
+    rank. The same key in a different segment reveals that two sets of holders can be merged.
+    """
+    terms = [0] * _CHECKS
+    for bucket in buckets:
+        segment, _, _, previous_rank = assumed[bucket.id]
+        if reference.get(bucket.key, segment) == segment:
+            term = digest(bucket.key, segment, rank) ^ digest(bucket.key, segment, previous_rank)
+        else:
+            term = digest(bucket.key, rank)  # No other term cancels this one, so the check fails.
+        terms[bucket.check] ^= term >> 1  # 63 bits fit into the all-reduce's signed integers.
+    return terms
+
+
+def find_holders(
+    buckets: Sequence[Bucket], keys: Sequence[Sequence[int]], rank: int
+) -> dict[int, Holders]:
+    """Return the holders of a rank's buckets by bucket ID, given the bucket keys of each rank."""
+    ranks: dict[int, list[int]] = {bucket.key: [] for bucket in buckets}
+    for holder, holder_keys in enumerate(keys):
+        for key in ranks.keys() & holder_keys:
+            ranks[key].append(holder)
+    return {bucket.id: Holders.of(ranks[bucket.key], rank) for bucket in buckets}
+
+
+def place(
+    tensors: Sequence[StoredTensor],
+    buckets: Sequence[Bucket],
+    holders: Mapping[int, Holders],
+    rank: int,
+) -> tuple[list[StoredTensor], list[Slice]]:
+    """Return a rank's tensors with their locations in segments, and the slices that it stores.
+
+    The last slice is the whole segment of the tensors that only this rank has, which may be empty.
+    """
+    segments: dict[Holders, list[int]] = collections.defaultdict(list)
+    for bucket in buckets:
+        sharing = holders[bucket.id]
+        if tensors[bucket.indices[0]].in_base:  # Its layout must not depend on other tensors.
+            sharing = sharing._replace(segment=digest(sharing.segment, "base"))
+        segments[sharing] += bucket.indices
+    private = Holders.of([rank], rank)
+    segments[private] = segments.pop(private, [])  # This moves the private segment to the end.
+
+    placed = list(tensors)
+    slices = []
+    part_size = 0
+    for (segment, rank_count, position, _), indices in segments.items():
+        total = 0
+        for index in indices:
+            placed[index] = replace(tensors[index], segment=segment, offset=total)
+            total += aligned(tensors[index].size)
+        # Slices start at page boundaries. Four ranks divide 4.5 pages into 2, 2, 0.5 and 0 pages.
+        share = math.ceil(total / (rank_count * _PAGE_BYTES)) * _PAGE_BYTES
+        start = share * position
+        size = min(share, total - start)
+        if size > 0 or rank_count == 1:
+            slices.append(Slice(segment, start, size, part_size))
+            part_size += size
+    return placed, slices
 
 
 def append_metadata(

@@ -22,12 +22,12 @@ from reknit._compat.torch_internals import copy_all
 from reknit._utils import log, memfd, msgpack_codec
 from reknit._utils.errors import StateError
 from reknit._utils.large_buffers import Buffer, anonymous
+from reknit.checkpoint.description import Piece
 from reknit.worker.process.accelerator import Downloads
 from reknit.worker.process.memory import free_memory
 from reknit.worker.state.tensors.tensor_bytes import on_device, raw
 
 from .parts import Part
-from .placement import Piece
 from .protocol import DATA_OFFSET, SEAL, allocated_bytes
 
 MIB = 2**20

@@ -32,7 +32,7 @@ from reknit.worker.process.agent_channel import (
 from reknit.worker.state.group import Group, report
 
 from . import protocol
-from .contents import BufferContents, CapturedState, PartContents, WrittenPart
+from .contents import BufferContents, CapturedState, Holders, PartContents, WrittenPart
 from .memory import (
     SnapshotFile,
     describe_shortage,
@@ -41,7 +41,7 @@ from .memory import (
     pinning_device,
 )
 from .parts import Part, PartCopy, SnapshotId, StepDigests
-from .placement import Holders, NodeDemand, place_replicas
+from .placement import NodeDemand, place_replicas
 from .protocol import DATA_OFFSET, FILE_NUMBERS, SEAL, file_name, read_header
 from .saved import MemorySource
 

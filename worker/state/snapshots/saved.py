@@ -23,9 +23,14 @@ from reknit._utils import msgpack_codec
 from reknit._utils.errors import CheckpointError, StateError
 from reknit._utils.large_buffers import Buffer
 from reknit.checkpoint.codec import has_plain_data, parse_dtype
-from reknit.checkpoint.description import Description, StoredTensor, aligned
+from reknit.checkpoint.description import (
+    Description,
+    StoredTensor,
+    aligned,
+    piece_within,
+    pieces_of,
+)
 from reknit.config.child_process_env import RunContext
-from reknit.worker.state.tensors.checksums import RunningChecksum
 from reknit.worker.state.tensors.dtensors import (
     Block,
     copy_overlap,
@@ -34,13 +39,12 @@ from reknit.worker.state.tensors.dtensors import (
     own_block,
     placeholder,
 )
-from reknit.worker.state.tensors.tensor_bytes import raw
+from reknit.worker.state.tensors.tensor_bytes import RunningChecksum, raw
 
 from . import protocol
 from .contents import WrittenPart, decode_shard_table, shard_paths_digest
 from .memory import MIB
 from .parts import Part, PartCopy, is_reshardable, loss_history_of, slices_by_segment
-from .placement import piece_within, pieces_of
 from .protocol import DATA_OFFSET
 
 _READ_THREADS = 4

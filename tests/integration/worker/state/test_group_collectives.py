@@ -14,8 +14,7 @@ import torch.multiprocessing
 
 from harness.waiting import TIMEOUT
 from reknit.worker.state.group import Group
-from reknit.worker.state.snapshots.contents import agree_on_holders
-from reknit.worker.state.snapshots.placement import Bucket, Holders
+from reknit.worker.state.snapshots.contents import Bucket, Holders, agree_on_holders
 
 SIZE = 4
 

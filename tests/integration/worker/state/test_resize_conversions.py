@@ -14,11 +14,10 @@ from tqdm import tqdm
 
 import reknit
 from reknit._utils.errors import UsageError
-from reknit.worker.state.batch_watcher import BatchWatcher
 from reknit.worker.state.group import Group
 from reknit.worker.state.items.items import Items, OptimizerSteps
 from reknit.worker.state.loops.loaders import WrappedLoader, find_wrapped
-from reknit.worker.state.resizing import convert
+from reknit.worker.state.resizing import BatchWatcher, convert
 from support.loops import unsaved_session
 
 SAMPLES: Any = range(100)

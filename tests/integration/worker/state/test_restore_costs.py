@@ -19,8 +19,8 @@ from reknit.worker.state.snapshots import saved as saved_module
 from reknit.worker.state.snapshots.contents import PartContents, append_metadata
 from reknit.worker.state.snapshots.parts import Part
 from reknit.worker.state.snapshots.saved import SavedState
-from reknit.worker.state.tensors.checksums import RunningChecksum, device_checksums
 from reknit.worker.state.tensors.dtensors import Block
+from reknit.worker.state.tensors.tensor_bytes import RunningChecksum, device_checksums
 
 PIECE_BYTES = 256
 

@@ -10,7 +10,7 @@ import pytest
 
 from reknit._utils.errors import UsageError
 from reknit.worker.state.batch_plan import GlobalBatch
-from reknit.worker.state.batch_watcher import BatchMeter, ChangedBatch, ShortUpdate, Update
+from reknit.worker.state.resizing import BatchMeter, ChangedBatch, ShortUpdate, Update
 
 
 def test_only_data_parallel_ranks_divide_batch() -> None:

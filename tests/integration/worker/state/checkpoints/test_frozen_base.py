@@ -34,7 +34,7 @@ from reknit.worker.state.items.restore import Restorer
 from reknit.worker.state.snapshots.contents import PartContents, WrittenPart
 from reknit.worker.state.snapshots.parts import Part
 from reknit.worker.state.snapshots.saved import SavedState
-from reknit.worker.state.tensors.checksums import checksums
+from reknit.worker.state.tensors.tensor_bytes import checksums
 from support.checkpoints import JOB, RUN
 
 on_both_storages = pytest.mark.parametrize("root", ["disk", "store"], indirect=True)

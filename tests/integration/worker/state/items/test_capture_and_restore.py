@@ -26,9 +26,9 @@ from reknit._utils.errors import StateError, UsageError
 from reknit.worker.state.checks import step_digests
 from reknit.worker.state.checks.restore_check import check_restored
 from reknit.worker.state.group import Group
-from reknit.worker.state.items import ddp
 from reknit.worker.state.items.capture import capture
 from reknit.worker.state.items.items import Items
+from reknit.worker.state.items.modules import rebuild, set_order
 from reknit.worker.state.items.restore import Restorer, _Reader, tensor_indices
 from reknit.worker.state.snapshots.contents import PartContents
 from reknit.worker.state.snapshots.parts import Part
@@ -146,9 +146,9 @@ def test_gradients_remain_bucket_views_through_a_rebuild_and_a_restore() -> None
     )
     source(torch.tensor([2.0, 3.0])).backward()
     for _ in range(2):  # DDP rebuilds its buckets only the first time.
-        ddp.rebuild(source)
+        rebuild(source)
         assert_in_one_bucket(source)
-    assert ddp.set_order(target, "1 0")
+    assert set_order(target, "1 0")
     transfer({"model": source}, {"model": target})
     assert_in_one_bucket(target)
 
@@ -159,7 +159,7 @@ def test_gradients_survive_a_failed_bucket_rebuild(monkeypatch: pytest.MonkeyPat
     model(torch.tensor([2.0, 3.0])).backward()
     monkeypatch.delattr("reknit._compat.torch_internals.rebuild_buckets")
     with pytest.raises(AttributeError):
-        ddp.rebuild(model)
+        rebuild(model)
     assert model.module.weight.grad.tolist() == [[2.0, 3.0]]
 
 

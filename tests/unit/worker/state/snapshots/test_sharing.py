@@ -12,9 +12,9 @@ import xxhash
 from hypothesis import given
 from hypothesis import strategies as st
 
-from reknit.checkpoint.description import Segments, StoredTensor
+from reknit.checkpoint.description import Segments, StoredTensor, pieces_of
+from reknit.worker.state.snapshots.contents import find_holders, make_buckets, place
 from reknit.worker.state.snapshots.parts import Part
-from reknit.worker.state.snapshots.placement import find_holders, make_buckets, pieces_of, place
 
 
 def describe(path: str, size: int, checksum: int) -> StoredTensor:

@@ -7,9 +7,8 @@ import itertools
 import pytest
 import torch
 
-from reknit.worker.state.tensors import checksums as module
 from reknit.worker.state.tensors import tensor_bytes
-from reknit.worker.state.tensors.checksums import device_checksums, row_sums
+from reknit.worker.state.tensors.tensor_bytes import device_checksums, row_sums
 
 SIZE = 4 * 4096  # Four rows of 32-bit words.
 
@@ -77,10 +76,10 @@ def test_checksum_depends_only_on_the_bytes_of_its_tensor(
         device_checksums([tensor.contiguous().reshape(-1).view(torch.uint8).clone()])[0]
         for tensor in tensors
     ]
-    monkeypatch.setattr(module, "_MIN_BLOCK_ROWS", block_rows)
+    monkeypatch.setattr(tensor_bytes, "_MIN_BLOCK_ROWS", block_rows)
     assert device_checksums(tensors) == alone
     tensors.append(torch.empty(0))
-    assert torch.equal(module._sum_on_device(tensors, 1), row_sums(*tensors))
+    assert torch.equal(tensor_bytes._sum_on_device(tensors, 1), row_sums(*tensors))
 
 
 def test_tensor_of_a_large_state_is_hashed_in_large_blocks() -> None:
