@@ -393,7 +393,11 @@ class MemorySource:
                     checksum.update(data[offset : offset + size])
                     if checksum.value() != stored.checksum:
                         return False
-            return True
+            # The description may have come from another copy than this data.
+            metadata = data.data[part.description_offset :]
+            table = metadata[part.description_size :][: part.shard_table_size]
+            digests = map(xxhash.xxh3_64_intdigest, (metadata[: part.description_size], table))
+            return list(digests) == [part.description_digest, part.shard_table_digest]
 
         _try_copies(self, f"the part of rank {part.rank}", read_copy)
         return WrittenPart(part, description, data)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import socket
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Collection, Iterator
 
 import pytest
 import torch
@@ -23,6 +23,7 @@ from reknit.worker.state.snapshots.contents import WrittenPart
 from reknit.worker.state.snapshots.memory import SnapshotFile
 from reknit.worker.state.snapshots.parts import Part, PartCopy, SnapshotId, StepDigests
 from reknit.worker.state.snapshots.replicated import Journal, ReplicatedSnapshots
+from reknit.worker.state.snapshots.saved import MemorySource
 
 
 @pytest.fixture
@@ -89,12 +90,11 @@ def take(
     size: int = 64,
     *,
     in_use: Collection[SnapshotId] = (),
-    free_previous: Callable[[], None] | None = None,
 ) -> WrittenPart | None:
     values = {"weight": torch.full((size,), step, dtype=torch.uint8)}
     header = Part(step=step, rank=0, world_size=1)
     contents = memory.divide(capture(Items(values), values), b"", header)
-    return memory.store(contents, leaving=False, in_use=in_use, free_previous=free_previous)
+    return memory.store(contents, leaving=False, in_use=in_use)
 
 
 def test_older_snapshot_is_overwritten_unless_it_is_in_use(memory: ReplicatedSnapshots) -> None:
@@ -103,10 +103,24 @@ def test_older_snapshot_is_overwritten_unless_it_is_in_use(memory: ReplicatedSna
     assert [one.part.previous for one in written] == [None, (1, 1), (1, 2), (1, 3)]
 
 
-def test_only_checkpoints_get_a_copy_beyond_the_budget(memory: ReplicatedSnapshots) -> None:
+def test_no_snapshot_is_stored_once_the_budget_is_exceeded(memory: ReplicatedSnapshots) -> None:
     take(memory, 1)
     assert take(memory, 2, 2**21) is None
-    freed = []
-    written = take(memory, 3, free_previous=lambda: freed.append(True))
+    assert take(memory, 3) is None
+    assert (memory.latest, memory.fits) == ((1, 1), False)
+
+
+def test_saver_replaces_a_copy_with_damaged_metadata(memory: ReplicatedSnapshots) -> None:
+    written = take(memory, 1)
     assert written is not None
-    assert (written.data[0], freed, memory.latest, memory.fits) == (3, [True], (1, 1), False)
+    part = written.part
+    files = {name: SnapshotFile(memfd.create(name)) for name in ("damaged", "intact")}
+    for file in files.values():
+        file.allocate(part.size)[:] = written.data
+    files["damaged"].allocate(part.size)[part.description_offset] ^= 1
+
+    context = RunContext(endpoint=Endpoint(url=""), job="j", run="r", node="a", secret="s")
+    copies = [PartCopy(part=part, name=name, node="a", address="", last_step=1) for name in files]
+    descriptors = {name: file.descriptor for name, file in files.items()}
+    with contextlib.closing(MemorySource(copies, descriptors, context)) as source:
+        assert bytes(source.read_part(part).data) == bytes(written.data)
