@@ -21,7 +21,7 @@ from reknit._utils.errors import MALFORMED, CheckpointError, UnsupportedFormat
 from reknit.events import Record, RunConfiguration
 from reknit.job.sampling.sample_order import known_schedule
 
-FORMAT = 3  # Increase this whenever the code can no longer read existing checkpoints.
+FORMAT = 4  # Increase this whenever the code can no longer read existing checkpoints.
 MANIFEST = "manifest.json"
 PIN = "pinned"
 BASE = "base"  # The directory of a job's frozen weights.
