@@ -72,9 +72,9 @@ def load(path: str | os.PathLike[str] = "latest", *, rank: int | None = None) ->
     Args:
         path: A checkpoint directory, or a job directory, from which the latest valid checkpoint is
             loaded. The default, `"latest"`, selects the job that last ran on this machine.
-        rank: The rank whose state is loaded. It is required if the ranks hold different parameters,
+        rank: The rank whose state is loaded. It is required if the ranks train different models,
             such as their own experts. By default, buffers and plain values are those of rank 0,
-            and an optimizer whose state differs between ranks is skipped with a warning.
+            and an optimizer or an untrained module that differs is skipped with a warning.
 
     Raises:
         UsageError: If no checkpoint is found, or `rank` is required or does not exist.
@@ -106,13 +106,7 @@ class LoadedCheckpoint(NamedTuple):
 def read(path: Path, what: str, rank: int | None = None) -> LoadedCheckpoint:
     """Read all items that the script has declared if `what` is `"all"`, or else the modules."""
     reader = CheckpointReader(path, rank or 0)
-    if rank is None and reader.differing_parameters:
-        names = format_names(sorted(reader.differing_parameters), 3)
-        raise RankRequired(
-            f"{path.name} has no single model, because parameters differ between ranks: {names}",
-            hint="read each rank's part with `reknit checkpoints export --rank N` or "
-            "reknit.load(…, rank=N)",
-        )
+    differing = _differing_items(reader, what) if rank is None else set()
     description = reader.description
     items = {
         name: item
@@ -125,7 +119,7 @@ def read(path: Path, what: str, rank: int | None = None) -> LoadedCheckpoint:
     models = []
     left_out = []
     for name, (kind, encoded, *_) in items.items():
-        if rank is None and name in reader.differing_optimizers:
+        if name in differing:
             left_out.append(f"{name}: its state differs between ranks, so select a rank")
             continue
         try:
@@ -142,6 +136,32 @@ def read(path: Path, what: str, rank: int | None = None) -> LoadedCheckpoint:
     metadata = {field: getattr(reader.manifest, field) for field in fields}
     state[METADATA_KEY] = {**metadata, "models": models}
     return LoadedCheckpoint(reader.manifest, description, state, left_out)
+
+
+def _differing_items(reader: CheckpointReader, what: str) -> set[str]:
+    """Return the items that differ between ranks, such as an average that only rank 0 updates.
+
+    Raises `RankRequired` if they include a trained module, or the one that `what` names.
+    """
+    description = reader.description
+    paths = reader.differing_parameters
+    differing = {path.partition(".")[0] for path in paths}
+    for name, (_, encoded, *_) in description.items.items():  # Items may share parameters.
+        if any(description.tensors[index].path in paths for index in tensor_indices(encoded)):
+            differing.add(name)
+
+    groups = [group for optimizer in description.optimizers.values() for group in optimizer.groups]
+    trained = {name.partition(".")[0] for group in groups for name in group}
+    # Without a declared optimizer, any module may be the trained one.
+    optional = description.items.keys() - trained - {what} if trained else set()
+    if not differing <= optional:
+        raise RankRequired(
+            f"{reader.manifest.directory} has no single model, because parameters differ between "
+            f"ranks: {format_names(sorted(paths), 3)}",
+            hint="read each rank's part with `reknit checkpoints export --rank N` or "
+            "reknit.load(…, rank=N)",
+        )
+    return differing | reader.differing_optimizers
 
 
 def _read_tensors(reader: CheckpointReader, values: list[Any]) -> dict[int, torch.Tensor]:

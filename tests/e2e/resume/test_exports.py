@@ -9,7 +9,7 @@ from safetensors.torch import load_file
 import reknit
 from harness.job import reknit_run
 from harness.sandbox import WITH_TORCH, Sandbox
-from reknit._utils.errors import UsageError
+from reknit.errors import UsageError
 from support.launcher_comparison import run
 
 

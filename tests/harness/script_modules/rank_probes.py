@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import select
+from pathlib import Path
 from typing import Any
 
 
@@ -16,6 +17,10 @@ def wait_for_stop_request() -> None:
     from reknit.worker.process.agent_channel import to_agent
 
     select.select([to_agent()], [], [])
+
+
+def has_checkpoint(directory: str) -> bool:
+    return any(Path(directory).rglob("manifest.json"))
 
 
 def limit_storage_outages(seconds: float) -> None:

@@ -1,11 +1,11 @@
 """An adapter and its EMA on a frozen base of 16 MiB. FSDP=1 shards them, and END=STEP:SIGNAL sends a signal to rank 0."""
 import os, signal, time
-from pathlib import Path
 import torch
 import torch.distributed as dist
 from torch import nn
 from torch.distributed.fsdp import fully_shard
 import reknit
+from rank_probes import has_checkpoint
 
 class Net(nn.Module):
     def __init__(self):
@@ -32,7 +32,7 @@ for step in state.loop(range(1, 31)):
     with torch.no_grad():
         net.ema.weight.lerp_(net.adapter.weight, 0.1)
     if step == int(end_step) and dist.get_rank() == 0:
-        while not any(Path("checkpoints").rglob("manifest.json")):  # The early checkpoint.
+        while not has_checkpoint("checkpoints"):  # The early checkpoint.
             time.sleep(0.01)
         os.kill(os.getpid(), signal.Signals[name])
 weights = {key: value.full_tensor() if hasattr(value, "full_tensor") else value for key, value in net.state_dict().items()}
