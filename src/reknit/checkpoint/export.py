@@ -147,7 +147,7 @@ def _differing_items(reader: CheckpointReader, what: str) -> set[str]:
     paths = reader.differing_parameters
     differing = {path.partition(".")[0] for path in paths}
     for name, (_, encoded, *_) in description.items.items():  # Items may share parameters.
-        if any(description.tensors[index].path in paths for index in tensor_indices(encoded)):
+        if any(description.tensors[index].path in paths for index in tensor_indices([encoded])):
             differing.add(name)
 
     groups = [group for optimizer in description.optimizers.values() for group in optimizer.groups]
