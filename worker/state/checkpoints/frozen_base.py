@@ -13,11 +13,11 @@ from collections.abc import Iterator
 import torch
 from msgspec.structs import replace
 
+from reknit.checkpoint.codec import tensor_indices
 from reknit.checkpoint.description import ITEM_BYTES, StoredTensor
 from reknit.worker.state.group import Group
 from reknit.worker.state.items.items import Items, nested_tensors
 from reknit.worker.state.items.optimizers import parameters_of
-from reknit.worker.state.items.restore import tensor_indices
 from reknit.worker.state.snapshots.contents import CapturedState
 from reknit.worker.state.snapshots.saved import SavedState
 from reknit.worker.state.tensors.dtensors import shard_identity
@@ -93,12 +93,12 @@ class FrozenBase:
         return is_due
 
 
-def live_weights(items: Items) -> Iterator[tuple[str, torch.Tensor]]:
-    """Yield the script's tensors that can stand in for a damaged base, with their paths."""
+def live_weights(items: Items) -> Iterator[torch.Tensor]:
+    """Yield the script's tensors that can stand in for a damaged base."""
     engines = items.engines()
-    for name, item in zip(items.values, items, strict=True):
+    for item in items:
         if isinstance(item, torch.nn.Module) or any(item is engine for engine in engines):
-            yield from nested_tensors(item.state_dict(), name)
+            yield from (tensor for _, tensor in nested_tensors(item.state_dict(), ""))
 
 
 def _untrained_weights(captured: CapturedState, items: Items) -> list[int]:
@@ -107,7 +107,7 @@ def _untrained_weights(captured: CapturedState, items: Items) -> list[int]:
     indices = set(description.parameters)
     for kind, state, *_ in description.items.values():
         if kind == "module":
-            indices.update(tensor_indices(state).values())
+            indices.update(tensor_indices([state]))
     # A trained parameter can be constant at first, as during a warmup or in an unused expert.
     optimizers = [item for item in items if isinstance(item, torch.optim.Optimizer)]
     optimized = [parameter for optimizer in optimizers for parameter in parameters_of(optimizer)]

@@ -29,7 +29,14 @@ from torch.nn.parallel import DistributedDataParallel
 
 from reknit._utils.errors import StateError
 from reknit._utils.formatting import format_names
-from reknit.checkpoint.codec import Encoder, decode, leaves, parse_dtype, tensor_index
+from reknit.checkpoint.codec import (
+    Encoder,
+    decode,
+    leaves,
+    parse_dtype,
+    tensor_index,
+    tensor_indices,
+)
 from reknit.checkpoint.description import Description, StoredTensor
 from reknit.worker.process.accelerator import HOST
 from reknit.worker.process.failure import is_communication_error
@@ -117,7 +124,7 @@ class Restorer:
         )
         each = functools.partial(_for_each, ignore_errors=ignore_errors)
         objects = self._of_kind(names, "object", "unstarted loader")
-        with_tensors = [name for name in objects if tensor_indices(self._encoded[name].state)]
+        with_tensors = [name for name in objects if _indices_by_path(self._encoded[name].state)]
 
         freed = each(objects, self._free_optimizer)
         loaded = each(self._of_kind(names, "module"), self._load_module)
@@ -179,7 +186,7 @@ class Restorer:
             if _is_transient(error):
                 raise
             return {}  # A `state_dict()` may fail before the first update. That costs only memory.
-        return {path: tensors[index] for path, index in tensor_indices(encoded).items()}
+        return {path: tensors[index] for path, index in _indices_by_path(encoded).items()}
 
     def _loaded_earlier(self, name: str, read: Callable[[], Any]) -> _ByIndex:
         # `read` may run collectives, so this condition must not depend on this rank's tensors.
@@ -322,7 +329,7 @@ class Restorer:
             for container in (original, *containers.values()):
                 if isinstance(container, MUTABLE_CONTAINERS):
                     container.clear()
-        elif tensor_indices(state):
+        elif _indices_by_path(state):
             earlier = self._loaded_earlier(name, lambda: items.values[name])
         with reader.copying_from(earlier):
             target = original if isinstance(original, torch.Tensor) else None
@@ -362,7 +369,7 @@ class Restorer:
         """Return the argument for a ``load_state_dict()`` that may copy or keep the tensors."""
         reader = self._reader
         state = self._encoded[name].state
-        indices = tensor_indices(state)
+        indices = _indices_by_path(state)
         if isinstance(item, EngineState):
             return reader.copy_of_weights(state)
         if isinstance(item, HeldModules):
@@ -455,7 +462,7 @@ class Restorer:
                 live = self._live_tensors(
                     item.state_dict if isinstance(item, nn.Module) else item.detach
                 )
-                for path, index in tensor_indices(self._encoded[name].state).items():
+                for path, index in _indices_by_path(self._encoded[name].state).items():
                     if path in live and (key := shard_identity(live[path])):
                         indices[key] = index
         return indices
@@ -589,7 +596,7 @@ class _Reader:
     def match(self, encoded: Any, live: Mapping[str, torch.Tensor]) -> _ByIndex:
         """Return the live tensors that have the path and the layout of a saved one."""
         by_memory: dict[Any, _ByIndex] = collections.defaultdict(dict)
-        for path, index in tensor_indices(encoded).items():
+        for path, index in _indices_by_path(encoded).items():
             if path in live:
                 by_memory[shard_identity(live[path])][index] = live[path]
         # Two paths may share one tensor in a restarted script, although training had untied them.
@@ -615,7 +622,7 @@ class _Reader:
         return resolve_device(self.stored[index], self.accelerator)
 
     def on_accelerator(self, encoded: Any) -> set[int]:
-        indices = tensor_indices(encoded).values()
+        indices = tensor_indices([encoded])
         return {index for index in indices if self.stored[index].device != "cpu"}
 
     def _allocate(self, index: int, device: torch.device) -> torch.Tensor:
@@ -665,7 +672,7 @@ def _is_transient(error: Exception) -> bool:
     return is_device_error or is_communication_error(error)
 
 
-def tensor_indices(encoded: Any) -> dict[str, int]:
+def _indices_by_path(encoded: Any) -> dict[str, int]:
     """Return the index of each tensor in a saved value by path, as in ``{".linear.bias": 1}``."""
     return {
         path: index
@@ -684,7 +691,7 @@ def _extra_state(encoded: Any) -> set[int]:
     """Return the tensors that ``set_extra_state()`` or an engine may keep instead of copying."""
     return {
         index
-        for path, index in tensor_indices(encoded).items()
+        for path, index in _indices_by_path(encoded).items()
         if "._extra_state" in path or path.startswith(".extras.")
     }
 
@@ -701,7 +708,7 @@ def with_saved_names(item: Any, encoded: Sequence[Any]) -> Any:
     kind, state, *_ = encoded
     if kind != "module" or not isinstance(item, nn.Module):
         return item
-    paths = tensor_indices(state)
+    paths = _indices_by_path(state)
     was_wrapped = paths and all(path.startswith(".module.") for path in paths)
     if isinstance(item, DistributedDataParallel):
         return item if was_wrapped else item.module

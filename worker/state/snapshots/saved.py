@@ -88,7 +88,7 @@ class SavedState:
         self._new_world_size = current_world_size
         self._segments = slices_by_segment(source.parts)
         self._cache: dict[StoredTensor, torch.Tensor] = {}
-        self._stand_ins: dict[StoredTensor, torch.Tensor] = {}
+        self._stand_ins: dict[StoredTensor, list[torch.Tensor]] = {}
         self.damage: dict[StoredTensor, str] = {}
         self._shard_tables: dict[int, dict[str, StoredTensor]] = {}
         self.header = source.parts[0]
@@ -118,7 +118,7 @@ class SavedState:
     def verify(
         self,
         templates: Callable[[], Mapping[str, Any]],
-        weights: Callable[[], Iterable[tuple[str, torch.Tensor]]] = tuple,
+        weights: Callable[[], Iterable[torch.Tensor]] = tuple,
     ) -> int:
         """Verify the tensors that this rank needs, and return their size in bytes.
 
@@ -151,12 +151,7 @@ class SavedState:
         with ThreadPoolExecutor(_READ_THREADS, "reknit-read") as pool:
             list(pool.map(check, needed))  # The first error cancels the remaining calls.
         if self.damage:
-            # A script may wrap its model in DDP only at some world sizes.
-            live = {path.replace(".module.", "."): tensor for path, tensor in weights()}
-            for stored in self.damage:
-                if (tensor := live.get(stored.path.replace(".module.", "."))) is not None:
-                    self._stand_ins[stored] = tensor
-                self._read_stand_in(stored)
+            self._find_stand_ins([live for live in weights() if has_plain_data(local(live))])
         return sum(stored.size for stored in needed)
 
     def needed_tensors(
@@ -281,16 +276,26 @@ class SavedState:
 
         _try_copies(self._source, stored.path, read_copy)
 
+    def _find_stand_ins(self, weights: Sequence[torch.Tensor]) -> None:
+        """Match each damaged tensor with the script's tensors of the same shape and checksum."""
+        by_layout = {}  # Many layers have one shape, so their checksums are computed only once.
+        for stored in self.damage:
+            shape = stored.global_shape or stored.shape
+            layout = shape, Block.of(stored), stored.dtype, stored.device_checksum
+            if layout not in by_layout:
+                by_layout[layout] = [
+                    (live, _copy_as(stored, live)[1]) for live in weights if live.shape == shape
+                ]
+            self._stand_ins[stored] = [
+                live for live, checksum in by_layout[layout] if checksum == stored.checksum
+            ]
+            self._read_stand_in(stored)
+
     def _read_stand_in(self, stored: StoredTensor) -> torch.Tensor:
-        """Return a copy of the script's version of a damaged tensor, if its checksum matches."""
-        live = self._stand_ins.get(stored)
-        shape = stored.global_shape or stored.shape
-        if live is not None and live.shape == shape and has_plain_data(local(live)):
-            copy = torch.zeros(stored.shape, dtype=parse_dtype(stored.dtype), device="cpu")
-            copy_overlap(copy, Block.of(stored), local(live).detach(), own_block(live))
-            checksum = RunningChecksum(device_checksum=stored.device_checksum)
-            checksum.update(raw(copy))
-            if checksum.value() == stored.checksum:
+        """Return a copy of a stand-in that the restore has not overwritten with other values."""
+        for live in self._stand_ins.get(stored, ()):
+            copy, checksum = _copy_as(stored, live)
+            if checksum == stored.checksum:
                 return copy
         advice = "load the original frozen weights before the loop"
         if self.resized and stored.sharded_like:
@@ -408,6 +413,15 @@ class MemorySource:
             os.close(self._files.popitem()[1])
         for connection in self._connections.values():
             connection.close()
+
+
+def _copy_as(stored: StoredTensor, live: torch.Tensor) -> tuple[torch.Tensor, int]:
+    """Copy a live tensor with the block and dtype of a saved one, and return its checksum too."""
+    copy = torch.zeros(stored.shape, dtype=parse_dtype(stored.dtype), device="cpu")
+    copy_overlap(copy, Block.of(stored), local(live).detach(), own_block(live))
+    checksum = RunningChecksum(device_checksum=stored.device_checksum)
+    checksum.update(raw(copy))
+    return copy, checksum.value()
 
 
 def _read_description(source: PartSource, rank: int) -> Description:

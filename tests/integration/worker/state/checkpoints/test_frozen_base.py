@@ -249,6 +249,22 @@ def test_only_matching_weights_replace_a_damaged_base(rank: Rank, damage: Any) -
     rank.assert_saved_in(path)
 
 
+def test_stand_in_is_found_by_content_even_if_its_twin_is_restored_first(rank: Rank) -> None:
+    def create_twins() -> nn.Module:
+        policy = create_model()["base"].requires_grad_()
+        return nn.ModuleDict({"policy": policy, "reference": create_model()["base"]})
+
+    rank.restart(create_twins())
+    path = rank.save("policy")
+    flip_bit(*rank.base_files())
+    model = create_twins()
+    saved = SavedState(CheckpointSource(path), 0, 1)
+    saved.verify(dict, lambda: live_weights(Items({"renamed": model})))
+    assert saved.damage
+    Restorer(Items({"model": model}), saved).restore(["model"])
+    assert_equal(model.state_dict(), rank.model)
+
+
 def test_final_checkpoint_repairs_damage_during_the_run(rank: Rank) -> None:
     rank.save()
     flip_bit(*rank.base_files())

@@ -23,13 +23,14 @@ from torchdata.stateful_dataloader import StatefulDataLoader
 
 import reknit
 from reknit._utils.errors import StateError, UsageError
+from reknit.checkpoint.codec import tensor_indices
 from reknit.worker.state.checks import step_digests
 from reknit.worker.state.checks.restore_check import check_restored
 from reknit.worker.state.group import Group
 from reknit.worker.state.items.capture import capture
 from reknit.worker.state.items.items import Items
 from reknit.worker.state.items.modules import rebuild, set_order
-from reknit.worker.state.items.restore import Restorer, _Reader, tensor_indices
+from reknit.worker.state.items.restore import Restorer, _Reader
 from reknit.worker.state.snapshots.contents import PartContents
 from reknit.worker.state.snapshots.parts import Part
 from reknit.worker.state.snapshots.saved import SavedState
@@ -207,7 +208,7 @@ def as_on_accelerator(single_rank_group: None, monkeypatch: pytest.MonkeyPatch) 
     accelerator.
     """
     monkeypatch.setattr(
-        _Reader, "on_accelerator", lambda _, encoded: set(tensor_indices(encoded).values())
+        _Reader, "on_accelerator", lambda _, encoded: set(tensor_indices([encoded]))
     )
 
 
