@@ -31,7 +31,7 @@ from reknit.network.links.listener import Listener
 from reknit.network.links.mutual_tls import MutualTls
 from reknit.network.links.peer_connection import Broken, SideServer
 from reknit.network.reduction import frame_io
-from reknit.network.reduction.addition import Dtype, add
+from reknit.network.reduction.block_sum import Dtype, add
 from reknit.network.reduction.rounds import KEEPALIVE, MAX_ROUND, PURPOSE, Round
 
 _MAX_WORKERS = 4096

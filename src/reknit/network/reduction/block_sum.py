@@ -24,35 +24,19 @@ from __future__ import annotations
 import dataclasses
 import sys
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING, Literal, TypeVar
+from typing import Literal, TypeVar
 
-from reknit._utils.large_buffers import Buffer
+import numpy as np
 
-if TYPE_CHECKING:
-    import torch
+from reknit._utils.large_buffers import Buffer as Buffer  # noqa: PLC0414 - It is part of this interface.
 
-T = TypeVar("T", Buffer, "torch.Tensor")
+# bfloat16, float32, float64, or bytes that are copied and not added.
+Dtype = Literal["bf16", "f4", "f8", "raw"]
+ITEM_SIZES: dict[Dtype, int] = {"bf16": 2, "f4": 4, "f8": 8, "raw": 1}
+
+# The partial sum that an addition updates.
 Target = Literal["total", "open"]
-"""The partial sum that an addition updates: the total of the preceding blocks, or the sum of the
-open block.
-"""
-
-
-@dataclasses.dataclass(frozen=True, slots=True, eq=False)
-class SlotSum:
-    """The sum of the slots in `range(first, end)`, a subexpression of the canonical sum."""
-
-    first: int
-    end: int
-    # A flat buffer in host memory. Its gradient sections are unused if `on_device` is set.
-    buffer: Buffer
-    # The bytes of the gradient sections, if the transport reduces them in device memory.
-    on_device: torch.Tensor | None = None
-
-    @property
-    def slots(self) -> range:
-        """The slots that the sum contains."""
-        return range(self.first, self.end)
+T = TypeVar("T")
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -146,3 +130,28 @@ class Blocks:
                 total = open_block if total is None else add(total, open_block, "total")
                 open_block = None
         return total, open_block
+
+
+def add(dtype: Dtype, left: Buffer, right: Buffer, out: Buffer) -> Buffer:
+    """Write the sum to `out`, rounded as by `torch.add`. The sum of ``raw`` bytes is `left`."""
+    if dtype == "bf16":
+        _add_bfloat16(left, right, out)
+    elif dtype != "raw":
+        np.add(left.view(dtype), right.view(dtype), out=out.view(dtype))
+    elif out is not left:
+        out[:] = left
+    return out
+
+
+def _add_bfloat16(left: Buffer, right: Buffer, out: Buffer) -> None:
+    """Add in float32, and round to the nearest bfloat16 value, or to the even one in a tie.
+
+    NumPy has no such type, and importing ml_dtypes holds the GIL for over a second. A bfloat16
+    value is the upper half of a float32 value. The lower half of a NaN stays zero, so the rounding
+    cannot turn it into a different value.
+    """
+    bits = np.left_shift(left.view(np.uint16), 16, dtype=np.uint32)
+    addend = np.left_shift(right.view(np.uint16), 16, dtype=np.uint32)
+    np.add(bits.view(np.float32), addend.view(np.float32), out=bits.view(np.float32))
+    bits += 0x7FFF + ((bits >> 16) & 1)
+    out.view(np.uint16)[:] = bits >> 16

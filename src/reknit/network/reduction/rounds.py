@@ -22,8 +22,7 @@ import msgspec
 
 from reknit._utils.errors import WireError
 
-from .addition import ITEM_SIZES, Dtype
-from .block_sum import Blocks
+from .block_sum import ITEM_SIZES, Blocks, Dtype
 
 PURPOSE = "reduction"
 """The purpose that a worker names in the handshake."""

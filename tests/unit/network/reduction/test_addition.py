@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 import torch
 
-from reknit.network.reduction.addition import add
+from reknit.network.reduction.block_sum import add
 
 
 def test_bf16_addition_matches_torch_for_every_value() -> None:
