@@ -19,14 +19,14 @@ from multiprocessing.connection import Client, Connection
 from typing import Any, Protocol
 
 import numpy as np
+from reknit.network.links.connect_neighbors import accept_previous, connect_next
+from reknit.network.links.link import Link
+from reknit.network.links.peer_authentication import Hello
 
 from reknit._utils.large_buffers import Buffer
 from reknit.config.child_process_env import Endpoint, WorkerContext
 from reknit.events import Range, ReductionSelected, ReductionServerJoined
-from reknit.network.links.connect_neighbors import accept_previous, connect_next
-from reknit.network.links.link import Link
 from reknit.network.links.listener import Listener
-from reknit.network.links.peer_authentication import Hello
 from reknit.network.reduction.block_sum import SlotSum
 from reknit.services.reduction.server import ReductionServer
 from reknit.worker.reduction.exchange import ServerExchange

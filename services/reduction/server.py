@@ -21,12 +21,12 @@ import time
 from collections.abc import Callable, Iterator
 
 import numpy as np
+from reknit.network.links.frames import Kind
 
 from reknit._utils import log, msgpack_codec
 from reknit._utils.errors import WireError
 from reknit._utils.large_buffers import Buffer
 from reknit.network.links import peer_connection, tcp
-from reknit.network.links.frames import Kind
 from reknit.network.links.listener import Listener
 from reknit.network.links.mutual_tls import MutualTls
 from reknit.network.links.peer_connection import Broken, SideServer

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import os
-import socket
 from pathlib import Path
 
-from harness.waiting import TIMEOUT
-from reknit.network.links import peer_authentication
+from reknit.config.address import join
+from reknit.network.links.listener import Identity, connect
+from reknit.network.links.peer_connection import Refused
 from reknit.security.key_file import key_path, read_key
 from reknit.worker.state.snapshots import protocol
 from reknit.worker.state.snapshots.protocol import DATA_OFFSET
@@ -18,12 +18,11 @@ def refuses_request_without_tls(
 ) -> bool:
     """Request snapshots from a node of a secured job, with the job's secret but without TLS."""
     key = read_key(str(key_path(home / "secure")))
-    hello = peer_authentication.Hello(job, protocol.PURPOSE, 0, sender, 0, receiver)
-    with socket.create_connection(address, TIMEOUT) as connection:
-        try:
-            peer_authentication.initiate(connection, hello, key.for_job(key.secret, job))
-        except peer_authentication.Refused:
-            return True
+    identity = Identity(job, sender, key.for_job(key.secret, job))
+    try:
+        connect(identity, receiver, join(*address), protocol.PURPOSE).close()
+    except Refused:
+        return True
     return False
 
 

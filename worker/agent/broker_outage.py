@@ -19,7 +19,7 @@ from reknit.events import Member, WorldChanged
 from reknit.job.run.ring_repair_without_broker import PURPOSE, ConfirmedExit, bypassed_members
 from reknit.network.links import peer_connection
 from reknit.network.links.mutual_tls import MutualTls
-from reknit.network.links.peer_authentication import Hello
+from reknit.network.links.peer_connection import Hello
 from reknit.worker.process.liveness_lock import LivenessLock
 
 NOTIFY_AFTER = 0.5  # Seconds to wait for a membership change, which normally takes milliseconds.

@@ -8,18 +8,14 @@ import os
 import resource
 import threading
 from collections.abc import Callable
-from typing import TYPE_CHECKING, TypedDict
+from typing import TypedDict
 
 from reknit._utils import memfd
 from reknit.config.child_process_env import RunContext
-from reknit.network.links.mutual_tls import MutualTls
-from reknit.network.links.peer_connection import SideServer
+from reknit.network.links.listener import Identity, Listener
 from reknit.worker.process.agent_channel import Peers
 from reknit.worker.state.snapshots import protocol
 from reknit.worker.state.snapshots.parts import Part, SnapshotId
-
-if TYPE_CHECKING:
-    from reknit.network.links.listener import Listener
 
 # After a restart, every rank of a DDP job reads from every node at the same time.
 _MAX_CONNECTIONS = 16_384
@@ -65,14 +61,6 @@ class SnapshotStore:
         self.peers = Peers(0, {})
         self._request_handler: Callable[[bytes], bytes] | None = None
 
-        serve = functools.partial(
-            protocol.serve,
-            hold=self.hold,
-            borrow=self._borrow,
-            reply=self._reply,
-            parts=self._parts,
-        )
-        self._server = SideServer(protocol.PURPOSE, serve, limit=_MAX_CONNECTIONS)
         self._listener: Listener | None = None
 
     def set_peers(self, peers: Peers) -> None:
@@ -92,20 +80,17 @@ class SnapshotStore:
         """
         context = self._context
         if self._listener is None and context.max_nodes > 1:
-            from reknit.network.links.listener import Listener  # noqa: PLC0415 - It imports NumPy.
-
             _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
             resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
-            tls = MutualTls.of(context)
-            self._listener = Listener(
-                context.job,
-                context.node,
-                context.secret,
-                context.host,
-                self._accept,
-                share_memory=False,
-                tls=tls,
+            self._listener = Listener(Identity.of(context, context.node))
+            serve = functools.partial(
+                protocol.serve,
+                hold=self.hold,
+                borrow=self._borrow,
+                reply=self._reply,
+                parts=self._parts,
             )
+            self._listener.serve(protocol.PURPOSE, serve, _MAX_CONNECTIONS)
         return self._listener.address if self._listener is not None else ""
 
     def paths(self) -> dict[str, str]:
@@ -184,7 +169,6 @@ class SnapshotStore:
 
     def close(self) -> None:
         """Stop serving snapshots to other nodes."""
-        self._server.close()
         if self._listener is not None:
             self._listener.close()
 
@@ -205,10 +189,6 @@ class SnapshotStore:
     def _reply(self, request: bytes) -> bytes:
         assert self._request_handler is not None
         return self._request_handler(request)
-
-    def _accept(self) -> None:
-        if self._listener is not None:
-            self._server.arrived(self._listener)
 
 
 def _path(descriptor: int) -> str:

@@ -15,12 +15,12 @@ from collections.abc import Sequence
 import msgspec
 import numpy as np
 import xxhash
+from reknit.network.links.frames import LARGE_BUFFER_BYTES, LARGE_PIECE, PIECE
+from reknit.network.reduction.addition import ITEM_SIZES, Dtype, add
 
 from reknit._utils import msgpack_codec
 from reknit._utils.errors import MALFORMED, ReknitError, WireError
 from reknit._utils.large_buffers import Buffer, anonymous
-from reknit.network.links.frames import LARGE_BUFFER_BYTES, LARGE_PIECE, PIECE
-from reknit.network.reduction.addition import ITEM_SIZES, Dtype, add
 
 _DTYPES: dict[str, Dtype] = {dtype: dtype for dtype in ITEM_SIZES}
 HUGE_PAGE_THRESHOLD = 1 << 22

@@ -19,14 +19,15 @@ import time
 from collections.abc import Callable, Collection, Sequence
 from typing import NamedTuple
 
+from reknit.network.links.frames import Kind
+from reknit.network.links.peer_authentication import Hello, Refused
+
 from reknit._utils import log, msgpack_codec
 from reknit._utils.errors import WireError
 from reknit.config.child_process_env import WorkerContext
 from reknit.events import Event, Member, ReductionServerJoined, ReductionServerLeft
 from reknit.network.links import peer_connection, tcp
-from reknit.network.links.frames import Kind
 from reknit.network.links.mutual_tls import MutualTls
-from reknit.network.links.peer_authentication import Hello, Refused
 from reknit.network.links.peer_connection import Broken
 from reknit.network.reduction import frame_io
 from reknit.network.reduction.rounds import PURPOSE, Round

@@ -13,11 +13,11 @@ from collections.abc import Iterator
 
 import msgspec
 import pytest
+from reknit.network.links.frames import Header, Kind
+from reknit.network.links.peer_authentication import Hello
 
 from reknit.events import RingBroken, WorldChanged
 from reknit.network.links import connect_neighbors, frames, peer_authentication
-from reknit.network.links.frames import Header, Kind
-from reknit.network.links.peer_authentication import Hello
 from support.ring.breaks import Scenario, record
 from support.ring.rings import FakeWorker, Rings, wait_until
 

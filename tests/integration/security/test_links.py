@@ -12,17 +12,17 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+from reknit.network.links.connect_neighbors import accept_previous, connect_next
+from reknit.network.links.frames import Kind
+from reknit.network.links.link import Link, LinkBroken
+from reknit.network.links.peer_authentication import Hello
 
 from reknit._utils import msgpack_codec
 from reknit.config.address import split
 from reknit.network.gossip.codec import InvalidDatagramError
 from reknit.network.gossip.messages import Packet
 from reknit.network.links import listener, peer_connection
-from reknit.network.links.connect_neighbors import accept_previous, connect_next
-from reknit.network.links.frames import Kind
-from reknit.network.links.link import Link, LinkBroken
 from reknit.network.links.mutual_tls import MAX_SEND, MutualTls
-from reknit.network.links.peer_authentication import Hello
 from reknit.security import authority
 from reknit.worker.agent.gossip_transport import GossipTransport
 from support.keys import JOB, Keys, Tap

@@ -18,6 +18,7 @@ from pathlib import Path
 
 import httpx
 import pytest
+from reknit.network.links.peer_authentication import Hello, Refused
 
 from harness.sandbox import Command, Sandbox
 from harness.state_directory import permission_violations
@@ -30,7 +31,6 @@ from reknit.config.home import Home
 from reknit.events import Event, RingBroken, WorldChanged
 from reknit.network.links import peer_authentication
 from reknit.network.links.mutual_tls import MutualTls
-from reknit.network.links.peer_authentication import Hello, Refused
 from reknit.security.dashboard_token import view_token
 from reknit.security.key_file import Key, read_key
 from support.buses import joined

@@ -6,8 +6,9 @@ import threading
 
 from reknit.network.links.connect_neighbors import accept_previous, connect_next
 from reknit.network.links.link import Link
-from reknit.network.links.listener import Listener
 from reknit.network.links.peer_authentication import Hello
+
+from reknit.network.links.listener import Listener
 
 GENERATION = 5
 

@@ -15,6 +15,7 @@ import socket
 import tempfile
 import threading
 import time
+import zlib
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Any, BinaryIO
@@ -27,13 +28,10 @@ from reknit._utils.errors import ReknitError
 from reknit.config.child_process_env import WorkerContext
 from reknit.events import Member
 from reknit.network.links import peer_connection
-from reknit.network.links.mutual_tls import MutualTls
-from reknit.network.links.peer_authentication import Hello
-from reknit.network.links.peer_connection import SideServer
+from reknit.network.links.listener import Identity, Listener, connect
 
 from .disk_cache import CachedFile, DiskCache, digest_of_text
 
-_ANY_WORLD = 1 << 62  # The generation sent when connecting. Files do not depend on the membership.
 _PURPOSE = "file"
 _CLOSE_TIMEOUT = 2.0
 _MAX_MESSAGE_BYTES = 4096
@@ -53,15 +51,15 @@ def disk_of(context: WorkerContext) -> DiskCache:
     return DiskCache(Path(context.data_dir), context.data_size << 30)
 
 
-class FileServer(SideServer):
+class FileServer:
     """Serves this node's cached files to other nodes, and stores the files that they send."""
 
-    def __init__(self, context: WorkerContext) -> None:
-        super().__init__(_PURPOSE, self._handle_requests)
+    def __init__(self, context: WorkerContext, listener: Listener) -> None:
         self._disk = disk_of(context)
         self._members_file = _members_path(context)
         # Memberships arrive on the thread that sends heartbeats.
         self.writer = BackgroundWriter("member-list")
+        listener.serve(_PURPOSE, self._handle_requests)
 
     def publish_members(self, members: Sequence[Member]) -> None:
         """Write the job's workers to a file, so that data loader processes can find peers.
@@ -71,8 +69,7 @@ class FileServer(SideServer):
         self.writer.offer(lambda: self._write_list(members))
 
     def close(self) -> None:
-        """Close the file server's connections and delete the file that lists the job's workers."""
-        super().close()
+        """Delete the file that lists the job's workers. The listener closes the connections."""
         self.writer.submit(self._members_file.unlink)
         self.writer.flush(_CLOSE_TIMEOUT)
 
@@ -134,7 +131,9 @@ class FileClient:
         except (OSError, msgspec.MsgspecError):
             return {}
 
-        members = peer_connection.spread(members, self._context.worker)
+        # Each worker has its own order, which spreads the load across the workers of a node.
+        first = zlib.crc32(self._context.worker.encode()) % max(1, len(members))
+        members = members[first:] + members[:first]
         return {member.node: member for member in members if member.node != self._context.node}
 
     def get(self, member: Member, name: str) -> CachedFile | None:
@@ -186,17 +185,8 @@ class FileClient:
         return None
 
     def _connect(self, member: Member) -> socket.socket:
-        context = self._context
-        hello = Hello(
-            context.job, _PURPOSE, _ANY_WORLD, context.worker, context.incarnation, member.worker
-        )
-        return peer_connection.connect(
-            member,
-            hello,
-            context.secret,
-            cancelled=lambda: False,
-            tls=MutualTls.of(context),
-        )
+        identity = Identity.of(self._context, self._context.worker)
+        return connect(identity, member.worker, member.address, _PURPOSE)
 
     def _disconnect(self, member: Member) -> None:
         sock = self._sockets().pop(member.address, None)

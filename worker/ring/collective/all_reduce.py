@@ -36,12 +36,12 @@ from typing import TYPE_CHECKING, NamedTuple, TypeVar
 import numpy as np
 import xxhash
 from msgspec.structs import replace
+from reknit.network.links.frames import Header, Kind
+from reknit.network.links.link import Link, LinkBroken
 
 from reknit._utils.errors import WireError
 from reknit._utils.large_buffers import Buffer
 from reknit.events import Range
-from reknit.network.links.frames import Header, Kind
-from reknit.network.links.link import Link, LinkBroken
 from reknit.network.reduction import addition
 from reknit.network.reduction.block_sum import Blocks, SlotSum, Target
 from reknit.worker.reduction.flat_layout import BufferChunk, SchemaMismatch, Shape

@@ -23,11 +23,11 @@ from typing import NoReturn, TypeVar
 
 import torch
 import xxhash
+from reknit.network.links.connect_neighbors import MembershipChangedError
+from reknit.network.links.link import Link, LinkBroken
 
 from reknit._utils.errors import ReknitError
 from reknit._utils.large_buffers import Buffer
-from reknit.network.links.connect_neighbors import MembershipChangedError
-from reknit.network.links.link import Link, LinkBroken
 from reknit.worker.process import accelerator
 from reknit.worker.reduction.flat_layout import Shape
 from reknit.worker.reduction.link_monitor import LinkMonitor

@@ -13,11 +13,12 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
+from reknit.network.links.frames import Header, Kind
+from reknit.network.links.link import Link, LinkBroken
+
 from reknit._utils import msgpack_codec
 from reknit._utils.errors import WireError
 from reknit._utils.large_buffers import Buffer
-from reknit.network.links.frames import Header, Kind
-from reknit.network.links.link import Link, LinkBroken
 from reknit.worker.reduction.flat_layout import Shape
 
 from .step_agreement import Committed

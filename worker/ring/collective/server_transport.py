@@ -26,14 +26,14 @@ from typing import Any
 import numpy as np
 import xxhash
 from msgspec.structs import replace
+from reknit.network.links.frames import Kind
+from reknit.network.links.link import Link, LinkBroken
+from reknit.network.reduction.addition import add
 
 from reknit._utils import msgpack_codec
 from reknit._utils.errors import WireError
 from reknit._utils.large_buffers import Buffer
 from reknit.events import Range
-from reknit.network.links.frames import Kind
-from reknit.network.links.link import Link, LinkBroken
-from reknit.network.reduction.addition import add
 from reknit.worker.reduction.exchange import ServerExchange
 from reknit.worker.reduction.flat_layout import BufferChunk
 from reknit.worker.reduction.link_monitor import LinkMonitor

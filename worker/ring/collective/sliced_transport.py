@@ -31,14 +31,14 @@ import msgspec
 import numpy as np
 import xxhash
 from msgspec.structs import replace
+from reknit.network.links.frames import PIECE, Kind
+from reknit.network.links.link import Link, LinkBroken
+from reknit.network.links.shared_memory import MIN_PAYLOAD
 
 from reknit._utils import msgpack_codec
 from reknit._utils.errors import WireError
 from reknit._utils.large_buffers import Buffer
 from reknit.config.settings import usable_cores
-from reknit.network.links.frames import PIECE, Kind
-from reknit.network.links.link import Link, LinkBroken
-from reknit.network.links.shared_memory import MIN_PAYLOAD
 from reknit.network.reduction import addition
 from reknit.network.reduction.block_sum import Blocks, Target
 from reknit.worker.reduction.flat_layout import BufferChunk, Section

@@ -13,10 +13,10 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 import torch
+from reknit.network.reduction.addition import Dtype
 
 from reknit._utils.large_buffers import Buffer
 from reknit.events import GradientDtype
-from reknit.network.reduction.addition import Dtype
 from reknit.worker.process import accelerator
 from reknit.worker.reduction.flat_layout import Section
 

@@ -31,12 +31,13 @@ import time
 from collections.abc import Callable
 from typing import TypeVar, assert_never
 
+from reknit.network.links.connect_neighbors import MembershipChangedError
+
 from reknit._utils.errors import RefusedByJob
 from reknit.checkpoint.policy import CheckpointSchedule
 from reknit.config.child_process_env import WorkerContext
 from reknit.events import WorkerRefused
 from reknit.job.sampling.sample_order import SampleSchedule
-from reknit.network.links.connect_neighbors import MembershipChangedError
 from reknit.network.reduction.block_sum import SlotSum
 from reknit.worker.process.liveness_lock import note_generation, note_step
 from reknit.worker.reduction.flat_layout import Shape

@@ -19,12 +19,13 @@ import time
 from collections.abc import Callable
 from typing import Any, NamedTuple, assert_never
 
+from reknit.network.links.connect_neighbors import MembershipChangedError, Neighbors
+from reknit.network.links.link import Link, LinkBroken
+
 from reknit._utils import msgpack_codec
 from reknit._utils.errors import ReknitError
 from reknit._utils.large_buffers import Buffer
 from reknit.events import Range, WorldChanged
-from reknit.network.links.connect_neighbors import MembershipChangedError, Neighbors
-from reknit.network.links.link import Link, LinkBroken
 from reknit.network.reduction.block_sum import Blocks
 from reknit.worker.process import cpu_priority
 from reknit.worker.reduction import flat_layout

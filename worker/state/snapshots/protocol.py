@@ -35,10 +35,7 @@ import xxhash
 from reknit._utils import memfd, msgpack_codec
 from reknit._utils.errors import ReknitError, WireError
 from reknit.config.child_process_env import RunContext
-from reknit.events import Member
-from reknit.network.links import peer_connection
-from reknit.network.links.mutual_tls import MutualTls
-from reknit.network.links.peer_authentication import Hello
+from reknit.network.links import listener
 from reknit.network.links.peer_connection import (
     SLICE_BYTES,
     receive,
@@ -89,15 +86,7 @@ def owner_of(name: str) -> tuple[int, int] | None:
 
 def connect(context: RunContext, node: str, address: str) -> socket.socket:
     """Return an authenticated connection to the agent of ``node``, which the caller must close."""
-    # The handshake normally identifies a worker process in one membership generation. Snapshots
-    # outlive both, so node names replace the worker names, and the numbers are placeholders.
-    peer = Member(worker=node, incarnation=0, node=node, pid=0, address=address)
-    hello = Hello(
-        job=context.job, purpose=PURPOSE, generation=0, worker=context.node, incarnation=0, to=node
-    )
-    return peer_connection.connect(
-        peer, hello, context.secret, cancelled=lambda: False, tls=MutualTls.of(context)
-    )
+    return listener.connect(listener.Identity.of(context, context.node), node, address, PURPOSE)
 
 
 def retry(request: Callable[[], T], deadline: float, pauses: Sequence[float] = ()) -> T:

@@ -1,254 +1,260 @@
-"""The listening socket of a worker, agent or server, which authenticates and queues clients.
+"""Opens and accepts connections, on which both ends prove that they know the job's secret.
 
-A connection for a future membership generation stays queued, because its client may have received
-the membership change first. Connections for past generations are rejected. Each handshake runs on
-its own thread, so that a slow or malicious client does not delay other clients.
+The proofs are bound to the job, the generation, both names and the purpose of the connection:
+
+    client -> {hello, nonce}
+    server -> {nonce, proof = HMAC(secret, "server" | hello | client nonce)}  or {refused: reason}
+    client -> {proof = HMAC(secret, "client" | hello | server nonce)}
+    server -> {}                                                              or {refused: reason}
+
+In a secured cluster, these messages follow the TLS handshake.
 """
 
 from __future__ import annotations
 
-import collections
 import contextlib
-import dataclasses
+import hmac
+import secrets
 import socket
+import statistics
 import threading
 import time
 from collections.abc import Callable
 from typing import NamedTuple
 
-from reknit._utils import log
-from reknit.config.address import join
+from reknit._utils import log, msgpack_codec
+from reknit.config.address import join, split
 from reknit.config.address_family import family_of
+from reknit.config.child_process_env import RunContext, WorkerContext
 
-from . import peer_authentication
 from .mutual_tls import MutualTls
-from .peer_authentication import Hello, Refused
-from .shared_memory import HandoffSocket, Incoming
-from .tcp import choose_congestion_control
+from .peer_connection import (
+    IDLE_TIMEOUT,
+    Broken,
+    Hello,
+    Refused,
+    configure,
+    greet,
+    receive_greeting,
+    send,
+    shutdown,
+)
 
-HELLO_SECONDS = 5.0
+RING = "ring"  # The purpose of a link between ring neighbors.
+
 _ACCEPT_RETRY_SECONDS = 0.05  # An error can persist, such as a lack of file descriptors.
-_MAX_PENDING = 64  # Limits the concurrent handshakes, each of which needs a thread.
-_MAX_REFUSALS = 32  # The number of recent rejections that are kept for diagnostics.
+_MAX_PENDING = 64  # Limits the clients that are authenticating, each of which needs a thread.
 _LOG_INTERVAL = 60.0  # Seconds during which the same rejection is not logged again.
 _MAX_LOGGED = 16  # The most distinct rejections that are logged in that interval.
 
-_log = log.get("links")
+
+class Identity(NamedTuple):
+    """The name and the credentials of a worker, an agent or a reduction server."""
+
+    job: str
+    name: str
+    secret: str
+    host: str = "127.0.0.1"  # The address that its listener binds.
+    tls: MutualTls | None = None
+
+    @classmethod
+    def of(cls, context: RunContext, name: str) -> Identity:
+        """Return the identity of one of a run's workers or nodes."""
+        return cls(context.job, name, context.secret, context.host, MutualTls.of(context))
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class Accepted:
-    """An authenticated connection, with the shared-memory segment of a client on this host."""
-
-    sock: socket.socket
-    segment: Incoming | None
-
-    def close(self) -> None:
-        """Close the socket and the segment."""
-        self.sock.close()
-        if self.segment is not None:
-            self.segment.close()
+def connect(identity: Identity, to: str, address: str, purpose: str) -> socket.socket:
+    """Connect to the listener of `to`, and authenticate. Raises `OSError` or `Broken`."""
+    sock = socket.create_connection(split(address), IDLE_TIMEOUT)
+    hello = Hello(identity.job, purpose, 0, identity.name, 0, to)
+    return authenticate(sock, identity, hello, IDLE_TIMEOUT)
 
 
-class _RingKey(NamedTuple):
-    generation: int
-    worker: str
+def authenticate(
+    sock: socket.socket, identity: Identity, hello: Hello, timeout: float
+) -> socket.socket:
+    """Authenticate as a client, and return the socket that replaces `sock`. A failure closes it."""
+    try:
+        configure(sock, timeout)
+        if identity.tls is not None:
+            sock = identity.tls.connect(sock)
+        nonce = secrets.token_bytes()
+        reply = greet(sock, hello=hello, nonce=nonce)
+        if not hmac.compare_digest(reply.proof, _proof(identity.secret, "server", hello, nonce)):
+            raise Refused(f"{hello.to} does not know the secret of job {hello.job!r}")
+        greet(sock, proof=_proof(identity.secret, "client", hello, reply.nonce))
+    except BaseException:
+        sock.close()
+        raise
+    return sock
 
 
-class _PeerConnection(NamedTuple):
-    hello: Hello
-    sock: socket.socket
+def _proof(secret: str, side: str, hello: Hello, nonce: bytes) -> bytes:
+    return hmac.digest(secret.encode(), msgpack_codec.pack([side, hello, nonce]), "sha256")
 
 
 class Listener:
-    """Accepts and authenticates the incoming connections of a worker, agent or server.
+    """Accepts connections on a free port. Each has a thread, so a slow client delays no other.
 
-    The constructor starts the accepting thread. A connection is in `_pending` during its handshake.
-    It then moves to `_ring_links` if it is a ring link, or else to `_peer_connections`. `take` and
-    `take_any` transfer its ownership to the caller. `_lock` protects all three collections.
+    Args:
+        log_all: Whether to log every rejected client, and not only rejected TLS credentials.
     """
 
-    def __init__(
-        self,
-        job: str,
-        worker: str,
-        secret: str,
-        host: str,  # The address to bind. The kernel chooses the port.
-        # Called on the handshake's thread after each successful handshake.
-        on_arrival: Callable[[], None],
-        *,
-        # Whether to accept shared memory from ring neighbors on this host.
-        share_memory: bool = True,
-        tls: MutualTls | None = None,
-        # Whether to log every failed handshake, and not only rejected TLS credentials.
-        log_all: bool = False,
-    ) -> None:
-        self._sock = socket.socket(family_of(host), socket.SOCK_STREAM)
-        self._sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        self._sock.bind((host, 0))
-        self._sock.listen(128)
+    def __init__(self, owner: WorkerContext | Identity, *, log_all: bool = False) -> None:
+        self.identity = owner if isinstance(owner, Identity) else Identity.of(owner, owner.worker)
+        host = self.identity.host
+        self._sock = socket.create_server((host, 0), family=family_of(host))
         self.address = join(host, self._sock.getsockname()[1])
-        self.refusals: list[str] = []
-        self._job = job
-        self._worker = worker
-        self._secret = secret
-        self._on_arrival = on_arrival
-        self._oldest_generation = 0
-        self._handoff = HandoffSocket() if share_memory else None
-        self._ring_links: dict[_RingKey, Accepted] = {}
-        self._peer_connections: list[_PeerConnection] = []
-        self._lock = threading.Lock()
-        self._closed = False
-        self._tls = tls
         self._log_all = log_all
-        # The client's host for each handshake in progress, oldest first.
-        self._pending: dict[socket.socket, str] = {}
-        # The time at which each recent (host, reason) pair was logged.
+        self._handlers: dict[str, tuple[Callable[[socket.socket], None], int]] = {}
+
+        # A connection is in one of the next three fields. It leaves them before it is closed, so
+        # that no thread shuts down a descriptor that was reused.
+        self._changed = threading.Condition()
+        self._pending: dict[socket.socket, str] = {}  # The hosts of unknown clients, oldest first.
+        self._served: set[socket.socket] = set()
+        # A link of a future generation waits here, because its client may have learned of it first.
+        self._ring_links: dict[Hello, socket.socket] = {}
+        self._generation = 0
+        self._is_closed = False
         self._logged: dict[tuple[str, str], float] = {}
         self._thread = threading.Thread(target=self._accept, name="ring-listen", daemon=True)
         self._thread.start()
 
+    def serve(
+        self, purpose: str, handler: Callable[[socket.socket], None], limit: int = 256
+    ) -> None:
+        """Call `handler` with each connection for `purpose`, while fewer than `limit` are served.
+
+        A network error or a malformed request only closes its connection.
+        """
+        self._handlers[purpose] = handler, limit
+
+    def take_link(self, hello: Hello, timeout: float) -> socket.socket | None:
+        """Wait for a ring link, and reject those of earlier generations from now on."""
+        with self._changed:
+            self._generation = hello.generation
+            for waiting in list(self._ring_links):
+                if waiting.generation < hello.generation:
+                    self._ring_links.pop(waiting).close()
+            self._changed.wait_for(lambda: hello in self._ring_links, timeout)
+            return self._ring_links.pop(hello, None)
+
+    def close(self) -> None:
+        """Close all connections but the links that were taken, and wait for the handlers."""
+        self._is_closed = True
+        shutdown(self._sock)
+        self._thread.join()
+        self._sock.close()
+        with self._changed:
+            for sock in (*self._pending, *self._served):
+                shutdown(sock)
+            for sock in self._ring_links.values():
+                sock.close()
+            self._changed.wait_for(lambda: not self._served)
+
     def _accept(self) -> None:
-        while not self._closed:
+        while not self._is_closed:
             try:
                 sock, (host, *_) = self._sock.accept()
             except OSError:
-                if not self._closed:
+                if not self._is_closed:
                     time.sleep(_ACCEPT_RETRY_SECONDS)
                 continue
-            with self._lock:
+            with self._changed:
                 self._pending[sock] = host
                 if len(self._pending) > _MAX_PENDING:
-                    self._drop_one()
+                    # The busiest host loses a connection, so that it cannot block other hosts.
+                    busiest = statistics.mode(self._pending.values())
+                    oldest = next(old for old in self._pending if self._pending[old] == busiest)
+                    del self._pending[oldest]
+                    shutdown(oldest)
             try:
                 threading.Thread(
-                    target=self._handshake, args=(sock, host), name="ring-hello", daemon=True
+                    target=self._run, args=(sock, host), name="ring-peer", daemon=True
                 ).start()
             except RuntimeError as error:  # The process has reached its thread limit.
                 self._log_rejection(host, error)
-                with self._lock:
-                    self._pending.pop(sock, None)
-                sock.close()
+                self._release(sock)
 
-    def _drop_one(self) -> None:
-        """Abort the oldest handshake of the busiest host, so that it cannot block other hosts."""
-        handshakes_by_host = collections.Counter(self._pending.values())
-        busiest_host, _count = handshakes_by_host.most_common(1)[0]
-        oldest = next(sock for sock, host in self._pending.items() if host == busiest_host)
-        del self._pending[oldest]
-        with contextlib.suppress(OSError):
-            oldest.shutdown(socket.SHUT_RDWR)
-
-    def _authenticate(self, sock: socket.socket, host: str) -> socket.socket:
-        """Perform the TLS handshake if the cluster is secured."""
-        if self._tls is None:
-            return sock
-        try:
-            return self._tls.accept(sock)
-        except Refused as error:
-            self._log_rejection(host, error)
-            raise
-
-    def _log_rejection(self, host: str, error: Exception) -> None:
-        """Log a rejected connection, at a limited rate."""
-        now = time.monotonic()
-        rejection = (host, str(error))
-        with self._lock:
-            self._logged = {
-                logged: at for logged, at in self._logged.items() if now - at < _LOG_INTERVAL
-            }
-            if rejection in self._logged or len(self._logged) >= _MAX_LOGGED:
-                return
-            self._logged[rejection] = now
-        _log.warning("connection refused", host=host, reason=str(error))
-
-    def _handshake(self, accepted: socket.socket, host: str) -> None:
-        """Authenticate a client on a dedicated thread, and queue or close its connection."""
+    def _run(self, accepted: socket.socket, host: str) -> None:
         sock = accepted
+        has_credentials = self.identity.tls is None
         try:
-            choose_congestion_control(sock)
-            sock.settimeout(HELLO_SECONDS)
-            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            sock = self._authenticate(sock, host)
-            hello, segment = peer_authentication.accept(
-                sock,
-                self._job,
-                self._worker,
-                self._secret,
-                self._oldest_generation,
-                handoff=self._handoff,
-            )
-        except (Refused, OSError) as error:
-            with self._lock:
-                self.refusals = [*self.refusals, str(error)][-_MAX_REFUSALS:]
-            if self._log_all:
+            configure(sock, IDLE_TIMEOUT)
+            if self.identity.tls is not None:
+                sock = self.identity.tls.accept(sock)
+                has_credentials = True
+            hello = self._verify(sock)
+        except (Broken, OSError) as error:
+            is_refused = isinstance(error, Refused)
+            if self._log_all or (is_refused and not has_credentials):
                 self._log_rejection(host, error)
-            # `_drop_one` must not shut down a descriptor that was closed and reused.
-            with self._lock:
-                sock.close()
+            if is_refused:
+                with contextlib.suppress(OSError):
+                    send(sock, {"refused": str(error)})
+            self._release(sock)
             return
         finally:
-            with self._lock:
+            with self._changed:
                 self._pending.pop(accepted, None)
-        self._enqueue(hello, Accepted(sock, segment))
+        self._dispatch(hello, sock)
 
-    def _enqueue(self, hello: Hello, arrived: Accepted) -> None:
-        """Queue a connection unless it is stale. A repeated ring connection replaces the first."""
-        with self._lock:
-            if self._closed or hello.generation < self._oldest_generation:
-                arrived.close()
+    def _verify(self, sock: socket.socket) -> Hello:
+        job, name, secret, *_ = self.identity
+        greeting = receive_greeting(sock)
+        hello = greeting.hello
+        if hello is None:
+            raise Refused("invalid hello: the client did not identify itself")
+        if hello.job != job:
+            raise Refused(f"this worker belongs to job {job!r}, not {hello.job!r}")
+        if hello.to != name:
+            raise Refused(f"the connection was meant for {hello.to!r}, but reached {name!r}")
+        if hello.purpose == RING and hello.generation < self._generation:
+            raise Refused(
+                f"generation {hello.generation} is stale; "
+                f"the current generation is {self._generation}"
+            )
+        nonce = secrets.token_bytes()
+        send(sock, {"nonce": nonce, "proof": _proof(secret, "server", hello, greeting.nonce)})
+        proof = receive_greeting(sock).proof
+        if not hmac.compare_digest(proof, _proof(secret, "client", hello, nonce)):
+            raise Refused(f"{hello.worker!r} does not know the secret of job {job!r}")
+        send(sock, {})
+        return hello
+
+    def _dispatch(self, hello: Hello, sock: socket.socket) -> None:
+        handler, limit = self._handlers.get(hello.purpose, (None, 0))
+        with self._changed:
+            if hello.purpose == RING and not self._is_closed:
+                if hello in self._ring_links:  # The client has abandoned its earlier attempt.
+                    self._ring_links[hello].close()
+                self._ring_links[hello] = sock
+                self._changed.notify_all()
                 return
-            replaced = None
-            if hello.purpose == "ring":
-                key = _RingKey(hello.generation, hello.worker)
-                replaced = self._ring_links.pop(key, None)
-                self._ring_links[key] = arrived
-            else:
-                self._peer_connections.append(_PeerConnection(hello, arrived.sock))
-
-        if replaced is not None:
-            replaced.close()
-        self._on_arrival()
-
-    def take(self, generation: int, worker: str) -> Accepted | None:
-        """Return the ring connection from the given worker, or None if it has not connected."""
-        with self._lock:
-            return self._ring_links.pop(_RingKey(generation, worker), None)
-
-    def take_any(self, purpose: str) -> tuple[Hello, socket.socket] | None:
-        """Return the oldest connection for a purpose such as state transfer, or None."""
-        with self._lock:
-            for connection in self._peer_connections:
-                if connection.hello.purpose == purpose:
-                    self._peer_connections.remove(connection)
-                    return connection
-        return None
-
-    def forget_before(self, generation: int) -> None:
-        """Close the waiting connections of earlier generations, and reject them from now on."""
-        with self._lock:
-            self._oldest_generation = max(self._oldest_generation, generation)
-            for key in list(self._ring_links):
-                if key.generation < self._oldest_generation:
-                    self._ring_links.pop(key).close()
-            for connection in list(self._peer_connections):
-                if connection.hello.generation < self._oldest_generation:
-                    self._peer_connections.remove(connection)
-                    connection.sock.close()
-
-    def close(self) -> None:
-        """Stop listening, and close all accepted connections that are still waiting to be used."""
-        self._closed = True
-        with contextlib.suppress(OSError):
-            self._sock.shutdown(socket.SHUT_RDWR)
-        self._sock.close()
-        self._thread.join()
-        with self._lock:
-            for arrived in self._ring_links.values():
-                arrived.close()
-            for _, sock in self._peer_connections:
+            if self._is_closed or handler is None or len(self._served) >= limit:
                 sock.close()
-            self._ring_links.clear()
-            self._peer_connections.clear()
-        if self._handoff is not None:
-            self._handoff.close()
+                return
+            self._served.add(sock)
+        try:
+            with contextlib.suppress(OSError, Broken, KeyError, TypeError, ValueError):
+                handler(sock)
+        finally:
+            self._release(sock)
+
+    def _release(self, sock: socket.socket) -> None:
+        with self._changed:
+            self._pending.pop(sock, None)
+            self._served.discard(sock)
+            sock.close()
+            self._changed.notify_all()
+
+    def _log_rejection(self, host: str, error: Exception) -> None:
+        now = time.monotonic()
+        reason = str(error)
+        with self._changed:
+            self._logged = {key: at for key, at in self._logged.items() if now - at < _LOG_INTERVAL}
+            if (host, reason) in self._logged or len(self._logged) >= _MAX_LOGGED:
+                return
+            self._logged[host, reason] = now
+        log.get("links").warning("connection refused", host=host, reason=reason)

@@ -4,10 +4,10 @@ During a key rotation, a node has certificates from two authorities and does not
 peer trusts. The TLS handshake is therefore wrapped in messages that select the authority, and that
 report the reason for a rejection:
 
-    client -> {tls: {authority: ClientHello}}   for each authority of the client
-    server -> {authority, tls}                  the latest common authority, or {refused: reason}
+    client -> {offers: {authority: ClientHello}} for each authority of the client
+    server -> {authority, tls}                   the latest common authority, or {refused: reason}
     client -> {tls: Finished, whether to encrypt}
-    server -> {tls: whether to encrypt}         or {refused: reason}
+    server -> {tls: whether to encrypt}          or {refused: reason}
 
 The same TLS session then carries all further bytes as ordinary TLS records (`TlsSocket`). The
 connection continues unencrypted only if both sides were started with `--no-encrypt-links`.
@@ -15,7 +15,6 @@ connection continues unencrypted only if both sides were started with `--no-encr
 
 from __future__ import annotations
 
-import contextlib
 import dataclasses
 import errno
 import hashlib
@@ -29,7 +28,7 @@ from typing import Any
 from reknit.config.child_process_env import RunContext
 from reknit.security.key_file import ALL_JOBS, NODE_NAME, Credentials, read_key, tls_context
 
-from .peer_authentication import HandshakeTransport, Refused, receive_message, send_message
+from .peer_connection import Refused, greet, receive_greeting, send, send_bytes
 
 # Maximum number of plaintext bytes that one send call encrypts. The largest all-reduce chunk fits
 # in one call.
@@ -39,6 +38,7 @@ _RECEIVE_BUFFER = 256 << 10
 _MAX_RECORD = 16 << 10
 _PLAIN = b"p"
 _ENCRYPTED = b"e"
+_INVALID = "the handshake does not belong to this connection: it was replayed or modified"
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -60,58 +60,37 @@ class MutualTls:
             return None
         return cls(context.endpoint.key, context.job, context.encrypt_links)
 
-    def connect(self, sock: socket.socket, transport: HandshakeTransport) -> socket.socket:
-        """Perform the client side of the TLS handshake.
-
-        `transport` is `sock` or a wrapper that adds a timeout.
-        """
-        offers = {
-            name: _Handshake(credentials, server=False)
-            for name, credentials in self._credentials().items()
-        }
-        client_hellos = {name: handshake.step(b"") for name, handshake in offers.items()}
-        reply = _request(transport, client_hellos)
-        handshake = offers.get(str(reply.get("authority")))
-        if handshake is None:
+    def connect(self, sock: socket.socket) -> socket.socket:
+        """Perform the client side of the handshake."""
+        sessions = {name: _Session(own, server=False) for name, own in self._credentials().items()}
+        reply = greet(sock, offers={name: session.step(b"") for name, session in sessions.items()})
+        session = sessions.get(reply.authority)
+        if session is None:
             raise Refused("the peer's credentials belong to a different cluster")
-
-        finished = handshake.step(reply.get("tls"))
-        handshake.check_peer(self.job)
-        mode = _ENCRYPTED if self.encrypt else _PLAIN
-        reply = _request(transport, finished + handshake.write(mode))
-        plain = handshake.read(reply.get("tls")) == _PLAIN and not self.encrypt
-        return sock if plain else handshake.wrap(sock)
+        finished = session.step(reply.tls)
+        session.check_peer(self.job)
+        reply = greet(sock, tls=finished + session.write(_ENCRYPTED if self.encrypt else _PLAIN))
+        is_plain = session.read(reply.tls) == _PLAIN and not self.encrypt
+        return sock if is_plain else TlsSocket(sock, session)
 
     def accept(self, sock: socket.socket) -> socket.socket:
-        """Perform the server side of the TLS handshake.
-
-        A client that is rejected receives the reason.
-        """
-        try:
-            offers = receive_message(sock).get("tls")
-            credentials = self._credentials()
-            if not isinstance(offers, dict):
-                raise Refused("no credentials were presented, but this cluster is secured")
-            common_authorities = [name for name in credentials if name in offers]
-            if not common_authorities:
-                raise Refused(
-                    "the credentials belong to a different cluster, or were replaced by a rotation"
-                )
-
-            name = common_authorities[-1]
-            handshake = _Handshake(credentials[name], server=True)
-            send_message(sock, {"authority": name, "tls": handshake.step(offers[name])})
-            handshake.step(receive_message(sock).get("tls"))
-            handshake.check_peer(self.job)
-            plain = handshake.read(b"") == _PLAIN and not self.encrypt
-        except Refused as error:
-            with contextlib.suppress(OSError):
-                send_message(sock, {"refused": str(error)})
-            raise
-
-        mode = _PLAIN if plain else _ENCRYPTED
-        send_message(sock, {"tls": handshake.write(mode)})
-        return sock if plain else handshake.wrap(sock)
+        """Perform the server side of the handshake."""
+        offers = receive_greeting(sock).offers
+        if not offers:
+            raise Refused("no credentials were presented, but this cluster is secured")
+        credentials = self._credentials()
+        name = next((name for name in reversed(credentials) if name in offers), None)
+        if name is None:
+            raise Refused(
+                "the credentials belong to a different cluster, or were replaced by a rotation"
+            )
+        session = _Session(credentials[name], server=True)
+        send(sock, {"authority": name, "tls": session.step(offers[name])})
+        session.step(receive_greeting(sock).tls)
+        session.check_peer(self.job)
+        is_plain = session.read(b"") == _PLAIN and not self.encrypt
+        send(sock, {"tls": session.write(_PLAIN if is_plain else _ENCRYPTED)})
+        return sock if is_plain else TlsSocket(sock, session)
 
     def _credentials(self) -> dict[str, Credentials]:
         """Return the current credentials by a hash of their authority, oldest first."""
@@ -121,48 +100,35 @@ class MutualTls:
         }
 
 
-class _Handshake:
-    """One side of a TLS handshake without I/O.
-
-    Its methods take bytes from the peer and return bytes for the peer.
-
-    Call `step` with each message until the handshake is complete, and then `check_peer`. `write`
-    and `read` then negotiate encryption, and `wrap` passes the session to a socket.
-    """
+class _Session:
+    """One side of a TLS session without I/O. It takes the peer's bytes, and returns its own."""
 
     def __init__(self, credentials: Credentials, *, server: bool) -> None:
-        self._incoming = ssl.MemoryBIO()
-        self._outgoing = ssl.MemoryBIO()
+        self.incoming = ssl.MemoryBIO()
+        self.outgoing = ssl.MemoryBIO()
         context = tls_context(credentials.identity, credentials.authority, server=server)
         hostname = None if server else NODE_NAME
-        self._tls = context.wrap_bio(
-            self._incoming, self._outgoing, server_side=server, server_hostname=hostname
-        )
-        self._done = False
+        self.tls = context.wrap_bio(self.incoming, self.outgoing, server, hostname)
 
-    def _feed(self, data: object) -> None:
-        # An unauthenticated peer can send a value of any type.
-        if isinstance(data, bytes):
-            self._incoming.write(data)
-
-    def step(self, data: object) -> bytes:
-        self._feed(data)
+    def step(self, data: bytes) -> bytes:
+        """Continue the handshake."""
+        self.incoming.write(data)
         try:
-            self._tls.do_handshake()
-            self._done = True
+            self.tls.do_handshake()
         except ssl.SSLWantReadError:
             pass
         except ssl.SSLCertVerificationError as error:
             raise Refused(f"the credentials are not valid: {error.verify_message}") from None
         except ssl.SSLError:
-            raise _invalid_handshake() from None
-        return self._outgoing.read()
+            raise Refused(_INVALID) from None
+        return self.outgoing.read()
 
     def check_peer(self, job: str) -> None:
         """Raise `Refused` unless the peer has presented a node certificate valid for `job`."""
-        if not self._done:
-            raise _invalid_handshake()
-        certificate: Any = self._tls.getpeercert()
+        try:
+            certificate: Any = self.tls.getpeercert()
+        except ValueError:  # The handshake is incomplete.
+            raise Refused(_INVALID) from None
         subject = dict(part[0] for part in certificate["subject"])
         name = subject["commonName"]
         peer_job = subject["organizationalUnitName"]
@@ -172,30 +138,15 @@ class _Handshake:
             raise Refused(f"the credentials {name!r} are for a different job, {peer_job!r}")
 
     def write(self, data: bytes) -> bytes:
-        self._tls.write(data)
-        return self._outgoing.read()
+        self.tls.write(data)
+        return self.outgoing.read()
 
-    def read(self, data: object) -> bytes:
-        self._feed(data)
+    def read(self, data: bytes) -> bytes:
+        self.incoming.write(data)
         try:
-            return self._tls.read()
+            return self.tls.read()
         except ssl.SSLError:
-            raise _invalid_handshake() from None
-
-    def wrap(self, sock: socket.socket) -> TlsSocket:
-        return TlsSocket(sock, self._tls, self._incoming, self._outgoing)
-
-
-def _invalid_handshake() -> Refused:
-    return Refused("the handshake does not belong to this connection: it was replayed or modified")
-
-
-def _request(transport: HandshakeTransport, tls: object) -> dict[str, Any]:
-    send_message(transport, {"tls": tls})
-    reply = receive_message(transport)
-    if "refused" in reply:
-        raise Refused(str(reply["refused"]))
-    return reply
+            raise Refused(_INVALID) from None
 
 
 class TlsSocket(socket.socket):
@@ -215,19 +166,13 @@ class TlsSocket(socket.socket):
       known lengths.
     """
 
-    def __init__(
-        self,
-        plain: socket.socket,
-        session: ssl.SSLObject,
-        incoming: ssl.MemoryBIO,
-        outgoing: ssl.MemoryBIO,
-    ) -> None:
+    def __init__(self, plain: socket.socket, session: _Session) -> None:
         timeout = plain.gettimeout()
-        super().__init__(plain.family, plain.type, plain.proto, plain.detach())
+        super().__init__(fileno=plain.detach())
         self.settimeout(timeout)
-        self._session = session
-        self._incoming = incoming
-        self._outgoing = outgoing
+        self._session = session.tls
+        self._incoming = session.incoming
+        self._outgoing = session.outgoing
         self._lock = threading.Lock()
         self._pid = os.getpid()
         self._unsent = memoryview(b"")  # Ciphertext that the kernel has not accepted yet.
@@ -262,9 +207,8 @@ class TlsSocket(socket.socket):
 
     def sendall(self, data: Any, flags: int = 0, /) -> None:
         """Encrypt and send all of `data`."""
-        view = memoryview(data).cast("B")
-        while view:
-            view = view[self.send(view, flags) :]
+        assert not flags
+        send_bytes(self, memoryview(data).cast("B"))
 
     def sendfile(self, file: Any, offset: int = 0, count: int | None = None) -> int:
         """Send a file from `offset` to its end.
@@ -278,14 +222,7 @@ class TlsSocket(socket.socket):
         return int(file.tell()) - offset
 
     def recv_into(self, buffer: Any, nbytes: int = 0, flags: int = 0) -> int:
-        """Receive plaintext, and return the number of bytes, or 0 at the end of the stream.
-
-        Ignores `MSG_WAITALL`.
-
-        Raises:
-            OSError: The connection failed. If a record was invalid, this and all later calls fail
-                with `EBADMSG`.
-        """
+        """After an invalid record, this and all later calls fail with `EBADMSG`."""
         view = memoryview(buffer).cast("B")
         if nbytes:
             view = view[:nbytes]
@@ -305,7 +242,7 @@ class TlsSocket(socket.socket):
         return 0
 
     def recv(self, count: int, flags: int = 0, /) -> bytes:
-        """Receive and return at most `count` bytes of plaintext."""
+        """Return at most `count` bytes of plaintext."""
         data = bytearray(count)
         return bytes(data[: self.recv_into(data, count, flags)])
 

@@ -1,213 +1,160 @@
-"""The client and server for all peer-to-peer connections other than those of the all-reduce ring.
+"""Messages and buffers on a blocking socket, for authentication, files, snapshots and servers.
 
-These connections carry training state and gradients for joining workers, cached files, snapshots,
-and failure notifications from agents. Each connection uses a blocking socket and its own thread. A
-message is a u32 length followed by a msgpack dict, and optionally by raw bytes. Every blocking call
-returns when the socket's timeout expires, when the connection closes, or when another thread calls
-`shutdown`.
+A message is a u32 length followed by a msgpack dict. A call raises `OSError` if the connection
+fails or makes no progress within the socket's timeout, and `Broken` if the peer closes it.
 """
 
 from __future__ import annotations
 
 import contextlib
-import select
+import functools
 import socket
 import struct
-import threading
-import zlib
-from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any, NamedTuple
 
-from reknit._utils import msgpack_codec
+import msgspec
+
+from reknit._utils import log, msgpack_codec
 from reknit._utils.errors import ReknitError, WireError
-from reknit.events import Member
 
-from . import peer_authentication, tcp
-from .mutual_tls import MutualTls, TlsSocket
-from .peer_authentication import Hello
+IDLE_TIMEOUT = 5.0  # Seconds after which a send or receive without progress fails.
+SLICE_BYTES = 1 << 20  # The most that one socket call sends or receives.
+HIGH_LATENCY = 0.002  # Round trips within a data center take fewer seconds than this.
 
-if TYPE_CHECKING:  # Agents import this module and must not load NumPy.
-    from .listener import Listener
-
-# The timeout, in seconds, of a send or receive that makes no progress.
-IDLE_TIMEOUT = 5.0
-# Seconds between the keepalive messages of a peer that has nothing else to send.
-KEEPALIVE_INTERVAL = 0.5
-# Maximum number of bytes that one socket call sends or receives.
-SLICE_BYTES = 1 << 20
 _LENGTH = struct.Struct("<I")
 _MAX_MESSAGE = 64 << 20
-# Maximum number of concurrent connections per server. Further clients are disconnected and try
-# another worker.
-_MAX_CONNECTIONS = 256
-# Messages have the same framing as those of the handshake.
-send = peer_authentication.send_message
+_MAX_GREETING = 4096
+_MAX_REASON = 300
+_MIN_RTT = struct.Struct("=148xI")  # The field tcpi_min_rtt of Linux's tcp_info, in microseconds.
+_UNKNOWN_RTT = 0xFFFFFFFF
 
 
 class Broken(ReknitError):
-    """A peer connection was closed or cancelled, or the peer sent an invalid message."""
+    """The peer closed the connection, or one end rejected it."""
 
 
-def spread(members: Sequence[Member], worker: str, turn: int = 0) -> list[Member]:
-    """Rotate `members` depending on `worker` and `turn`, to spread the load across peers."""
-    first = (zlib.crc32(worker.encode()) + turn) % max(1, len(members))
-    return [*members[first:], *members[:first]]
+class Refused(Broken):
+    """One end rejected the other's identity or message."""
+
+    def __init__(self, reason: str) -> None:
+        # An unauthenticated peer controls part of this text, which reaches logs and terminals.
+        shown = (char if char.isprintable() else "?" for char in reason[:_MAX_REASON])
+        super().__init__("".join(shown))
 
 
-def connect(
-    peer: Member,
-    greeting: Hello,
-    secret: str,
-    *,
-    cancelled: Callable[[], bool],  # Polled while connecting. Returning True cancels the attempt.
-    # Receives each new socket, so that another thread can shut it down.
-    on_socket: Callable[[socket.socket], object] = lambda _sock: None,
-    tls: MutualTls | None = None,
-) -> socket.socket:
-    """Connect to a peer's listener and authenticate.
+class Hello(NamedTuple):
+    """The identity that a client claims, and the purpose of its connection."""
 
-    Raises:
-        Broken: `cancelled` returned True.
-        Refused: One end rejected the other.
-        OSError: The connection failed or timed out.
-    """
-
-    def raise_if_cancelled() -> None:
-        if cancelled():
-            raise Broken("the connection attempt was cancelled")
-
-    sock = tcp.connect(peer.address, IDLE_TIMEOUT, raise_if_cancelled, on_socket)
-    try:
-        raise_if_cancelled()
-        sock.settimeout(IDLE_TIMEOUT)
-        if tls is not None:
-            sock = tls.connect(sock, sock)
-            on_socket(sock)
-            raise_if_cancelled()
-        peer_authentication.initiate(sock, greeting, secret)
-    except BaseException:
-        sock.close()
-        raise
-    return sock
+    job: str
+    purpose: str
+    generation: int  # Only ring links depend on the generation and the incarnation.
+    worker: str  # The client's name.
+    incarnation: int
+    to: str  # The server's name.
 
 
-def send_bytes(
-    sock: socket.socket, view: memoryview, cancelled: Callable[[], bool] = lambda: False
-) -> None:
-    """Send a buffer over a peer connection.
+class Greeting(msgspec.Struct):
+    """A message from a peer that is not authenticated yet. See `listener` and `mutual_tls`."""
 
-    The socket's timeout applies to each send call separately.
+    offers: dict[str, bytes] = {}
+    authority: str = ""
+    tls: bytes = b""
+    hello: Hello | None = None
+    nonce: bytes = b""
+    proof: bytes = b""
+    refused: str = ""
 
-    Raises:
-        OSError: The connection failed, or the peer stopped reading.
-        Broken: `cancelled`, which is called before each send, returned True.
-    """
-    while view.nbytes:
-        if cancelled():
-            raise Broken("the transfer was interrupted")
+
+def send(sock: socket.socket, message: dict[str, Any]) -> None:
+    """Send one message."""
+    data = msgpack_codec.pack(message)
+    sock.sendall(_LENGTH.pack(len(data)) + data)
+
+
+def send_bytes(sock: socket.socket, view: memoryview) -> None:
+    """Like `sendall`, whose timeout would limit the whole transfer."""
+    while view:
         view = view[sock.send(view[:SLICE_BYTES]) :]
 
 
 def receive(sock: socket.socket, max_size: int = _MAX_MESSAGE) -> dict[str, Any]:
-    """Receive a length-prefixed msgpack message from a peer. `max_size` is the size limit in bytes.
-
-    Raises:
-        Broken: The peer closed the connection or sent an invalid message.
-        OSError: The connection failed or timed out.
-    """
-    head = bytearray(_LENGTH.size)
-    receive_into(sock, memoryview(head))
+    """Receive one message, or raise `Refused` if it is invalid or too large."""
+    head = memoryview(bytearray(_LENGTH.size))
+    receive_into(sock, head)
     (length,) = _LENGTH.unpack(head)
     if length > max_size:
-        raise Broken(f"received a message of {length} bytes, but the limit is {max_size}")
-
-    data = bytearray(length)
-    receive_into(sock, memoryview(data))
+        raise Refused(f"received a message of {length} bytes, but the limit is {max_size}")
+    data = memoryview(bytearray(length))
+    receive_into(sock, data)
     try:
-        message = msgpack_codec.unpack(bytes(data))
+        return msgpack_codec.typed(msgpack_codec.unpack(data), dict)
     except WireError as error:
-        raise Broken(str(error)) from error
-    if not isinstance(message, dict):
-        raise Broken("received an invalid message")
-    return message
+        raise Refused(f"received an invalid message: {error}") from error
 
 
-def receive_into(
-    sock: socket.socket, view: memoryview, on_chunk: Callable[[memoryview], object] | None = None
-) -> None:
-    """Fill `view` from a socket, and call `on_chunk` on every received chunk.
-
-    Raises:
-        Broken: The peer closed the connection before all bytes arrived.
-        OSError: The connection failed or timed out.
-    """
-    while view.nbytes:
+def receive_into(sock: socket.socket, view: memoryview) -> None:
+    """Fill all of `view`."""
+    while view:
         count = sock.recv_into(view[:SLICE_BYTES])
         if not count:
             raise Broken("closed by the peer")
-        if on_chunk is not None:
-            on_chunk(view[:count])
         view = view[count:]
 
 
-def pending(sock: socket.socket) -> bool:
-    """Return, without blocking, whether the peer has sent data or closed the connection."""
-    if isinstance(sock, TlsSocket) and sock.has_buffered_input:
-        return True
-    # On a socket with a timeout, `recv` blocks even with MSG_DONTWAIT.
-    return tcp.ready(sock, select.POLLIN, 0)
+def receive_greeting(sock: socket.socket) -> Greeting:
+    """Receive a message whose size and types are checked."""
+    try:
+        return msgpack_codec.typed(receive(sock, _MAX_GREETING), Greeting)
+    except (Refused, WireError) as error:
+        raise Refused("received a message that is not a reknit handshake") from error
 
 
-def shutdown(sock: socket.socket | None) -> None:
+def greet(sock: socket.socket, **fields: object) -> Greeting:
+    """Send a client's `Greeting`, and return the reply unless it is a rejection."""
+    send(sock, fields)
+    reply = receive_greeting(sock)
+    if reply.refused:
+        raise Refused(reply.refused)
+    return reply
+
+
+def shutdown(sock: socket.socket) -> None:
     """Interrupt all calls that are blocked on the connection. Any thread may call this."""
-    if sock is not None:
-        with contextlib.suppress(OSError):
-            sock.shutdown(socket.SHUT_RDWR)
+    with contextlib.suppress(OSError):
+        sock.shutdown(socket.SHUT_RDWR)
 
 
-class SideServer:
-    """Serves one kind of peer connection, such as file transfers, with a thread per connection."""
+def has_high_latency(sock: socket.socket) -> bool:
+    """Return whether even the shortest measured round trip took `HIGH_LATENCY`."""
+    try:
+        info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _MIN_RTT.size)
+        (min_rtt,) = _MIN_RTT.unpack(info)
+    except (OSError, struct.error):
+        return False
+    return bool(HIGH_LATENCY * 1e6 <= min_rtt < _UNKNOWN_RTT)
 
-    def __init__(
-        self, purpose: str, serve: Callable[[socket.socket], None], *, limit: int = _MAX_CONNECTIONS
-    ) -> None:
-        self._purpose = purpose
-        self._serve = serve
-        self._limit = limit
-        self._lock = threading.Lock()
-        self._served: dict[threading.Thread, socket.socket] = {}
-        self._closed = False
 
-    def arrived(self, listener: Listener) -> None:
-        """Start a thread for each connection to this server that `listener` has accepted."""
-        while (taken := listener.take_any(self._purpose)) is not None:
-            _hello, sock = taken
-            thread = threading.Thread(
-                target=self._run, args=(sock,), name=f"ring-{self._purpose}", daemon=True
-            )
-            with self._lock:
-                if self._closed or len(self._served) >= self._limit:
-                    sock.close()
-                    continue
-                thread.start()  # If this fails, `close` must not join the thread.
-                self._served[thread] = sock
-
-    def close(self) -> None:
-        """Shut down all connections and wait for their threads."""
-        with self._lock:
-            self._closed = True
-            served = dict(self._served)
-        for sock in served.values():
-            shutdown(sock)
-        for thread in served:
-            thread.join()
-
-    def _run(self, sock: socket.socket) -> None:
-        """Serve one connection. A network error or malformed request only closes it."""
+def configure(sock: socket.socket, timeout: float) -> None:
+    """Set the options of a new connection."""
+    # The kernel tunes the buffer sizes. Setting them would disable that, and most hosts would then
+    # limit them to 208 KiB (net.core.rmem_max and wmem_max).
+    sock.settimeout(timeout)
+    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    if has_high_latency(sock):
+        # CUBIC treats every lost packet as congestion. With round trips of 30 ms and 1% loss, it
+        # reaches about 5 Mbit/s on any link. BBR sends at the measured bandwidth.
         try:
-            with sock, contextlib.suppress(OSError, Broken, KeyError, TypeError, ValueError):
-                sock.settimeout(IDLE_TIMEOUT)
-                self._serve(sock)
-        finally:
-            with self._lock:
-                self._served.pop(threading.current_thread(), None)
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_CONGESTION, b"bbr")
+        except OSError:
+            _warn_once()
+
+
+@functools.cache
+def _warn_once() -> None:
+    log.get("links").warning(
+        "failed to enable BBR on a high-latency connection: packet loss will slow down the ring",
+        hint=(
+            "as root: modprobe tcp_bbr; sysctl net.ipv4.tcp_allowed_congestion_control='reno "
+            "cubic bbr'"
+        ),
+    )

@@ -6,9 +6,9 @@ from __future__ import annotations
 
 import numpy as np
 import pytest
-
 from reknit.network.links.frames import Kind
 from reknit.network.links.link import LinkBroken
+
 from reknit.network.reduction.block_sum import SlotSum
 from reknit.worker.reduction.flat_layout import BufferChunk, Section, Shape
 from reknit.worker.ring.collective.all_reduce import (

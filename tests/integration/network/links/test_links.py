@@ -13,14 +13,14 @@ from contextlib import ExitStack, closing
 from pathlib import Path
 
 import pytest
-
-from reknit._utils import msgpack_codec
-from reknit.network.links import frames, peer_authentication
 from reknit.network.links.connect_neighbors import MembershipChangedError, connect_next
 from reknit.network.links.frames import Kind
 from reknit.network.links.link import Link, LinkBroken
-from reknit.network.links.listener import Listener
 from reknit.network.links.peer_authentication import Hello, Refused
+
+from reknit._utils import msgpack_codec
+from reknit.network.links import frames, peer_authentication
+from reknit.network.links.listener import Listener
 from support.ring.links import linked
 from support.ring.rings import wait_until
 

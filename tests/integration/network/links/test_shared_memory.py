@@ -14,12 +14,8 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-
-from reknit._utils import memfd
-from reknit.network.links import peer_authentication, shared_memory
 from reknit.network.links.frames import Header, Kind
 from reknit.network.links.link import LinkBroken
-from reknit.network.links.listener import Listener
 from reknit.network.links.peer_authentication import Hello
 from reknit.network.links.shared_memory import (
     CHUNK,
@@ -30,6 +26,10 @@ from reknit.network.links.shared_memory import (
     Offer,
     Outgoing,
 )
+
+from reknit._utils import memfd
+from reknit.network.links import peer_authentication, shared_memory
+from reknit.network.links.listener import Listener
 from support.ring.links import GENERATION, linked
 from support.ring.rings import wait_until
 

@@ -15,13 +15,13 @@ from concurrent.futures import ThreadPoolExecutor
 import numpy as np
 import pytest
 import torch
+from reknit.network.links.link import Link, LinkBroken
+from reknit.network.reduction.addition import Dtype
 
 from harness.waiting import until
 from reknit._utils.large_buffers import Buffer
 from reknit.config.child_process_env import Endpoint, WorkerContext
 from reknit.events import Range, ReductionSelected, ReductionServerJoined
-from reknit.network.links.link import Link, LinkBroken
-from reknit.network.reduction.addition import Dtype
 from reknit.network.reduction.block_sum import Blocks, SlotSum
 from reknit.services.reduction.server import ReductionServer
 from reknit.worker.reduction import flat_layout, pool

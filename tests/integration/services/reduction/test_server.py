@@ -16,15 +16,15 @@ from unittest.mock import patch
 import numpy as np
 import pytest
 from msgspec.structs import replace
+from reknit.network.links.frames import Header, Kind
+from reknit.network.links.peer_authentication import Hello, Refused
 
 from harness.waiting import until
 from reknit._utils import msgpack_codec
 from reknit.config.address import split
 from reknit.events import Member
 from reknit.network.links import peer_connection
-from reknit.network.links.frames import Header, Kind
 from reknit.network.links.mutual_tls import MutualTls
-from reknit.network.links.peer_authentication import Hello, Refused
 from reknit.network.links.peer_connection import Broken
 from reknit.network.reduction import frame_io
 from reknit.network.reduction.rounds import MAX_CHUNK, MAX_ROUND, PURPOSE, Round, Term

@@ -13,11 +13,12 @@ import time
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
+from reknit.network.links.peer_authentication import Refused
+
 from reknit._utils import log
 from reknit._utils.errors import WireError
 from reknit.events import Member
 from reknit.network.links import peer_connection
-from reknit.network.links.peer_authentication import Refused
 from reknit.worker.process.cpu_priority import lower_thread_priority
 from reknit.worker.reduction import flat_layout
 from reknit.worker.ring.protocol import events as ev

@@ -8,12 +8,12 @@ import threading
 from collections.abc import Callable, Iterator
 
 import msgspec
+from reknit.network.links.peer_authentication import Hello
 
 from reknit._utils import msgpack_codec
 from reknit.events import Member
 from reknit.network.links import peer_connection
 from reknit.network.links.mutual_tls import MutualTls
-from reknit.network.links.peer_authentication import Hello
 from reknit.worker.ring.protocol.tasks import Result
 from reknit.worker.ring.runtime.driver import RingDriver
 

@@ -25,11 +25,12 @@ import time
 from collections.abc import Callable
 from typing import Any
 
+from reknit.network.links.peer_authentication import Hello
+
 from reknit._utils import msgpack_codec
 from reknit.events import WorldChanged
 from reknit.network.links import peer_connection
 from reknit.network.links.listener import Listener
-from reknit.network.links.peer_authentication import Hello
 from reknit.worker.process.cpu_priority import lower_thread_priority
 from reknit.worker.process.memory import free_memory
 from reknit.worker.reduction.flat_layout import Shape

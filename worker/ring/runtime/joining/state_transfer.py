@@ -22,6 +22,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 import xxhash
+from reknit.network.links.peer_authentication import Hello, Refused
 
 from reknit._utils import log
 from reknit._utils.errors import WireError
@@ -29,7 +30,6 @@ from reknit._utils.large_buffers import anonymous
 from reknit.events import Member
 from reknit.network.links import peer_connection
 from reknit.network.links.mutual_tls import MutualTls
-from reknit.network.links.peer_authentication import Hello, Refused
 from reknit.network.links.peer_connection import Broken, SideServer
 from reknit.worker.process.cpu_priority import lower_thread_priority
 from reknit.worker.ring.protocol import events as ev

@@ -9,10 +9,10 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-
-from reknit.events import Range
 from reknit.network.links.connect_neighbors import MembershipChangedError
 from reknit.network.links.link import Link, LinkBroken
+
+from reknit.events import Range
 from reknit.network.reduction.block_sum import SlotSum
 from reknit.worker.reduction import flat_layout
 from reknit.worker.reduction.flat_layout import SchemaMismatch, Section, Shape, TensorSpec

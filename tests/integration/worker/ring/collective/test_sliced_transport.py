@@ -10,9 +10,9 @@ from collections.abc import Callable, Iterator
 
 import numpy as np
 import pytest
+from reknit.network.links.link import LinkBroken
 
 from reknit.events import RingBroken
-from reknit.network.links.link import LinkBroken
 from reknit.network.reduction.block_sum import Blocks
 from reknit.worker.reduction.flat_layout import BufferChunk, Section
 from reknit.worker.ring.collective import sliced_transport

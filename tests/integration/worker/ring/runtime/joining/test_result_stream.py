@@ -11,11 +11,11 @@ import threading
 import weakref
 
 import pytest
+from reknit.network.links.peer_authentication import Hello
 
 from reknit._utils import msgpack_codec
 from reknit.events import Member
 from reknit.network.links import peer_connection
-from reknit.network.links.peer_authentication import Hello
 from reknit.worker.ring.collective.step_agreement import Committed
 from reknit.worker.ring.protocol import events as ev
 from reknit.worker.ring.protocol.tasks import Result

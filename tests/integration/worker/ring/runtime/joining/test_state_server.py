@@ -6,9 +6,9 @@ import dataclasses
 import threading
 
 import pytest
+from reknit.network.links.peer_authentication import Hello
 
 from reknit.network.links import peer_connection
-from reknit.network.links.peer_authentication import Hello
 from reknit.worker.ring.protocol import events as ev
 from reknit.worker.ring.protocol.tasks import StateCopy
 from support.ring.exchange import exchange

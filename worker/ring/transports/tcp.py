@@ -1,0 +1,137 @@
+"""The ordered sum over the ring's links.
+
+The partial sums travel in chunks from the first owner to the last one, and the total continues
+around the ring. With three workers that own one slot each, every chunk takes this path::
+
+    0 -> 1   g0
+    1 -> 2   g0 + g1
+    2 -> 0   (g0 + g1) + g2
+    0 -> 1   (g0 + g1) + g2
+
+A link carries all partial sums and their digest, and then the total and its digest. If a block is
+divided between two workers, each chunk of the open block precedes that of the partial sum. All
+members know the layout and the ranges, so the chunks need no headers.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable, Sequence
+
+import numpy as np
+import xxhash
+
+from reknit._utils.large_buffers import Buffer
+from reknit.network.links.ring_links import LinkBroken, RingLinks
+from reknit.network.reduction.block_sum import Dtype, Target, add
+from reknit.worker.ring.gradients.layout import Section, Shape, Sum
+
+# A chunk amortizes the system calls, and stays in the CPU cache while it is added and hashed.
+CHUNK_BYTES = 256 << 10
+
+
+@functools.lru_cache(maxsize=8)
+def chunks(shape: Shape, size: int, start: int = 0) -> Sequence[Section]:
+    """Divide the sections from the offset `start` on into chunks of at most `size` bytes."""
+    return [
+        section._replace(start=offset, end=min(offset + size, section.end))
+        for section in shape.sections
+        for offset in range(max(start, section.start), section.end, size)
+    ]
+
+
+def start_digest(chain: int) -> xxhash.xxh3_64:
+    """Return the hash that gives the next chain once it is updated with the total."""
+    return xxhash.xxh3_64(chain.to_bytes(8, "little"))
+
+
+def adder(dtype: Dtype, total: Buffer, block: Buffer) -> Callable[[Buffer, Buffer, Target], Buffer]:
+    """Return the addition for `Blocks`, which writes only to `total` and `block`."""
+    return lambda left, right, to: add(dtype, left, right, total if to == "total" else block)
+
+
+@np.errstate(invalid="ignore", over="ignore")  # Nonfinite values are added like others.
+def ordered_sum(links: RingLinks, work: Sum, digest: xxhash.xxh3_64, start: int = 0) -> int:
+    """Fill the total from the offset `start` on, and return `digest` extended with those bytes."""
+    owners = [rank for rank, slots in enumerate(work.ranges) if slots]
+    first, last = owners[0], owners[-1]
+    received = start
+    if first <= links.rank <= last:
+        received = _add_terms(links, work, digest, start, is_last=links.rank == last)
+
+    forwards = (links.rank + 1) % links.size != last
+    if links.rank != last:
+        total = work.total.buffer.data[: work.shape.nbytes]
+        if forwards:
+            links.write(total[start:received])
+        while received < len(total):
+            view = total[received : received + CHUNK_BYTES]
+            view = view[: links.read_some(view)]
+            if forwards:
+                links.write(view)
+            digest.update(view)
+            received += len(view)
+        theirs = links.receive()
+        if theirs != digest.digest():
+            reason = (
+                f"diverged: the result of step {work.step} has rolling hash {digest.hexdigest()} "
+                f"on this worker, but {theirs.hex()} on the last active worker"
+            )
+            raise LinkBroken("previous", reason, diverged=True)
+    if forwards:
+        links.send(digest.digest())
+    links.flush()
+    return digest.intdigest()
+
+
+def _add_terms(
+    links: RingLinks, work: Sum, digest: xxhash.xxh3_64, offset: int, *, is_last: bool
+) -> int:
+    """Add this worker's terms to the partial sums, and pass them on.
+
+    The first owner also receives the start of the total. Returns the offset that it has reached.
+    """
+    slots_before = sum(map(len, work.ranges[: links.rank]))
+    continues_block = work.blocks.is_open(slots_before)
+    total = work.total.buffer
+    scratch = np.empty(CHUNK_BYTES, np.uint8)
+    incoming = xxhash.xxh3_64()
+    outgoing = digest if is_last else xxhash.xxh3_64()
+
+    def read(buffer: Buffer) -> Buffer:
+        links.read(buffer.data)
+        incoming.update(buffer.data)
+        return buffer
+
+    for dtype, start, end, _ in chunks(work.shape, CHUNK_BYTES, offset):
+        # `scratch` must be sent before it is reused. The last owner does not send it, and never
+        # waits for its output here, so the workers cannot all wait for each other.
+        if not is_last and slots_before:
+            links.flush()
+        elif not is_last:
+            while count := links.read_some(
+                total.data[offset : min(offset + CHUNK_BYTES, end)], until_flushed=True
+            ):
+                digest.update(total.data[offset : offset + count])
+                offset += count
+
+        out = total[start:end]
+        block = scratch[: end - start]
+        open_block = read(block) if continues_block else None
+        partial = read(out) if slots_before else None
+        terms = [(term.slots, term.buffer[start:end]) for term in work.terms]
+        partial, open_block = work.blocks.add(partial, open_block, terms, adder(dtype, out, block))
+        if is_last and partial is not out:  # A single term needed no addition.
+            out[:] = partial
+        for values in (open_block, partial):
+            if values is not None:
+                if links.size > 1:
+                    links.write(values.data)
+                outgoing.update(values.data)
+
+    if slots_before and links.receive() != incoming.digest():
+        reason = f"diverged: the partial sums of step {work.step} were corrupted in transit"
+        raise LinkBroken("previous", reason, diverged=True)
+    if not is_last:
+        links.send(outgoing.digest())
+    return offset
