@@ -23,7 +23,7 @@ from harness.waiting import TIMEOUT, WaitFailed, until
 REKNIT = [sys.executable, "-m", "reknit.cli"]
 PRELOAD_VARIABLE = "REKNIT_PRELOAD_MODULES"
 """The comma-separated modules that the agent imports once for all of its workers."""
-WITHOUT_TORCH = {PRELOAD_VARIABLE: "reknit.worker.ring.training.process_main"}
+WITHOUT_TORCH = {PRELOAD_VARIABLE: "reknit.worker.ring.process"}
 """Environment for scripts that do not need torch.
 
 The agent starts three times faster without preloading it.

@@ -78,7 +78,7 @@ class AgentUnderTest:
         # preloading it.
         env = (
             os.environ
-            | {AGENT: to_env(self.context), PRELOAD: "reknit.worker.ring.training.process_main"}
+            | {AGENT: to_env(self.context), PRELOAD: "reknit.worker.ring.process"}
             | (env or {})
         )
         env[PRELOAD] += ",counts_as_joined"

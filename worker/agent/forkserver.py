@@ -37,7 +37,7 @@ from reknit.events import Mode
 from reknit.worker.process.preloading.record import TORCH
 from reknit.worker.process.script_runner import WorkerSpec
 from reknit.worker.restart import rank_process, store
-from reknit.worker.ring.training import process_main
+from reknit.worker.ring import process as ring_process
 
 from .last_will import LastWill
 from .orphan_guard import AGENT_PID, AGENT_SCRATCH, AGENT_WILL, sweep
@@ -171,7 +171,7 @@ class Forkserver:
         try:
             if self._mode == "ring":
                 process = self._context.Process(
-                    target=process_main.main, args=(spec, out_end, err_end, imports)
+                    target=ring_process.main, args=(spec, out_end, err_end, imports)
                 )
             else:
                 target = functools.partial(rank_process.main, no_python=no_python)

@@ -40,7 +40,7 @@ DEFAULT_MODULES = (
     "reknit.worker.state.loops.nested_loops",
     "reknit.worker.state.api",
     "reknit.worker.ring.training.ring_api",
-    "reknit.worker.ring.training.process_main",
+    "reknit.worker.ring.process",
 )
 
 

@@ -16,7 +16,7 @@ _NO_POSITION = -1
 class Left(SystemExit):
     """Raised when this worker has left the run. The process skips the code after the loop.
 
-    Its exit code is 0. If the script has not called ``Ring.steps``, ``process_main`` exits with 143
+    Its exit code is 0. If the script has not called ``Ring.steps``, the process exits with 143
     instead, as after SIGTERM.
     """
 

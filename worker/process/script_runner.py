@@ -6,25 +6,51 @@ Both restart mode and ring mode use this module.
 from __future__ import annotations
 
 import builtins
+import ctypes
 import importlib.machinery
 import importlib.util
 import io
 import multiprocessing
+import os
 import pkgutil
 import signal
 import sys
+import time
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from types import CodeType, FrameType, ModuleType
-from typing import Any
+from typing import Any, NoReturn
 
 from reknit._compat import stdlib_internals
+from reknit._utils import process_title
+from reknit._utils.prctl import die_with_parent
 from reknit.config import socket_directory
+from reknit.config.child_process_env import WORKER, WorkerContext, from_env
 
 from .liveness_lock import LivenessLock
 from .preloading.standby import StandbyPlan
+
+_THREAD_TIMEOUT = 1.0  # Seconds to wait at exit for the threads of gloo to become idle.
+
+
+def set_up_process(spec: WorkerSpec) -> WorkerContext:
+    """Replace the identity and the state that this process has inherited from the forkserver."""
+    os.setsid()
+    die_with_parent(os.getppid())
+    os.environ[WORKER] = spec.context
+    context = from_env(WORKER, WorkerContext)
+    kind = "worker" if spec.standby is None else "standby"
+    set_title(spec, context, kind)
+    become_main_process()
+    _reseed()
+    return context
+
+
+def set_title(spec: WorkerSpec, context: WorkerContext, kind: str) -> None:
+    """Name this process as a "worker" or a "standby" in the output of ``ps``."""
+    process_title.set_title(f"reknit {kind} {context.job}/{spec.worker} {Path(spec.script).name}")
 
 
 def become_main_process() -> None:
@@ -45,7 +71,7 @@ def become_main_process() -> None:
         stdlib_internals.set_temp_dir(None)
 
 
-def reseed() -> None:
+def _reseed() -> None:
     """Give preloaded libraries new random seeds, as a new interpreter would.
 
     Python reseeds ``random`` itself.
@@ -119,6 +145,41 @@ def report(error: BaseException | None) -> int:
         return error.code & 0xFF
     print(error.code, file=sys.stderr)  # noqa: T201
     return 1
+
+
+def exit_interpreter(code: int) -> NoReturn:
+    """Exit as the interpreter does at the end of a script."""
+    if code == 0 and "torch.distributed" in sys.modules:
+        _wait_for_running_threads()
+    # Finalize the interpreter: join threads, run exit handlers, and flush files that the script
+    # left open. Returning would reach the `os._exit` with which multiprocessing ends its children.
+    ctypes.pythonapi.Py_Exit(code)
+    raise AssertionError("Py_Exit should have terminated the process, but it returned")
+
+
+def _wait_for_running_threads() -> None:
+    """Release the GIL until all other threads are blocked, for at most `_THREAD_TIMEOUT` seconds.
+
+    A thread of gloo releases the tensors of a collective after the script has continued, and needs
+    the GIL to do so. If the interpreter is finalizing by then, the process aborts with "terminate
+    called without an active exception", and a completed job would be restarted.
+    """
+    deadline = time.monotonic() + _THREAD_TIMEOUT
+    while time.monotonic() < deadline:
+        time.sleep(0.001)
+        if _count_running_threads() <= 1:
+            return
+
+
+def _count_running_threads() -> int:
+    count = 0
+    for task in Path("/proc/self/task").iterdir():
+        with suppress(OSError):  # The thread has exited.
+            # The state follows the command name, which is in parentheses.
+            _, _, fields = (task / "stat").read_bytes().rpartition(b") ")
+            if fields.startswith(b"R"):
+                count += 1
+    return count
 
 
 def _load_path(main: ModuleType, script: str) -> CodeType:

@@ -11,7 +11,6 @@ The agent forks the process before the ranks are assigned. It reaches `_start` i
 
 from __future__ import annotations
 
-import ctypes
 import dataclasses
 import functools
 import io
@@ -21,7 +20,6 @@ import signal
 import socket
 import sys
 import tempfile
-import time
 from collections.abc import Mapping
 from contextlib import suppress
 from multiprocessing.connection import Connection
@@ -31,9 +29,7 @@ from typing import NoReturn
 import msgspec
 
 from reknit._compat import flight_recorder
-from reknit._utils import process_title
 from reknit._utils.non_utf8_text import for_os
-from reknit._utils.prctl import die_with_parent
 from reknit.config.child_process_env import WORKER, WorkerContext, from_env
 from reknit.worker.process import agent_channel, rank_exit, script_runner
 from reknit.worker.process.initial_seed import seed_generators
@@ -43,8 +39,6 @@ from reknit.worker.process.script_runner import WorkerSpec
 
 from . import hang_detection, rank_error
 from .progress_reporter import ProgressReporter
-
-_THREAD_TIMEOUT = 1.0  # Seconds to wait at exit for the threads of gloo to become idle.
 
 
 def main(
@@ -67,7 +61,8 @@ def main(
             standby, if it uses them.
         no_python: Whether the script is a program to execute directly.
     """
-    context = _set_up_process(spec)
+    context = script_runner.set_up_process(spec)
+    _restore_default_signal_handlers()
     for connection in (agent, stdout, stderr, imports_channel):
         if connection is not None:
             os.set_inheritable(connection.fileno(), False)
@@ -162,22 +157,8 @@ def _run_standby(
     activation, may_have_read_variables = stand_by(
         spec.standby, imports_channel, argv=argv, script_directory=directory, until=agent
     )
-    _set_title(spec, context, "worker")
+    script_runner.set_title(spec, context, "worker")
     return _ActivatedStandby(activation.context, spec.standby.environment, may_have_read_variables)
-
-
-def _set_up_process(spec: WorkerSpec) -> WorkerContext:
-    """Replace the identity and the state that this process has inherited from the forkserver."""
-    os.setsid()
-    die_with_parent(os.getppid())
-    _restore_default_signal_handlers()
-    os.environ[WORKER] = spec.context
-    context = from_env(WORKER, WorkerContext)
-    kind = "worker" if spec.standby is None else "standby"
-    _set_title(spec, context, kind)
-    script_runner.become_main_process()
-    script_runner.reseed()
-    return context
 
 
 def _set_up_interpreter() -> None:
@@ -301,7 +282,7 @@ def continue_after_exec(arguments: int, agent: int, imports_channel: int) -> NoR
 
     for descriptor in (agent, imports_channel):
         os.set_inheritable(descriptor, False)
-    _set_title(spec, from_env(WORKER, WorkerContext), "worker")
+    script_runner.set_title(spec, from_env(WORKER, WorkerContext), "worker")
     _set_up_interpreter()
     recording = _Recording(socket.socket(fileno=imports_channel))
     channel = socket.socket(fileno=agent)
@@ -335,15 +316,11 @@ def _start(
     code = _run_script(spec, args, start, agent, recording)
     if os.getpid() == pid:  # The handlers do not apply to a child that the script has forked.
         rank_exit.run_handlers(code)
-    _exit_interpreter(code)
+    script_runner.exit_interpreter(code)
 
 
 def _arguments(spec: WorkerSpec, local_rank: int) -> list[str]:
     return [argument.replace("${local_rank}", str(local_rank)) for argument in spec.args]
-
-
-def _set_title(spec: WorkerSpec, context: WorkerContext, kind: str) -> None:
-    process_title.set_title(f"reknit {kind} {context.job}/{spec.worker} {Path(spec.script).name}")
 
 
 def _run_script(
@@ -386,40 +363,6 @@ def _run_script(
     code = script_runner.report(error)
     del error  # Its traceback keeps the script's objects alive, and they must be finalized.
     return code
-
-
-def _exit_interpreter(code: int) -> NoReturn:
-    if code == 0 and "torch.distributed" in sys.modules:
-        _wait_for_running_threads()
-    # Finalize the interpreter: join threads, run exit handlers, and flush files that the script
-    # left open. Returning would reach the `os._exit` with which multiprocessing ends its children.
-    ctypes.pythonapi.Py_Exit(code)
-    raise AssertionError("Py_Exit should have terminated the process, but it returned")
-
-
-def _wait_for_running_threads() -> None:
-    """Release the GIL until all other threads are blocked, for at most `_THREAD_TIMEOUT` seconds.
-
-    A thread of gloo releases the tensors of a collective after the script has continued, and needs
-    the GIL to do so. If the interpreter is finalizing by then, the process aborts with "terminate
-    called without an active exception", and a completed job would be restarted.
-    """
-    deadline = time.monotonic() + _THREAD_TIMEOUT
-    while time.monotonic() < deadline:
-        time.sleep(0.001)
-        if _count_running_threads() <= 1:
-            return
-
-
-def _count_running_threads() -> int:
-    count = 0
-    for task in Path("/proc/self/task").iterdir():
-        with suppress(OSError):  # The thread has exited.
-            # The state follows the command name, which is in parentheses.
-            _, _, fields = (task / "stat").read_bytes().rpartition(b") ")
-            if fields.startswith(b"R"):
-                count += 1
-    return count
 
 
 def _restore_default_signal_handlers() -> None:

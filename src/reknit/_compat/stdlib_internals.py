@@ -11,12 +11,10 @@ only the standard library.
 from __future__ import annotations
 
 import _signal  # type: ignore[import-not-found]
-import atexit
 import gc
 import multiprocessing
 import os
 import sys
-import threading
 import traceback
 from collections.abc import Callable
 from multiprocessing import forkserver, process, reduction, resource_tracker, util
@@ -148,16 +146,6 @@ def read_exit_code(sentinel: int) -> int:
 
 
 # --- The interpreter ---
-
-
-def shut_down_threads() -> None:
-    """Shut down thread pools and join all non-daemon threads, as the interpreter does at exit."""
-    threading._shutdown()
-
-
-def run_exit_functions() -> None:
-    """Call and unregister the functions that were registered with ``atexit``."""
-    atexit._run_exitfuncs()
 
 
 def thread_stack(thread_id: int) -> list[tuple[FrameType, int]]:

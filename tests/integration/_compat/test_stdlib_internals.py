@@ -116,21 +116,6 @@ if __name__ == "__main__":
     assert child.exitcode == 0
 """
 
-SHUTDOWN = """
-import atexit, os, threading
-from concurrent.futures import ThreadPoolExecutor
-from reknit._compat import stdlib_internals as compat
-
-pool = ThreadPoolExecutor()
-pool.submit(print, "pool")
-atexit.register(print, "atexit", flush=True)
-compat.shut_down_threads()
-threads = set(threading.enumerate()) - {threading.main_thread()}
-assert not any(thread.is_alive() for thread in threads)
-compat.run_exit_functions()
-os._exit(0)
-"""
-
 
 def run_python(*arguments: str | Path) -> str:
     """Run Python until it and all of its descendants have closed their output, and return that
@@ -149,10 +134,6 @@ def test_forkserver_functions(tmp_path: Path) -> None:
     # `tmp_path` can be too long for a socket.
     with tempfile.TemporaryDirectory(dir="/tmp") as directory:
         run_python(script, directory)
-
-
-def test_shutdown_functions() -> None:
-    assert run_python("-c", SHUTDOWN).split() == ["pool", "atexit"]
 
 
 def test_registered_reducer_applies_to_pipes() -> None:

@@ -446,8 +446,7 @@ class Restorer:
         """Return the parameters that were saved on the CPU, but are no longer there."""
         stored = self._reader.stored
         candidates = {weight for weight in optimizers.parameters_of(optimizer) if not weight.is_cpu}
-        # A state from ring mode does not list its parameters, so any tensor may be one.
-        indices = self._saved.description.parameters or range(len(stored))
+        indices = self._saved.description.parameters
         on_host = {index for index in indices if stored[index].device == "cpu"}
         if not candidates or len(on_host) == len(indices):
             return candidates

@@ -162,7 +162,7 @@ def test_loader_processes_exit_with_their_worker(make_agent: Make) -> None:
     agent = (
         make_agent(LOADER)
         .submit()
-        .start({"REKNIT_PRELOAD_MODULES": "numpy,torch,reknit.worker.ring.training.process_main"})
+        .start({"REKNIT_PRELOAD_MODULES": "numpy,torch,reknit.worker.ring.process"})
     )
     kills = 3  # The restart backoff grows with each kill.
     shm = len(list(Path("/dev/shm").iterdir()))

@@ -11,11 +11,11 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
+from reknit.worker.ring.replica.tracked import Tracked
 
 from reknit.events import ChaosRequested
 from reknit.worker.reduction.flat_layout import Section, Shape
-from reknit.worker.ring.replica.tracked import Tracked
-from reknit.worker.ring.training.fault_injection import FaultInjector, flip
+from reknit.worker.ring.fault_injection import FaultInjector, flip
 from support.ring.rings import wait_until
 
 

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 import pytest
 import torch
 
-from reknit.worker.ring.training.numerics import numeric_contract
+from reknit.worker.ring.numerics import numeric_contract
 
 
 @pytest.fixture(autouse=True)
@@ -27,7 +27,7 @@ def one_thread() -> Iterator[None]:
 def test_contract_records_the_instruction_set() -> None:
     code = (
         "import json, torch; torch.set_num_threads(1)\n"
-        "from reknit.worker.ring.training.numerics import numeric_contract\n"
+        "from reknit.worker.ring.numerics import numeric_contract\n"
         "print(json.dumps(numeric_contract()))"
     )
     env = os.environ | {"ATEN_CPU_CAPABILITY": "default", "ONEDNN_MAX_CPU_ISA": "SSE41"}

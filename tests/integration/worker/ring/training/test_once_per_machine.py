@@ -13,7 +13,7 @@ import torch
 
 import reknit
 from reknit._utils.errors import UsageError
-from reknit.worker.ring.training.once_per_machine import once
+from reknit.worker.ring.process import once
 from support.scripts.preparing import prepare
 
 

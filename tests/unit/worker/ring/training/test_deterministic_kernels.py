@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import pytest
 import torch
 
-from reknit.worker.ring.training.numerics import has_deterministic_kernels, numeric_contract
+from reknit.worker.ring.numerics import has_deterministic_kernels, numeric_contract
 
 
 @pytest.fixture(autouse=True)

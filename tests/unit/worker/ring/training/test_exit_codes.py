@@ -4,7 +4,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from reknit.worker.ring.training.process_main import _explain_missing_join
+from reknit.worker.ring.process import _explain_missing_join
 from reknit.worker.ring.training.ring_api import Ring
 
 

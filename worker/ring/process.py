@@ -1,0 +1,213 @@
+"""A ring worker's process from its fork to its exit, and ``Ring.once``.
+
+The agent imports this module, so it must not import torch.
+"""
+
+from __future__ import annotations
+
+import atexit
+import ctypes
+import faulthandler
+import fcntl
+import hashlib
+import importlib
+import os
+import signal
+import socket
+import sys
+import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from multiprocessing.connection import Connection
+from pathlib import Path
+from typing import NoReturn
+
+from reknit._utils.atomic_file import own_directory
+from reknit._utils.errors import ControlPlaneUnreachable, ReknitError, StaleGeneration, UsageError
+from reknit.config.child_process_env import AGENT, ENDPOINT, WORKER, WorkerContext, from_env
+from reknit.worker.process import (
+    cpu_priority,
+    current_session,
+    device_lease,
+    script_runner,
+    script_snapshot,
+    sigterm,
+)
+from reknit.worker.process.environment import foreign_variables
+from reknit.worker.process.failure import (
+    Interrupted,
+    Left,
+    failure,
+    is_script_error,
+    is_successful_exit,
+    one_line,
+)
+from reknit.worker.process.initial_seed import seed_generators
+from reknit.worker.process.liveness_lock import hold_as_worker
+from reknit.worker.process.preloading import recorder
+from reknit.worker.process.preloading.standby import stand_by
+from reknit.worker.process.script_misuse import print_notice
+from reknit.worker.process.script_runner import WorkerSpec
+
+_PUBLISH_TIMEOUT = 3.0
+_USE_RESTART_MODE = "restart mode runs any torchrun script: start it without --ring"
+_TERMINATED = 128 + signal.SIGTERM
+
+# The arguments of mallopt(3) that stop glibc from returning freed memory to the kernel, which would
+# cause page faults in every step: the highest threshold for mmap, and no trimming.
+_MALLOC_OPTIONS = {"MALLOC_MMAP_THRESHOLD_": (-3, 32 << 20), "MALLOC_TRIM_THRESHOLD_": (-1, -1)}
+
+
+def main(
+    spec: WorkerSpec, stdout: Connection, stderr: Connection, imports: socket.socket | None
+) -> NoReturn:
+    """Run the script in this newly forked process, and exit with its status.
+
+    On ``imports``, the agent learns the script's imports and activates a standby, if it preloads.
+    """
+    context = script_runner.set_up_process(spec)
+    _set_up_worker(spec, stdout, stderr)
+    device_lease.hide_other_gpus(context.device)
+    seed_generators(context)
+    directory = script_runner.script_directory(spec.script, module=spec.module)
+    if imports and spec.standby:
+        # A standby imports the script's packages, which must see the setup above.
+        argv = spec.script, *spec.args
+        activation, _ = stand_by(
+            spec.standby, imports, argv=argv, script_directory=directory, until=imports
+        )
+        os.environ[WORKER] = activation.context
+        context = from_env(WORKER, WorkerContext)
+        script_runner.set_title(spec, context, "worker")
+        if activation.low_priority:
+            cpu_priority.lower()
+
+    device_lease.make_current(context.device)  # This covers the accelerators that cannot be hidden.
+    if context.sources:
+        for name in script_snapshot.activate(Path(context.sources)):
+            print_notice(
+                f"{name} has changed since the run started; this worker runs the original version"
+            )
+    if imports:
+        imports.set_inheritable(False)
+        recorder.start(imports, directory)
+
+    # No variable keeps the exception, whose traceback would prevent the finalization of files.
+    code = _report(script_runner.run(spec.script, spec.args, module=spec.module), context)
+    signal.signal(signal.SIGTERM, signal.SIG_IGN)  # `_drain` could interrupt the cleanup.
+    atexit.register(_flush_events)  # The script may have called `join` without a `with` statement.
+    script_runner.exit_interpreter(code)
+
+
+def _set_up_worker(spec: WorkerSpec, stdout: Connection, stderr: Connection) -> None:
+    if spec.low_priority:
+        cpu_priority.lower()
+    if spec.liveness_lock is not None:
+        with suppress(OSError):  # The agent then notices the death of this process a little later.
+            hold_as_worker(spec.liveness_lock)
+
+    for pipe, stream in ((stdout, sys.stdout), (stderr, sys.stderr)):
+        os.dup2(pipe.fileno(), stream.fileno())
+        pipe.close()
+        # On a pipe, Python buffers 8 KiB, so the last lines before a SIGKILL would be lost.
+        stream.reconfigure(line_buffering=True)  # type: ignore[union-attr]
+    faulthandler.enable()  # This logs a Python traceback after a crash in native code.
+
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # The launcher handles Ctrl-C.
+    signal.signal(signal.SIGHUP, signal.SIG_IGN)
+    sigterm.install_handler(_drain)
+
+    for name in (AGENT, ENDPOINT, *foreign_variables(os.environ)):
+        os.environ.pop(name, None)
+    # Bitwise identical results need the same number of threads everywhere.
+    os.environ["OMP_NUM_THREADS"] = str(spec.threads)
+    torch = sys.modules.get("torch")
+    if torch and torch.get_num_threads() != spec.threads:  # Setting it starts a thread pool.
+        torch.set_num_threads(spec.threads)
+
+    mallopt = getattr(ctypes.CDLL(None), "mallopt", None)
+    for variable, arguments in _MALLOC_OPTIONS.items():
+        if mallopt and variable not in os.environ:
+            mallopt(*arguments)
+
+
+def _drain() -> None:
+    """Handle SIGTERM. A script that has left the run, or that has a handler, keeps running."""
+    if session := current_session.current():
+        session.drain("SIGTERM")
+    elif not current_session.has_left() and not sigterm.has_script_handler():
+        current_session.mark_asked_to_leave()
+        raise SystemExit(_TERMINATED)
+
+
+def _report(error: BaseException | None, context: WorkerContext) -> int:
+    """Print and publish the exception that has ended the script, and return the exit code."""
+    if not current_session.has_joined() and not current_session.was_asked_to_leave():
+        if is_successful_exit(error):
+            error = UsageError(
+                "--ring was given, but the script never joined the ring", hint=_USE_RESTART_MODE
+            )
+        elif isinstance(error, Exception) and not isinstance(error, ReknitError):
+            error.add_note(f"hint: the script has not joined the ring; {_USE_RESTART_MODE}")
+    if error is None or isinstance(error, Interrupted):
+        return 0
+    if isinstance(error, Left) and not current_session.has_trained():
+        return _TERMINATED  # The code 0 would indicate that the script has run to its end.
+
+    code = script_runner.report(error)
+    if isinstance(error, ControlPlaneUnreachable | StaleGeneration):
+        return error.exit_code  # Only the code shows the agent that the script is not at fault.
+    if is_script_error(error):
+        try:
+            _publish_failure(error, context)
+        except Exception as cause:  # noqa: BLE001 - The agent still publishes the exit status.
+            print_notice(f"the failure could not be reported: {one_line(cause)}")
+    return code
+
+
+def _publish_failure(error: BaseException, context: WorkerContext) -> None:
+    if session := current_session.current():
+        session.handle_failure(error)  # This does nothing if it has already reported the error.
+        _flush_events()
+        return
+    event = failure(error, worker=context.worker, incarnation=context.incarnation)
+    bus_thread = importlib.import_module("reknit.bus.bus_thread")
+    bus = bus_thread.BusThread(context.endpoint, context.worker)
+    bus.start()
+    try:
+        bus.post(context.job, event, id=f"failed/{event.worker}/{event.incarnation}")
+    finally:
+        bus.close(_PUBLISH_TIMEOUT)
+
+
+def _flush_events() -> None:
+    session = current_session.current()
+    if session and session.bus:
+        with suppress(ReknitError):
+            session.bus.close(_PUBLISH_TIMEOUT)
+
+
+@contextmanager
+def once(name: str, run: str) -> Iterator[bool]:
+    """Yield whether this process must run a block, after any other on its machine has tried it."""
+    key = f"{run}/{name}".encode(errors="surrogateescape")
+    try:
+        directory = Path(tempfile.gettempdir(), f"reknit-once-{os.getuid()}")
+        own_directory(directory)
+        file = (directory / hashlib.sha256(key).hexdigest()[:24]).open("a+b")
+    except OSError as error:
+        raise UsageError(
+            f"ring.once needs a directory for temporary files: {error}",
+            hint="set TMPDIR to a writable directory",
+        ) from error
+    with file:
+        # The kernel releases the lock after a SIGKILL. Unlike with `flock`, no fork inherits it.
+        fcntl.lockf(file, fcntl.LOCK_EX)
+        file.seek(0)
+        if not file.read():
+            # Random draws in the block must not make this worker differ from its peers.
+            with importlib.import_module("reknit.worker.process.global_generators").preserve_rng():
+                yield True
+            file.write(b"done")
+            return
+    yield False

@@ -1,0 +1,365 @@
+"""Hashes, captures, loads and transfers one worker's copy of the training state.
+
+A transfer is a message with the size of the state's ``Description`` (or with the reason why there
+is none), followed by that description and by each tensor, in pieces. The sender reads its live
+tensors. The receiver loads only after the last piece, so a broken link leaves its state intact,
+and the restore can read tied tensors repeatedly.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any
+
+import numpy as np
+import torch
+import xxhash
+from msgspec.structs import replace
+
+from reknit._utils import msgpack_codec
+from reknit._utils.errors import NEW_RUN_HINT, StateError
+from reknit._utils.large_buffers import Buffer
+from reknit.checkpoint.codec import leaves, parse_dtype
+from reknit.checkpoint.description import Description, StoredTensor, aligned
+from reknit.worker.process import script_misuse
+from reknit.worker.process.accelerator import Downloads
+from reknit.worker.process.failure import one_line
+from reknit.worker.process.global_generators import preserve_rng
+from reknit.worker.state.items.capture import capture
+from reknit.worker.state.items.restore import Restorer, RestoreSource
+from reknit.worker.state.snapshots.contents import CapturedState
+from reknit.worker.state.tensors.tensor_bytes import (
+    checksums,
+    download_row_sums,
+    on_device,
+    raw,
+    upload,
+)
+
+from .tracked import ACCUMULATION_KEY, Contents, Tracked
+
+if TYPE_CHECKING:
+    from .gradients.step_gradients import StepGradients
+
+RING = "ring.steps"  # The item that holds what only ring mode needs in order to resume.
+SKETCH_REGIONS = 8
+PIECE_BYTES = 2**20
+
+_REGION_BYTES = 64
+_NUMPY_DTYPES = (torch.float32, torch.int64, torch.bool)  # The common dtypes of buffers.
+
+
+class Replica:
+    """The state that all workers share. ``notify`` prints a line on the main process."""
+
+    def __init__(
+        self,
+        tracked: Tracked,
+        gradients: StepGradients,
+        downloads: Downloads,
+        notify: Callable[[str], None],
+    ) -> None:
+        self.tracked = tracked
+        self._gradients = gradients
+        self._downloads = downloads
+        self._notify = notify
+        self._version = 0  # Of the modules, when `_parameters` was listed.
+        self._parameters: list[torch.Tensor] = []
+        # The results of `_on_host` for the digest in progress.
+        self._host_parameters: list[torch.Tensor] = []
+        self._host_buffers: list[torch.Tensor] = []
+        # The bytes of the host parameters, which are reused as long as they are views.
+        self._bytes: list[memoryview] = []
+        self._addresses: list[int] = []
+
+    def start_digest(self) -> None:
+        """Start to hash the weights on their devices. Wait for the downloads afterward."""
+        version = self.tracked.rescan_modules()
+        if version != self._version:
+            self._version = version
+            self._parameters = [parameter for _, parameter in self.tracked.parameters()]
+        self._host_parameters = self._on_host(self._parameters)
+        self._host_buffers = self._on_host(
+            [buffer for _, buffer in self._gradients.buffers.committed]
+        )
+
+    def _on_host(self, tensors: list[torch.Tensor]) -> list[torch.Tensor]:
+        """Replace each tensor on an accelerator with its row sums, which are far smaller."""
+        remote = [_in_memory_order(tensor) for tensor in tensors if not tensor.is_cpu]
+        if not remote:
+            return tensors
+        sums = iter(download_row_sums(remote, self._downloads))
+        return [tensor if tensor.is_cpu else next(sums) for tensor in tensors]
+
+    def weights_digest(self) -> tuple[int, int]:
+        """Return a hash of the parameters and the committed buffers, and a sketch. Neither is 0."""
+        if [tensor.data_ptr() for tensor in self._host_parameters] != self._addresses:
+            arrays = [raw(_in_memory_order(tensor)) for tensor in self._host_parameters]
+            self._addresses = [array.ctypes.data for array in arrays]
+            self._bytes = [array.data for array in arrays]
+        hasher = xxhash.xxh3_64()
+        for data in self._bytes:
+            hasher.update(data)
+        for buffer in self._host_buffers:
+            # `raw` returns the same bytes, but takes longer than hashing a typical buffer.
+            is_common = buffer.dtype in _NUMPY_DTYPES
+            hasher.update((buffer.numpy(force=True).ravel() if is_common else raw(buffer)).data)
+        return hasher.intdigest() or 1, self._sketch() or 1
+
+    def _sketch(self) -> int:
+        """Hash small regions, which are spread over the trained parameters, to one byte each.
+
+        A flipped bit changes at most one byte, whereas a different update changes nearly all.
+        """
+        trained = [
+            (data, _REGION_BYTES if parameter.is_cpu else torch.int64.itemsize)  # One row sum.
+            for parameter, data in zip(self._parameters, self._bytes, strict=True)
+            if parameter.requires_grad and data
+        ]
+        sketch = bytearray()
+        for region in range(SKETCH_REGIONS if trained else 0):
+            data, size = trained[region * len(trained) // SKETCH_REGIONS]
+            start = len(data) // SKETCH_REGIONS * region
+            start -= start % size
+            sketch.append(xxhash.xxh3_64_intdigest(data[start : start + size]) & 0xFF)
+        return int.from_bytes(sketch)
+
+    def optimizer_digest(self) -> int:
+        """Return a hash of the optimizers' tensors, or 0 if they cannot be serialized."""
+        with preserve_rng():  # A `state_dict()` may draw numbers.
+            contents = Contents(self.tracked.optimizers())
+        return 0 if contents.problems else _digest(contents.tensors, {})
+
+    def state_digest(self) -> int:
+        """Return a nonzero hash of all that is declared and can be serialized, except caches."""
+        tracked = self.tracked
+        items = tracked.other_items()
+        for name, tensor in (*tracked.parameters(), *tracked.buffers()):
+            if name not in tracked.caches:
+                items[name] = tensor
+        with preserve_rng():
+            contents = Contents(items)
+        # An optimizer's state refers to the parameters by their positions in the groups.
+        return _digest(contents.tensors, contents.values | tracked.groups())
+
+    def capture(self) -> CapturedState:
+        """Describe the state without copying it, or raise `StateError` if it cannot be saved."""
+        tracked = self.tracked
+        tracked.check_optimizer_parameters()
+        if tracked.unresumable_reason:
+            raise StateError(tracked.unresumable_reason)
+        values = {
+            name: item
+            for name, item in tracked.items.values.items()
+            if name not in tracked.generators
+        }
+        values[RING] = {
+            "signature": tracked.signature(),
+            "initially_trained": tracked.initially_trained,
+            "initial_groups": tracked.initial_groups,
+            "caches": sorted(tracked.caches),
+        }
+        return capture(tracked.items, values, gradients=False)
+
+    def load(self, saved: RestoreSource) -> None:
+        """Load a captured state without changing ``.grad``, or raise `StateError`."""
+        tracked = self.tracked
+        description = saved.description
+        if RING not in description.items:
+            raise StateError("the checkpoint was written in restart mode", hint=NEW_RUN_HINT)
+        if tracked.items.device() is None:  # The run may have started on accelerators.
+            tensors = [
+                replace(stored, device="cpu", device_offset=0) for stored in description.tensors
+            ]
+            saved.description = replace(description, tensors=tuple(tensors))
+        names = _names_to_load(tracked, description)
+        restorer = Restorer(tracked.items, saved)
+        metadata = restorer.decode_item(RING)
+        _check_parameters(tracked, metadata["signature"])
+        for name in description.optimizers.keys() & tracked.optimizers():
+            groups = description.optimizers[name].groups
+            _restore_groups(tracked, name, groups, metadata["initial_groups"].get(name))
+
+        # The restore sets `requires_grad`, so that a layer that was unfrozen in step 1000 remains
+        # so. It must not undo an edit of the script that freezes other layers from the start.
+        edited = [
+            (parameter, parameter.requires_grad)
+            for name, parameter in tracked.parameters()
+            if tracked.initially_trained.get(name) != metadata["initially_trained"].get(name)
+        ]
+        restorer.restore(names, is_true_on_all=bool)
+        for parameter, requires_grad in edited:
+            parameter.requires_grad_(requires_grad)
+        tracked.caches = set(metadata["caches"])
+
+    def send_state(self, send: Callable[[bytes | memoryview], None]) -> None:
+        """Send the state to a peer's `load_state`. The pieces may be views of live tensors."""
+        try:
+            captured = self.capture()
+        except Exception as error:  # noqa: BLE001 - The members can continue without the receiver.
+            problem = f"the state cannot be transferred: {one_line(error)}"
+            self._notify(problem)
+            send(msgpack_codec.encode(problem))
+            return
+        description = bytearray(msgpack_codec.encode(captured.description))
+        send(msgpack_codec.encode(len(description)))
+        for tensor in (torch.frombuffer(description, dtype=torch.uint8), *captured.tensors):
+            for start in range(0, tensor.nbytes, PIECE_BYTES):
+                send(raw(on_device(tensor, start, min(start + PIECE_BYTES, tensor.nbytes))).data)
+
+    def load_state(self, receive: Callable[[], bytes], *, compare: bool) -> list[str]:
+        """Receive and load a peer's state. With ``compare``, describe the scalars that differed."""
+        received = ReceivedState(receive)
+        differences = []
+        own = Contents(self.tracked.other_items()).values if compare else {}
+        for name, (_, state, *_) in received.description.items.items():
+            for path, theirs in leaves(state, name):
+                ours = own.get(path, theirs)
+                # Only scalars are not encoded as lists. Unlike two NaNs, their strings are equal.
+                if not isinstance(ours, list | bytes) and str(ours) != str(theirs):
+                    differences.append(f"{path} is {ours} here and {theirs} there")
+        self.load(received)
+        return differences
+
+
+class ReceivedState:
+    """A peer's state in host memory, as a source for a restore."""
+
+    resized = False
+
+    def __init__(self, receive: Callable[[], bytes]) -> None:
+        header = msgpack_codec.decode(receive(), int | str)
+        if isinstance(header, str):
+            raise StateError(header)
+        description = msgpack_codec.decode(_fill(_allocate(header), receive), Description)
+        tensors = []
+        size = 0
+        for stored in description.tensors:
+            tensors.append(replace(stored, offset=size))
+            size += aligned(stored.size)
+        self.description = replace(description, tensors=tuple(tensors))
+        self._memory = _allocate(size)
+        for stored in tensors:
+            _fill(self._bytes_of(stored), receive)
+
+    def _bytes_of(self, stored: StoredTensor) -> Buffer:
+        return self._memory[stored.offset : stored.offset + stored.size]
+
+    def read_into(self, stored: StoredTensor, target: torch.Tensor) -> None:
+        """Copy a received tensor into one of the same shape."""
+        if stored.size:
+            values = torch.frombuffer(self._bytes_of(stored), dtype=parse_dtype(stored.dtype))
+            upload(target.detach(), values.view(stored.shape))
+
+
+def _allocate(size: int) -> Buffer:
+    try:
+        return np.empty(size, np.uint8)
+    except MemoryError as error:
+        raise StateError(
+            f"failed to allocate {size} bytes of host memory for the state",
+            hint="a joining worker needs free memory for one copy of the model and the optimizer",
+        ) from error
+
+
+def _fill(buffer: Buffer, receive: Callable[[], bytes]) -> memoryview:
+    for start in range(0, len(buffer), PIECE_BYTES):
+        buffer.data[start : start + PIECE_BYTES] = receive()
+    return buffer.data
+
+
+def _in_memory_order(tensor: torch.Tensor) -> torch.Tensor:
+    """Permute a tensor such as one with ``channels_last``, so that reading it needs no copy."""
+    if tensor.is_contiguous():
+        return tensor
+    return tensor.detach().permute(sorted(range(tensor.dim()), key=tensor.stride, reverse=True))
+
+
+def _digest(tensors: dict[str, torch.Tensor], values: dict[str, Any]) -> int:
+    by_path = values | dict(zip(tensors, checksums(list(tensors.values())), strict=True))
+    # Loading a state may change the order of its keys.
+    return xxhash.xxh3_64_intdigest(repr(sorted(by_path.items())).encode()) or 1
+
+
+def _names_to_load(tracked: Tracked, description: Description) -> set[str]:
+    """Return the saved items. A resume may add or remove plain values and the accumulation."""
+    values = tracked.items.plain_values().keys()
+    objects = tracked.items.values.keys() - values - tracked.generators.keys()
+    saved = {name for name in description.items if "." not in name}
+    saved -= {ACCUMULATION_KEY} - objects
+    saved_objects = {
+        name for name in saved if description.items[name][0] not in ("value", "declared value")
+    }
+    if (saved_objects ^ objects) - {ACCUMULATION_KEY}:
+        raise StateError(
+            f"the saved state contains {sorted(saved)}, but the script declares "
+            f"{sorted(values | objects)}"
+        )
+    for name in sorted(values - saved):
+        script_misuse.warn_once(
+            f"absent {name}", f"the saved state does not contain {name}, which keeps its value"
+        )
+    return saved
+
+
+def _check_parameters(tracked: Tracked, saved: dict[str, str]) -> None:
+    """Reject mismatched parameters, which ``load_state_dict`` would cast or overwrite twice."""
+    signature = tracked.signature()
+    for name, kind, _, _, tensor in tracked.tensor_locations():
+        if kind != "parameter" or signature.get(name) == saved.get(name):
+            continue
+        if name not in saved:
+            raise StateError(
+                f"the saved state does not contain {name}",
+                hint="either the state belongs to a different model, or the script added, "
+                "replaced, pruned or parametrized a layer during training, which a new worker does "
+                "not repeat; make such changes before ring.steps, and to prune later, call "
+                "torch.nn.utils.prune.identity there (see docs/how-to/ring-recipes.md)",
+            )
+        if name not in signature:
+            status = "None" if tensor is None else "tied to a different parameter"
+            raise StateError(f"{name} is {status} in the model, but not in the saved state")
+        raise StateError(
+            f"{name} is {signature[name]} in the model, but {saved[name]} in the saved state"
+        )
+
+
+def _restore_groups(
+    tracked: Tracked, name: str, groups: list[list[str]], initial: list[list[str]] | None
+) -> None:
+    """Give an optimizer its saved ``groups``, if it has started with the same ``initial`` ones.
+
+    A worker that starts at step 2000 never runs the code that added a group in step 1000.
+    """
+    current = tracked.groups()[name]
+    if current == groups:
+        return
+    saved_names = [member for group in groups for member in group]
+    own_initial = tracked.initial_groups.get(name, [])
+    if not initial or list(map(set, initial)) != list(map(set, own_initial)):
+        names = [member for group in current for member in group]
+        # `load_state_dict` reports different lengths, but would mix up the parameters' states.
+        for found, expected in zip(names, saved_names, strict=False):
+            if found != expected and len(names) == len(saved_names):
+                raise StateError(
+                    f"the parameters of {name} are in a different order than in the saved state: "
+                    f"found {found or 'a tensor'}, expected {expected or 'a tensor'}",
+                    hint="create the optimizer's parameter groups in the same order as the run "
+                    "that saved the state",
+                )
+        return
+
+    parameters = dict(tracked.parameters())
+    if missing := set(saved_names) - parameters.keys():
+        tensor = min(missing) or "a tensor that is no longer in any module"
+        raise StateError(
+            f"in the saved state, {name} updates {tensor}, which this worker does not have"
+        )
+    optimizer = tracked.non_modules[name]
+    del optimizer.param_groups[len(groups) :]
+    for number, members in enumerate(groups):
+        group = {"params": [parameters[member] for member in members]}
+        if number < len(current):
+            optimizer.param_groups[number].update(group)
+        else:
+            optimizer.add_param_group(group)
