@@ -11,7 +11,6 @@ about races, aborts or speed.
 from __future__ import annotations
 
 import collections
-from collections.abc import Sequence
 from typing import Any
 
 import torch
@@ -19,8 +18,7 @@ from torch.utils._python_dispatch import return_and_correct_aliasing
 from torch.utils._pytree import tree_leaves, tree_map
 from torch.utils.backend_registration import _setup_privateuseone_for_python_backend
 
-from reknit.worker.ring.collective import transport
-from reknit.worker.ring.collective.process_groups import GlooGroup
+from reknit.worker.ring.transports.group import GROUPS, GlooGroup
 
 _setup_privateuseone_for_python_backend(rename="fake")
 DEVICE = torch.device("fake", 0)
@@ -141,10 +139,14 @@ class _Event:
 class FakeDeviceGroup(GlooGroup):
     """A process group that, like NCCL, transfers tensors without a copy to the host."""
 
-    def exchange(self, out: Sequence[torch.Tensor], into: Sequence[torch.Tensor]) -> None:
-        super().exchange([_unwrap(tensor) for tensor in out], [_unwrap(tensor) for tensor in into])
+    device_type = "fake"
+
+    def exchange(
+        self, out: list[torch.Tensor], to: int, into: list[torch.Tensor], source: int
+    ) -> None:
+        super().exchange(tree_map(_unwrap, out), to, tree_map(_unwrap, into), source)
 
 
 torch.accelerator.current_stream = lambda _device=None: _CountingStream(DEVICE)  # type: ignore[assignment]
-transport.TRANSPORTS["gloo"] = transport.process_group_transport("gloo", "fake", FakeDeviceGroup)
+GROUPS["gloo"] = FakeDeviceGroup
 torch.autograd.set_multithreading_enabled(False)

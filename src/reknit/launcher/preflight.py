@@ -33,8 +33,8 @@ async def check_transport(name: str, node: str) -> None:
     process = await asyncio.create_subprocess_exec(
         sys.executable,
         "-P",
-        "-m",
-        "reknit.worker.ring.collective.transport",
+        "-c",
+        "from reknit.worker.ring.transports.group import probe; probe()",
         name,
         stdin=asyncio.subprocess.DEVNULL,
         stdout=asyncio.subprocess.PIPE,

@@ -11,10 +11,9 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
 import xxhash
-from reknit.network.reduction.addition import Dtype
 
 from reknit._utils.large_buffers import Buffer
-from reknit.network.reduction.block_sum import Blocks
+from reknit.network.reduction.block_sum import Blocks, Dtype
 
 if TYPE_CHECKING:
     import torch

@@ -7,6 +7,7 @@ if it is on one host, and otherwise its own links (`tcp`). Any other transport i
 from __future__ import annotations
 
 import contextlib
+import functools
 from collections.abc import Iterable
 
 import numpy as np
@@ -39,7 +40,14 @@ class Transport:
         self._servers: ServerTransport | None = None
         self._buffers: shared.SharedBuffers | None = None
         if not self.on_device and bus is not None:
-            self._servers = ServerTransport(context, bus)
+            self._servers = servers = ServerTransport(
+                context, functools.partial(bus.post, context.job)
+            )
+            bus.follow(
+                lambda received: servers.on_event(received.event),
+                job=context.job,
+                areas=("reduction",),
+            )
         if context.shared_memory and not (context.alone or self.on_device or self._is_pinned):
             with contextlib.suppress(OSError):  # For example, `ulimit -v` limits the address space.
                 self._buffers = shared.SharedBuffers()
@@ -77,15 +85,16 @@ class Transport:
             negotiate: Whether this is the first sum of a ring, or any member `needs_negotiation`.
         """
         if self._group is not None:
-            return self._group.ordered_sum(links, work, negotiate=negotiate)
+            return self._group.ordered_sum(links, work)
         # Freeing a dead worker's memory is slow, so the step that ends a recovery postpones it.
         self._retired = self._memories
         if negotiate:
             self._memories = shared.map_members(links, self._buffers, self._retired)
         if self._servers is not None:
-            chain = self._servers.ordered_sum(links, work, negotiate=negotiate)
-            if chain is not None:
-                return chain
+            if negotiate:
+                self._servers.negotiate(links)
+            if self._servers.selected:
+                return self._servers.ordered_sum(links, work)
         if self._buffers is not None and len(self._memories) > 1:
             return shared.ordered_sum(links, work, self._buffers, list(self._memories.values()))
         return tcp.ordered_sum(links, work, tcp.start_digest(work.chain))

@@ -105,6 +105,10 @@ class Blocks:
         assert result is not None
         return result
 
+    def sum_bytes(self, dtype: Dtype, terms: Iterable[tuple[range, Buffer]]) -> Buffer:
+        """Return the `sum` of byte ranges without changing them. A single term is not copied."""
+        return self.sum(terms, lambda left, right, _: add(dtype, left, right, np.empty_like(left)))
+
     def add(
         self,
         total: T | None,
