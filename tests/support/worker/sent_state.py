@@ -3,30 +3,38 @@
 from __future__ import annotations
 
 from typing import Any
+from unittest.mock import Mock
 
 import torch
 from torch import nn
 
-from reknit.checkpoint.ring_format import Layout
-from reknit.worker.ring.replica.serialization import load
-from reknit.worker.ring.replica.tracked import Tracked
-from support.worker.flat_state import copy_out, describe
+from reknit.worker.process.accelerator import Downloads
+from reknit.worker.ring.replica import Replica
+from reknit.worker.ring.tracked import Tracked
 
 
-def send(donor: Tracked, receiver: Tracked) -> Layout:
+def replica_of(tracked: Tracked) -> Replica:
+    """Return a replica whose committed buffers are the live ones."""
+    return Replica(tracked, Mock(buffers=Mock(committed=tracked.buffers())), Downloads(), print)
+
+
+def pieces_of(tracked: Tracked) -> list[bytes]:
+    """Return the messages of a state transfer."""
+    pieces: list[bytes] = []
+    replica_of(tracked).send_state(lambda piece: pieces.append(bytes(piece)))
+    return pieces
+
+
+def send(donor: Tracked, receiver: Tracked, *, compare: bool = False) -> list[str]:
     """Transfer the donor's state to the receiver through the wire format."""
-    layout = describe(donor)
-    memory = bytearray(b"\xaa" * layout.total)
-    copy_out(donor, layout, memory)
-    load(receiver, Layout.decode(layout.encode()), bytes(memory))
-    return layout
+    pieces = pieces_of(donor)
+    differences = replica_of(receiver).load_state(lambda: pieces.pop(0), compare=compare)
+    assert not pieces
+    return differences
 
 
-def flat(tracked: Tracked) -> tuple[Layout, bytes]:
-    layout = describe(tracked)
-    memory = bytearray(b"\x55" * layout.total)
-    copy_out(tracked, layout, memory)
-    return layout, bytes(memory)
+def digest(tracked: Tracked) -> int:
+    return replica_of(tracked).state_digest()
 
 
 def small(seed: int) -> nn.Module:

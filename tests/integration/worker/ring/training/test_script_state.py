@@ -13,11 +13,10 @@ import torch
 
 import reknit
 from reknit.config.child_process_env import Endpoint
-from reknit.worker.ring.replica.serialization import load
-from reknit.worker.ring.replica.tracked import Tracked
+from reknit.worker.ring.tracked import Tracked
 from support.cases import CASES, Case, hashes, make
-from support.worker.flat_state import copy_out, describe
 from support.worker.plain import plain
+from support.worker.sent_state import send
 from support.worker_group import WorkerGroup, alone
 
 SCRIPT = "support.cases:train"
@@ -170,9 +169,5 @@ def assert_state_transfers(c: Case, other: Case) -> None:
     unchanged.
     """
     before = hashes(c)
-    tracked = Tracked(**c.objects())
-    layout = describe(tracked)
-    memory = bytearray(layout.total)
-    copy_out(tracked, layout, memory)
-    load(Tracked(**other.objects()), layout, memory)
+    send(Tracked(**c.objects()), Tracked(**other.objects()))
     assert hashes(other) == before == hashes(c)

@@ -8,7 +8,6 @@ from __future__ import annotations
 from collections.abc import Iterator
 from pathlib import Path
 
-import numpy as np
 import pytest
 import torch
 import torch.nn.functional as F
@@ -20,10 +19,10 @@ from reknit.config.child_process_env import Endpoint
 from reknit.deploy.embedded_broker import Broker
 from reknit.events import RingBroken, WorkerDiverged, WorkerRefused
 from reknit.worker.process import script_misuse
-from reknit.worker.ring.replica import flat_state, serialization
-from reknit.worker.ring.replica.tracked import Tracked
+from reknit.worker.ring.tracked import Tracked
 from support.scripts.own_state import STEPS, train
 from support.scripts.passes import ROWS, net
+from support.worker.sent_state import send
 from support.worker_group import WorkerGroup, alone
 
 SCRIPT = f"{train.__module__}:{train.__name__}"
@@ -105,18 +104,11 @@ def test_worker_that_keeps_diverging_is_evicted(endpoint: Endpoint, tmp_path: Pa
         assert "untracked variables" in group.of(WorkerRefused)[0].reason
 
 
-def transfer(source: Tracked, target: Tracked) -> None:
-    captured = serialization.capture(source)
-    memory = np.empty(captured.layout.total, np.uint8).data
-    flat_state.write(captured, memory)
-    serialization.load(target, captured.layout, memory)
-
-
 def test_values_may_be_added_to_a_script_that_has_a_checkpoint(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     target = Tracked(model=net(), count=3)
-    transfer(Tracked(model=net()), target)
+    send(Tracked(model=net()), target)
     assert target.items.values["count"] == 3
     assert "does not contain count" in capsys.readouterr().err
 

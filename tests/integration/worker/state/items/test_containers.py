@@ -16,12 +16,12 @@ from torch import nn
 
 import reknit
 from reknit._utils.errors import UsageError
-from reknit.worker.ring.replica import flat_state, serialization
-from reknit.worker.ring.replica.tracked import Tracked
+from reknit.worker.ring.tracked import Tracked
 from reknit.worker.state.items import random_state
 from reknit.worker.state.items.capture import capture
 from reknit.worker.state.items.items import Items
 from reknit.worker.state.items.restore import Restorer
+from support.worker.sent_state import send
 
 Script = tuple[dict[str, Any], Callable[[int], str]]
 
@@ -114,10 +114,7 @@ def test_joining_ring_worker_continues_like_a_member(script: Callable[[], Script
     (declared, step), (new_declared, new_step) = script(), script()
     member, joining = Tracked(**declared), Tracked(**new_declared)
     step(1)
-    captured = serialization.capture(member)
-    memory = memoryview(bytearray(captured.layout.total))
-    flat_state.write(captured, memory)
-    serialization.load(joining, captured.layout, memory)
+    send(member, joining)
     assert new_step(2) == step(2)
 
 

@@ -2,18 +2,16 @@
 
 from __future__ import annotations
 
+import operator
+
 import pytest
 import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from reknit._utils.errors import StateError
-from reknit.worker.ring.protocol.verification import Ballot, majority_vote
-from reknit.worker.ring.replica.digest import SKETCH_REGIONS, WeightsDigest
-from reknit.worker.ring.replica.flat_state import verify_and_view_copy, views, write
-from reknit.worker.ring.replica.serialization import capture
-from reknit.worker.ring.replica.tracked import Tracked
-from support.worker import flat_state
+from reknit.worker.ring.replica import SKETCH_REGIONS, Replica
+from reknit.worker.ring.tracked import Tracked
+from support.worker.sent_state import digest, replica_of, send, small, train, two_groups
 
 
 class MixedTensors(torch.nn.Module):
@@ -39,11 +37,17 @@ class MixedTensors(torch.nn.Module):
         self.register_buffer("mask", torch.tensor([True, False]), persistent=False)
 
 
-def digest_of(tracked: Tracked) -> WeightsDigest:
-    names = [name for name, _ in tracked.buffers()]
-    return WeightsDigest(
-        tracked.parameters(), names, lambda: [tensor for _, tensor in tracked.buffers()]
-    )
+def hashes(replica: Replica) -> tuple[int, int]:
+    replica.start_digest()
+    return replica.weights_digest()
+
+
+def compute(replica: Replica) -> int:
+    return hashes(replica)[0]
+
+
+def holding(*tensors: torch.Tensor) -> Replica:
+    return replica_of(Tracked(model=torch.nn.ParameterList(tensors)))
 
 
 def _storage(tensor: torch.Tensor) -> memoryview:
@@ -66,30 +70,30 @@ def flip(tensor: torch.Tensor, index: int, bit: int) -> None:
 
 
 def test_equal_weights_have_equal_digests() -> None:
-    a, b = digest_of(Tracked(model=MixedTensors())), digest_of(Tracked(model=MixedTensors()))
-    assert a.compute() == a.compute() == b.compute() != 0
+    a, b = replica_of(Tracked(model=MixedTensors())), replica_of(Tracked(model=MixedTensors()))
+    assert compute(a) == compute(a) == compute(b) != 0
 
 
 def test_digest_ignores_the_stride_of_a_single_element() -> None:
     column = torch.tensor([[1.0, 2.0, 3.0]])[:, 1]
     assert column.stride() == (3,)
-    expected = WeightsDigest([("weight", torch.tensor([2.0]))]).compute()
-    assert WeightsDigest([("weight", column)]).compute() == expected
+    expected = compute(holding(torch.tensor([2.0])))
+    assert compute(holding(column)) == expected
 
 
 def test_digest_covers_every_element() -> None:
     model = MixedTensors()
-    weights = digest_of(Tracked(model=model))
-    expected = weights.compute()
+    weights = replica_of(Tracked(model=model))
+    expected = compute(weights)
     seen = {expected}
     tensors = [*model.parameters(), *(b for _, b in model.named_buffers())]
     for tensor in tensors:
         for index in range(tensor.numel()):
             for bit in (0, 7, 8 * tensor.element_size() - 1):
                 flip(tensor, index, bit)
-                seen.add(weights.compute())
+                seen.add(compute(weights))
                 flip(tensor, index, bit)
-        assert weights.compute() == expected
+        assert compute(weights) == expected
     assert len(seen) > sum(t.numel() for t in tensors)
 
 
@@ -105,84 +109,78 @@ def test_sketch_distinguishes_a_flipped_bit_from_a_different_update(
 ) -> None:
     torch.manual_seed(0)
     parameters = [kind(torch.randn(64, 64)) for _ in range(SKETCH_REGIONS)]
-    weights = WeightsDigest(
-        [(str(number), parameter) for number, parameter in enumerate(parameters)]
-    )
+    weights = holding(*parameters)
 
-    def ballot(worker: str) -> Ballot:
-        digest, sketch = weights.compute_with_sketch()
-        return Ballot(worker, digest, sketch=sketch)
+    def sketch() -> bytes:
+        return hashes(weights)[1].to_bytes(SKETCH_REGIONS)
 
-    majority = [ballot("a"), ballot("b")]
+    before = sketch()
     flip(parameters[0], 0, 0)
-    (flipped,) = majority_vote("weights", "in step 5", [*majority, ballot("c")]).wrong
+    assert sum(map(operator.ne, before, sketch())) == 1
     for parameter in parameters:
         parameter.detach().mul_(0.999)
-    (updated,) = majority_vote("weights", "in step 5", [*majority, ballot("c")]).wrong
-    assert (flipped.by, updated.by) == ("majority", "script")
+    assert sum(map(operator.ne, before, sketch())) >= SKETCH_REGIONS - 1
 
 
-def test_serialized_state_has_same_digest_as_live_state() -> None:
-    tracked = Tracked(model=MixedTensors())
-    weights = digest_of(tracked)
-    layout = flat_state.describe(tracked)
-    memory = bytearray(layout.total)
-    flat_state.copy_out(tracked, layout, memory)
-    assert weights.make_state_hasher()(views(layout, memory)) == weights.compute()
-    entry = next(e for e in layout.entries if e.path == "model.image")
-    memory[entry.offset + 17] ^= 4
-    assert weights.make_state_hasher()(views(layout, memory)) != weights.compute()
+def test_transferred_state_has_the_same_digest() -> None:
+    model = MixedTensors()
+    donor, receiver = Tracked(model=model), Tracked(model=MixedTensors())
+    flip(model.image, 4, 2)
+    assert compute(replica_of(donor)) != compute(replica_of(receiver))
+    send(donor, receiver)
+    assert hashes(replica_of(donor)) == hashes(replica_of(receiver))
 
 
 def test_digest_follows_reassigned_parameter_data() -> None:
     model = torch.nn.Linear(3, 2)
-    weights = digest_of(Tracked(model=model))
-    before = weights.compute()
+    weights = replica_of(Tracked(model=model))
+    before = compute(weights)
     model.weight.data = model.weight.data.clone()
-    assert weights.compute() == before
+    assert compute(weights) == before
     model.weight.data = model.weight.data + 1
-    assert weights.compute() != before
+    assert compute(weights) != before
 
 
 def test_tensors_are_hashed_without_copying() -> None:
-    model = torch.nn.Linear(1000, 4000, bias=False)
-    weights = digest_of(Tracked(model=model))
-    weights.compute()
-    _, at, raw = weights._cache[0]
-    assert at == model.weight.data_ptr()
-    assert raw.nbytes == 16_000_000
+    model = torch.nn.Conv2d(3, 4, 5, bias=False).to(memory_format=torch.channels_last)
+    weights = replica_of(Tracked(model=model))
+    compute(weights)
+    assert weights._addresses == [model.weight.data_ptr()]
 
 
 @settings(max_examples=30, deadline=None)
 @given(st.integers(0, 599), st.integers(0, 31))
 def test_any_bit_flip_changes_digest(index: int, bit: int) -> None:
     model = torch.nn.Linear(30, 20, bias=False)
-    weights = digest_of(Tracked(model=model))
-    before = weights.compute()
+    weights = replica_of(Tracked(model=model))
+    before = compute(weights)
     flip(model.weight, index, bit)
-    assert weights.compute() != before
+    assert compute(weights) != before
 
 
-@pytest.mark.parametrize("size", [64, 192, 4096])
-def test_partial_copies_form_the_state_and_have_its_digest(size: int) -> None:
-    tracked = Tracked(model=MixedTensors())
-    captured, weights = capture(tracked), digest_of(tracked)
-    whole = bytearray(captured.layout.total)
-    write(captured, whole)
-    for first in range(0, len(whole), size):
-        part = range(first, min(first + size, len(whole)))
-        memory = bytearray(b"\xff" * len(part))
-        write(captured, memory, part)
-        assert memory == whole[part.start : part.stop]
-        assert (
-            weights.make_state_hasher()(verify_and_view_copy(captured, memory, part))
-            == weights.compute()
-        )
+def test_state_digest_covers_values_and_options_but_not_caches() -> None:
+    model = small(0)
+    optimizer = two_groups(model)
+    tracked = Tracked(model=model, optimizer=optimizer, best=1.0, unserializable=print)
+    tracked.caches.add("model.1.running_mean")
+    seen = [digest(tracked)]
+    model[1].running_mean += 1
+    assert digest(tracked) == seen[0]
+    model[1].running_var += 1
+    seen.append(digest(tracked))
+    tracked.items.replace("best", 0.5)
+    seen.append(digest(tracked))
+    optimizer.param_groups[0]["lr"] = 0.3
+    assert len({*seen, digest(tracked)}) == 4
 
 
-def test_corrupted_copy_of_part_of_a_tensor_is_detected() -> None:
-    captured, memory = capture(Tracked(model=torch.nn.Linear(40, 40))), bytearray(4096)
-    write(captured, memory, range(64, 4160))
-    memory[17] ^= 4
-    with pytest.raises(StateError, match=r"model\.weight changed while"):
-        verify_and_view_copy(captured, memory, range(64, 4160))
+def test_optimizer_digest_covers_the_moments_unless_they_cannot_be_saved() -> None:
+    model = small(0)
+    optimizer = two_groups(model)
+    train(model, optimizer, 1)
+    replica = replica_of(Tracked(model=model, optimizer=optimizer))
+    before = replica.optimizer_digest()
+    flip(optimizer.state[model[0].bias]["exp_avg"], 1, 0)
+    assert replica.optimizer_digest() not in (before, 0)
+    optimizer.state[model[0].bias]["callback"] = print
+    assert replica.optimizer_digest() == 0

@@ -12,9 +12,8 @@ import torch
 from torch.optim import lr_scheduler as schedulers
 from torch.optim.swa_utils import SWALR
 
-from reknit.worker.ring.replica.serialization import load
-from reknit.worker.ring.replica.tracked import Tracked
-from support.worker.flat_state import copy_out, describe
+from reknit.worker.ring.tracked import Tracked
+from support.worker.sent_state import digest, send
 
 OPTIMIZERS = [
     *(
@@ -71,11 +70,9 @@ SCHEDULERS: dict[str, Callable[[torch.optim.Optimizer], Any]] = {
 
 
 def transfer(source: dict[str, Any], target: dict[str, Any]) -> None:
-    tracked = Tracked(**source)
-    layout = describe(tracked)
-    memory = bytearray(layout.total)
-    copy_out(tracked, layout, memory)
-    load(Tracked(**target), layout, memory)
+    donor, receiver = Tracked(**source), Tracked(**target)
+    send(donor, receiver)
+    assert digest(donor) == digest(receiver)
 
 
 def train(model: torch.nn.Module, optimizer: torch.optim.Optimizer, steps: int) -> None:

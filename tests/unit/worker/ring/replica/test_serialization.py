@@ -3,19 +3,26 @@
 from __future__ import annotations
 
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import torch
+from msgspec.structs import replace
 from torch import nn
 
+from reknit._utils import msgpack_codec
 from reknit._utils.errors import StateError, WireError
 from reknit.checkpoint.codec import parse_dtype
 from reknit.checkpoint.description import ITEM_BYTES
-from reknit.checkpoint.ring_format import Layout
-from reknit.worker.ring.replica.serialization import capture, differences, load
-from reknit.worker.ring.replica.tracked import Tracked
-from support.worker.flat_state import copy_out, describe
-from support.worker.sent_state import flat, send, small, train, two_groups
+from reknit.worker.ring.replica import PIECE_BYTES
+from reknit.worker.ring.tracked import Tracked
+from support.worker.sent_state import (
+    digest,
+    pieces_of,
+    replica_of,
+    send,
+    small,
+)
 
 # Modules
 
@@ -55,7 +62,7 @@ def raw(tensor: torch.Tensor) -> bytes:
 @pytest.mark.filterwarnings("ignore:ComplexHalf")
 def test_every_dtype_and_layout_round_trips_bitwise() -> None:
     donor, receiver = EveryTensor(1), EveryTensor(2)
-    layout = send(Tracked(model=donor), Tracked(model=receiver))
+    send(Tracked(model=donor), Tracked(model=receiver))
     theirs = {**dict(donor.named_parameters()), **dict(donor.named_buffers())}
     ours = {**dict(receiver.named_parameters()), **dict(receiver.named_buffers())}
     assert theirs.keys() == ours.keys()
@@ -64,16 +71,6 @@ def test_every_dtype_and_layout_round_trips_bitwise() -> None:
         assert ours[name].shape == tensor.shape, name
         assert raw(ours[name]) == raw(tensor), name
     assert not receiver.frozen.requires_grad
-    assert all(entry.offset % 64 == 0 for entry in layout.entries)
-
-
-def test_serialized_bytes_do_not_depend_on_previous_memory_contents() -> None:
-    tracked = Tracked(model=small(0))
-    layout = describe(tracked)
-    first, second = bytearray(b"\x00" * layout.total), bytearray(b"\xff" * layout.total)
-    copy_out(tracked, layout, first)
-    copy_out(tracked, layout, second)
-    assert first == second
 
 
 def test_parameters_are_changed_in_place_and_keep_their_gradients() -> None:
@@ -131,11 +128,12 @@ def test_tied_weights_are_serialized_once_and_stay_tied() -> None:
         return model
 
     donor, receiver = tied(), tied()
-    layout = send(Tracked(model=donor, same=donor), Tracked(model=receiver, same=receiver))
-    assert len(layout.entries) == 3
+    tracked = Tracked(model=donor, same=donor)
+    send(tracked, Tracked(model=receiver, same=receiver))
+    assert len(replica_of(tracked).capture().tensors) == 3
     assert receiver[1].weight is receiver[0].weight
     assert torch.equal(receiver[0].weight, donor[0].weight)
-    assert layout.signature == (
+    assert tuple(map(" ".join, tracked.signature().items())) == (
         "model.0.weight float32 (4, 4)",
         "model.0.bias float32 (4,)",
         "model.1.bias float32 (4,)",
@@ -209,9 +207,9 @@ def test_different_tracked_names_are_rejected() -> None:
 
 def test_lazy_and_meta_parameters_are_named_in_error() -> None:
     with pytest.raises(StateError, match=r"model\.weight is an uninitialized parameter"):
-        describe(Tracked(model=nn.LazyLinear(3)))
+        replica_of(Tracked(model=nn.LazyLinear(3))).capture()
     with pytest.raises(StateError, match=r"model\.weight is on the meta device"):
-        describe(Tracked(model=nn.Linear(2, 2, device="meta")))
+        replica_of(Tracked(model=nn.Linear(2, 2, device="meta"))).capture()
 
 
 def test_invalid_name_is_rejected() -> None:
@@ -223,7 +221,7 @@ def test_optimizer_over_untracked_tensors_is_rejected() -> None:
     model, hidden = small(0), nn.Linear(2, 5)
     optimizer = torch.optim.SGD([*model.parameters(), *hidden.parameters()], lr=0.1)
     with pytest.raises(StateError, match=r"no tracked module: group 0, index 6, float32 \(5, 2\)"):
-        describe(Tracked(model=model, optimizer=optimizer))
+        replica_of(Tracked(model=model, optimizer=optimizer)).capture()
 
 
 class Custom:
@@ -256,77 +254,63 @@ def test_custom_objects_are_transferred_and_load_errors_name_them() -> None:
 
 
 def test_empty_state_round_trips() -> None:
-    layout = send(Tracked(), Tracked())
-    assert layout.total == 0
+    assert send(Tracked(), Tracked(), compare=True) == []
 
 
-# Layouts
+# The stream
 
 
-def test_only_parameters_and_optimizer_state_are_steady() -> None:
-    model = small(0)
-    optimizer = two_groups(model)
-    train(model, optimizer, 1)
-    captured = capture(Tracked(m=model, o=optimizer, c=Custom(1)))
-    steady = {
-        entry.path for entry, s in zip(captured.layout.entries, captured.steady, strict=True) if s
-    }
-    assert all(p.startswith("o.") or p.endswith((".weight", ".bias")) for p in steady)
-    rest = {entry.path for entry in captured.layout.entries} - steady
-    assert rest == {"m.1.running_mean", "m.1.running_var", "m.1.num_batches_tracked", "c.tensor"}
+def test_large_values_are_sent_in_bounded_pieces() -> None:
+    weights = torch.randn(700, 900).t()
+    donor = Tracked(weights=weights, text="x" * 3 * PIECE_BYTES)
+    receiver = Tracked(weights=torch.zeros(900, 700), text="")
+    assert max(map(len, pieces_of(donor))) == PIECE_BYTES
+    send(donor, receiver)
+    assert torch.equal(receiver.items.values["weights"], weights)
+    assert digest(donor) == digest(receiver)
 
 
-def test_copy_rejects_changed_layout_or_small_memory() -> None:
-    model = small(0)
-    optimizer = two_groups(model)
-    tracked = Tracked(m=model, o=optimizer)
-    layout = describe(tracked)
-    train(model, optimizer, 1)
-    with pytest.raises(StateError, match="changed its layout"):
-        copy_out(tracked, layout, bytearray(layout.total))
-    with pytest.raises(StateError, match="buffer has 10 bytes"):
-        copy_out(tracked, describe(tracked), bytearray(10))
+def test_sender_passes_views_of_its_tensors() -> None:
+    weights = torch.zeros(4, dtype=torch.uint8)
+    pieces: list[bytes | memoryview] = []
+    replica_of(Tracked(weights=weights)).send_state(pieces.append)
+    weights += 1
+    assert list(pieces[-1]) == [1, 1, 1, 1]
 
 
-def test_corrupted_layout_is_rejected() -> None:
-    tracked = Tracked(m=small(0))
-    layout, data = flat(tracked)
+def test_interrupted_transfer_changes_nothing() -> None:
+    receiver = Tracked(model=small(1))
+    before = digest(receiver)
+    receive = Mock(side_effect=[*pieces_of(Tracked(model=small(0)))[:-1], ConnectionError])
+    with pytest.raises(ConnectionError):
+        replica_of(receiver).load_state(receive, compare=False)
+    assert digest(receiver) == before
+
+
+def test_unserializable_state_fails_only_the_receiver() -> None:
+    receive = Mock(side_effect=pieces_of(Tracked(value=[print])))
+    with pytest.raises(StateError, match=r"value\.0 is a builtin"):
+        replica_of(Tracked(value=[])).load_state(receive, compare=False)
+
+
+def test_receiver_without_enough_memory_fails_with_that_cause() -> None:
+    replica = replica_of(Tracked(model=small(0)))
+    description = replica.capture().description
+    huge = replace(description.tensors[0], size=2**60)
+    data = msgpack_codec.encode(replace(description, tensors=(huge,)))
+    receive = Mock(side_effect=[msgpack_codec.encode(len(data)), data])
+    with pytest.raises(StateError, match=f"failed to allocate {2**60} bytes"):
+        replica.load_state(receive, compare=False)
+
+
+def test_corrupted_description_is_rejected() -> None:
+    tracked = Tracked(model=small(0))
+    size, description, *_ = pieces_of(tracked)
     with pytest.raises(WireError):
-        Layout.decode(layout.encode()[:-3])
-    first = layout.entries[0]
-    for entry, text in [
-        (_moved(first, 64), "invalid offset"),
-        (_moved(first, 32), "invalid offset"),
-    ]:
-        bad = Layout(
-            entries=(entry, *layout.entries[1:]),
-            skeleton=layout.skeleton,
-            total=layout.total,
-            signature=layout.signature,
-        )
-        with pytest.raises(StateError, match=text):
-            load(tracked, bad, data)
-    with pytest.raises((WireError, StateError)):
-        load(
-            tracked,
-            Layout(entries=layout.entries, skeleton=b"\x93\x01\x02\x03", total=layout.total),
-            data,
-        )
-
-
-def _moved(entry: Any, offset: int) -> Any:
-    return type(entry)(entry.path, entry.dtype, entry.shape, offset, entry.size)
-
-
-def test_parameters_and_buffers_have_an_entry_each() -> None:
-    model = small(0)
-    tracked = Tracked(model=model)
-    names = [name for name, _ in (*tracked.parameters(), *tracked.buffers())]
-    assert sorted(names) == sorted(entry.path for entry in describe(tracked).entries)
-    assert tracked.signature() == describe(tracked).signature
+        replica_of(tracked).load_state(Mock(side_effect=[size, description[::-1]]), compare=False)
 
 
 def test_differences_omit_a_value_that_is_nan_in_both_states() -> None:
-    layout = describe(Tracked(model=small(0), best=float("nan"), rate=0.1))
+    donor = Tracked(model=small(0), best=float("nan"), rate=0.1)
     tracked = Tracked(model=small(0), best=float("nan"), rate=0.2)
-    assert differences(tracked, layout) == ["rate is 0.2 here and 0.1 there"]
+    assert send(donor, tracked, compare=True) == ["rate is 0.2 here and 0.1 there"]

@@ -13,9 +13,17 @@ from torch import nn
 from torch.optim import lr_scheduler
 
 from reknit._utils.errors import StateError
-from reknit.worker.ring.replica.serialization import digest, load
-from reknit.worker.ring.replica.tracked import Tracked
-from support.worker.sent_state import flat, send, small, train, two_groups
+from reknit.worker.ring.replica import ReceivedState
+from reknit.worker.ring.tracked import Tracked
+from support.worker.sent_state import (
+    digest,
+    pieces_of,
+    replica_of,
+    send,
+    small,
+    train,
+    two_groups,
+)
 
 OPTIMIZERS: dict[str, Callable[[nn.Module], torch.optim.Optimizer]] = {
     "sgd": lambda m: torch.optim.SGD(m.parameters(), lr=0.1),
@@ -48,16 +56,16 @@ def test_training_continues_identically_after_transfer(
     train(donor, theirs, steps)
     train(receiver, ours, receiver_steps, seed=5)
     a, b = Tracked(model=donor, optimizer=theirs), Tracked(model=receiver, optimizer=ours)
-    untouched = flat(a)
+    untouched = pieces_of(a)
     assert digest(a) != digest(b)
     send(a, b)
     assert digest(a) == digest(b)
-    assert flat(a) == untouched
-    assert flat(b) == untouched
+    assert pieces_of(a) == untouched
+    assert pieces_of(b) == untouched
     for _ in range(2):
         train(donor, theirs, 2, seed=9)
         train(receiver, ours, 2, seed=9)
-        assert flat(a)[1] == flat(b)[1]
+        assert pieces_of(a)[2:] == pieces_of(b)[2:]
         assert digest(a) == digest(b)
 
 
@@ -90,10 +98,9 @@ def test_loaded_optimizer_state_does_not_alias_source_memory() -> None:
     theirs, ours = two_groups(donor), two_groups(receiver)
     train(donor, theirs, 2)
     a, b = Tracked(m=donor, o=theirs), Tracked(m=receiver, o=ours)
-    layout, data = flat(a)
-    memory = bytearray(data)
-    load(b, layout, memory)
-    memory[:] = bytes(len(memory))
+    received = ReceivedState(iter(pieces_of(a)).__next__)
+    replica_of(b).load(received)
+    received._memory[:] = 0
     assert digest(a) == digest(b)
 
 
@@ -141,8 +148,9 @@ def test_schedulers_continue_identically_after_transfer(name: str) -> None:
     for _ in range(5):
         train(donor, theirs, 1, their_schedule)
         train(receiver, ours, 1, our_schedule)
+        assert digest(a) == digest(b)
         assert [g["lr"] for g in theirs.param_groups] == [g["lr"] for g in ours.param_groups]
-        assert flat(a)[1] == flat(b)[1]
+        assert pieces_of(a)[2:] == pieces_of(b)[2:]
 
 
 def test_plateau_scheduler_and_scaler_are_transferred() -> None:

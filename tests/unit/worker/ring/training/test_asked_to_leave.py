@@ -8,7 +8,7 @@ import pytest
 
 import reknit
 from reknit.worker.process import current_session
-from reknit.worker.ring.training import process_main
+from reknit.worker.ring import process
 
 
 def test_drain_signal_is_not_lost_when_import_swallows_exception(
@@ -17,7 +17,7 @@ def test_drain_signal_is_not_lost_when_import_swallows_exception(
     """Otherwise the other workers would wait for this worker, assuming that it is still syncing."""
     monkeypatch.setattr(current_session, "_asked_to_leave", False)
     with contextlib.suppress(SystemExit):
-        process_main._drain()
+        process._drain()
     with pytest.raises(SystemExit):
         reknit.join()
     assert current_session.current() is None

@@ -16,9 +16,8 @@ import reknit
 from reknit._utils.errors import UsageError
 from reknit.config.child_process_env import WORKER, Endpoint, WorkerContext
 from reknit.worker.ring.data.dataset_changes import _dataset_signature
-from reknit.worker.ring.replica.serialization import capture
-from reknit.worker.ring.replica.tracked import Tracked
-from support.worker.sent_state import send, small
+from reknit.worker.ring.tracked import Tracked
+from support.worker.sent_state import replica_of, send, small
 
 ROWS = list(torch.ones(16, 2))
 
@@ -74,6 +73,16 @@ def test_only_plain_values_can_be_assigned_during_training() -> None:
                 setattr(state, name, value)
 
 
+def test_member_of_a_collection_cannot_be_replaced_during_training() -> None:
+    model = nn.Linear(2, 1)
+    optimizers = [torch.optim.SGD(model.parameters(), lr=0.1)]
+    with reknit.join(reknit.State(model=model, optimizers=optimizers)) as ring:
+        steps = ring.steps(ROWS, micro_batch=2)
+        optimizers[0] = torch.optim.SGD(model.parameters(), lr=0.2)
+        with pytest.raises(UsageError, match="optimizers/0 was replaced"):
+            next(steps)
+
+
 def test_plain_values_are_transferred_and_generators_are_not() -> None:
     losses: list[float] = []
     generator = torch.Generator().manual_seed(2)
@@ -88,9 +97,9 @@ def test_plain_values_are_transferred_and_generators_are_not() -> None:
 
 def test_gradients_are_not_saved() -> None:
     model = small(0)
-    before = capture(Tracked(model=model)).layout.entries
+    before = replica_of(Tracked(model=model)).capture().description.tensors
     model(torch.randn(4, 3)).sum().backward()
-    assert capture(Tracked(model=model)).layout.entries == before
+    assert replica_of(Tracked(model=model)).capture().description.tensors == before
 
 
 def test_loader_notices_a_changed_value_of_the_state_that_its_dataset_holds() -> None:

@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 from itertools import pairwise
+from types import SimpleNamespace
+from unittest.mock import Mock
 
+import pytest
 import torch
 
-from reknit.worker.ring.runtime.step_timeline import StepTimeline, StepTrace, is_traced
+from reknit import telemetry
+from reknit.worker.ring.timeline import StepTimeline, is_traced
 
 
 def test_traced_steps_become_sparser_with_bounded_gaps() -> None:
@@ -16,6 +20,26 @@ def test_traced_steps_become_sparser_with_bounded_gaps() -> None:
     assert 1020 not in traced
     assert len(traced) == 9 + 45 + 45 + 5
     assert all(after <= 1.2 * before for before, after in pairwise(traced[9:]))
+
+
+@pytest.fixture
+def traced(monkeypatch: pytest.MonkeyPatch) -> list[Mock]:
+    """Collect the root spans, each with its phases."""
+    roots: list[Mock] = []
+
+    def start(_name: str, *, at: int, attributes: dict[str, int], named: str) -> Mock:
+        roots.append(Mock(started=at, step=attributes["step"], trace=named, phases=[]))
+        return roots[-1]
+
+    def add(trace: str, name: str, started: int, ended: int, attributes: dict[str, int]) -> None:
+        assert trace == roots[-1].trace
+        roots[-1].phases.append(
+            SimpleNamespace(name=name, started=started, ended=ended, slot=attributes.get("slot"))
+        )
+
+    monkeypatch.setattr(telemetry, "Root", start)
+    monkeypatch.setattr(telemetry, "add", add)
+    return roots
 
 
 def step(timeline: StepTimeline, number: int, slots: int, *, backward: bool = True) -> None:
@@ -30,10 +54,9 @@ def step(timeline: StepTimeline, number: int, slots: int, *, backward: bool = Tr
     timeline.finish_step(number, 1, records_root=True)
 
 
-def test_trace_has_consecutive_phases_with_nested_optimizer_phase() -> None:
-    traced: list[StepTrace] = []
+def test_trace_has_consecutive_phases_with_nested_optimizer_phase(traced: list[Mock]) -> None:
     optimizer = torch.optim.SGD([torch.nn.Parameter(torch.zeros(1))], lr=0.1)
-    timeline = StepTimeline(traced.append, [optimizer])
+    timeline = StepTimeline("run", [optimizer])
     for number in range(30):
         optimizer.step()
         step(timeline, number, 2, backward=number < 15)
@@ -62,9 +85,8 @@ def test_trace_has_consecutive_phases_with_nested_optimizer_phase() -> None:
     assert [p.started for p in phases[1:]] == [p.ended for p in phases[:-1]]
 
 
-def test_no_trace_when_worker_computed_nothing_or_skipped_steps() -> None:
-    traced: list[StepTrace] = []
-    timeline = StepTimeline(traced.append)
+def test_no_trace_when_worker_computed_nothing_or_skipped_steps(traced: list[Mock]) -> None:
+    timeline = StepTimeline("run", [])
     for number in range(15):
         step(timeline, number, 0)
     step(timeline, 19, 1)

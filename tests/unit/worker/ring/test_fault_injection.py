@@ -5,18 +5,19 @@ allowed.
 from __future__ import annotations
 
 import random
+import threading
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import numpy as np
 import pytest
 import torch
-from reknit.worker.ring.replica.tracked import Tracked
 
 from reknit.events import ChaosRequested
-from reknit.worker.reduction.flat_layout import Section, Shape
-from reknit.worker.ring.fault_injection import FaultInjector, flip
-from support.ring.rings import wait_until
+from reknit.worker.ring.fault_injection import FaultInjector
+from reknit.worker.ring.gradients.layout import Section, Shape
+from reknit.worker.ring.tracked import Tracked
 
 
 class Harness:
@@ -29,7 +30,7 @@ class Harness:
         self.model(torch.randn(4, 5)).square().sum().backward()
         self.optimizer.step()
         self.chaos = FaultInjector(
-            "w", Tracked(model=self.model, optimizer=self.optimizer), allowed=allowed
+            Mock(worker="w", chaos=allowed), Tracked(model=self.model, optimizer=self.optimizer)
         )
         self.before = self.bits()
 
@@ -51,13 +52,14 @@ class Harness:
         return count
 
     def request(self, worker: str = "w", **what: Any) -> None:
-        self.chaos.on_request(ChaosRequested(worker=worker, fault="flip-bit", **what))
+        self.chaos.on_event(ChaosRequested(worker=worker, fault="flip-bit", **what))
 
 
 def as_result(gradient: np.ndarray) -> Any:
     size = len(gradient)
     return SimpleNamespace(
-        buffer=gradient, on_device=None, shape=Shape((Section("f4", 0, size, gradients=True),))
+        total=SimpleNamespace(buffer=gradient, on_device=None),
+        shape=Shape((Section("f4", 0, size, gradients=True),)),
     )
 
 
@@ -69,7 +71,6 @@ def test_weight_bit_is_flipped_immediately() -> None:
     assert harness.changed() == {}
     harness.request()
     assert sum(harness.changed().values()) == 1
-    assert len(harness.chaos.injected) == 3
 
 
 def test_moments_target_does_not_touch_weights_or_step_counts() -> None:
@@ -102,13 +103,12 @@ def test_request_is_ignored_for_other_worker_or_without_allow_chaos(
 def test_scheduled_fault_is_injected_at_or_after_its_step() -> None:
     harness = Harness()
     harness.request(at_step=7)
-    harness.chaos.before_slot(6)
-    harness.chaos.before_slot(7)
-    # A background thread flips the bit, and records the fault afterward.
-    wait_until(lambda: harness.chaos.injected, what="the fault is recorded")
-    assert sum(harness.changed().values()) == 1
-    harness.chaos.before_slot(8)
-    assert len(harness.chaos.injected) == 1
+    for step, flipped in [(6, 0), (7, 1), (8, 1)]:
+        running = set(threading.enumerate())
+        harness.chaos.before_slot(step)
+        for timer in set(threading.enumerate()) - running:
+            timer.join()
+        assert sum(harness.changed().values()) == flipped
 
 
 def test_result_fault_is_injected_once() -> None:
@@ -129,7 +129,6 @@ def test_injection_does_not_change_global_rng_state() -> None:
     states = random.getstate(), np.random.get_state()[1].tolist(), torch.get_rng_state().tolist()
     for target in ("weights", "moments"):
         harness.request(target=target)
-    flip(memoryview(bytearray(4)))
     assert (
         random.getstate(),
         np.random.get_state()[1].tolist(),
@@ -142,10 +141,8 @@ def test_moments_target_warns_when_optimizer_has_no_state(
 ) -> None:
     model = torch.nn.Linear(2, 2)
     chaos = FaultInjector(
-        "w",
+        Mock(worker="w", chaos=True),
         Tracked(model=model, optimizer=torch.optim.SGD(model.parameters(), lr=0.1)),
-        allowed=True,
     )
-    chaos.on_request(ChaosRequested(worker="w", fault="flip-bit", target="moments"))
-    assert chaos.injected == []
+    chaos.on_event(ChaosRequested(worker="w", fault="flip-bit", target="moments"))
     assert "no bits to flip" in capfd.readouterr().err
