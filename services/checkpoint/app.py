@@ -27,7 +27,6 @@ from reknit.checkpoint.directory import (
 from reknit.checkpoint.lineage import Listed, ancestry, readable_manifests
 from reknit.checkpoint.manifest import PIN, parse_directory, run_of
 from reknit.checkpoint.policy import find_deletable
-from reknit.checkpoint.ring_format import run_of_saver_claim
 from reknit.checkpoint.storage import StoragePath, exists, in_thread, storage_path
 from reknit.events import CheckpointDeleted
 
@@ -105,7 +104,6 @@ def clean_up_checkpoints(
     except FileNotFoundError:
         return {}
     directories = {name: path for path in entries if (name := parse_directory(path.name))}
-    claims = {path: owner for path in entries if (owner := run_of_saver_claim(path.name))}
     listed = list_manifests(root, job)
     committed = {item.name.checkpoint for item in listed}
     unlisted = {
@@ -120,12 +118,9 @@ def clean_up_checkpoints(
     ended_runs = ancestry(readable_manifests(listed), run) - {run}
     if term is not None:
         # Runs of earlier terms can no longer commit, and their files may have filled the disk.
-        owners = {*unlisted.values(), *claims.values()}
+        owners = set(unlisted.values())
         ended_runs |= records.runs_before(term, owners - ended_runs - {run})
 
-    for path, owner in claims.items():
-        if owner in ended_runs:
-            path.unlink(missing_ok=True)
     for name, owner in unlisted.items():
         is_abandoned = owner == run and catalog.is_abandoned(name.checkpoint, name.step)
         if has_manifest(directories[name]):  # The listing has missed a recent commit.

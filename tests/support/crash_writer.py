@@ -19,14 +19,15 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
+from reknit.checkpoint.ring_format import open_latest
+from reknit.worker.ring.replica.serialization import load
+
 from reknit.checkpoint.lineage import RunSelection
 from reknit.checkpoint.manifest import MANIFEST, is_checkpoint_file
-from reknit.checkpoint.ring_format import open_latest
 from reknit.events import CheckpointFailed
 from reknit.services.checkpoint.app import clean_up_checkpoints
 from reknit.services.checkpoint.decide import Catalog
-from reknit.worker.ring.replica.serialization import load
-from reknit.worker.ring.replica.tracked import Tracked
+from reknit.worker.ring.tracked import Tracked
 from support.checkpoints import JOB, RUN, Model, Saver, catalog_after
 
 KEEP = 2

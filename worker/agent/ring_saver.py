@@ -5,8 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 
 from reknit.config.child_process_env import AgentContext
-from reknit.events import Event, RunConfiguration, WorkerHeartbeat, WorkerRegistered, WorldChanged
-from reknit.worker.state.save_requests import RingSave
+from reknit.events import Event, WorkerHeartbeat, WorldChanged
+from reknit.worker.process.agent_channel import Attached
+from reknit.worker.state.save_requests import GroupSave, SaverGroup
+from reknit.worker.state.snapshots.parts import position_in, restore_order
 
 from .decision.actions import Post
 from .decision.inputs import SnapshotsChanged
@@ -51,15 +53,11 @@ class RingSaver(Saver):
         self._world = world
         self._event_log = event_log
         self._save_status = RingSaveStatus()
-        self._terms: RunConfiguration | None = None
         self._reported: tuple[int, bool] | None = None  # The last step and activity from `poll`.
 
     def on_event(self, event: Event) -> None:
-        """Track the run's checkpoints, and the run configuration that the saver needs."""
+        """Track the run's checkpoints and restores."""
         self._save_status = observe(self._save_status, event, self._context.run)
-        match event:
-            case WorkerRegistered(run=self._context.run, node=self._context.node):
-                self._terms = event.terms
 
     def on_heartbeat(self, heartbeat: WorkerHeartbeat, now: float) -> None:
         """Track whether a local worker is still completing steps, and can therefore save."""
@@ -80,22 +78,31 @@ class RingSaver(Saver):
         if not context.checkpoint_dir or not self._may_need_save(after_failure=after_failure):
             return None
         world = self._world()
-        terms = self._terms
-        if world is None or terms is None:
+        if world is None:
             return None
         if not would_lose_steps(self._save_status, self._snapshot_step(), world, context.node):
             return None
 
-        request = RingSave(
-            context=context,
-            memory=self._snapshots.ensure_shared_files(),
-            terms=terms,
+        # A restore of an earlier step abandons the later snapshots.
+        parts = self._snapshots.parts()
+        restored = position_in(context.run, self._save_status.restored)
+        usable = restore_order(parts.values(), None, restored=restored)
+        if not usable:
+            return None
+        paths = self._snapshots.paths()
+        attached = Attached(
             generation=world.generation,
-            restored=self._save_status.restored,
-            script_loaded_step=self._save_status.script_loaded_step,
+            files={name: paths[name] for name, part in parts.items() if part in usable},
+            address="",
+            checkpoint_steps=0,
+            checkpoint_seconds=0.0,
             event_log=self._event_log(),
-            after_failure=after_failure,
         )
+        # A node with an outdated snapshot makes another claim. With the current generation in the
+        # name, a claim that a lost node has left behind does not delay later saves.
+        claim = f"g{usable[0].generation}-g{world.generation}"
+        group = SaverGroup((context.node,), store="", after_failure=after_failure)
+        request = GroupSave(context, group, attached, listener=None, claim=claim)
         return await self._run_process(request, after_failure=after_failure)
 
     def _snapshot_step(self) -> int:

@@ -18,7 +18,7 @@ from reknit._utils.background_tasks import readable
 from reknit.config.child_process_env import AgentContext
 from reknit.events import Event, WorkerHeartbeat
 from reknit.worker.process import agent_channel
-from reknit.worker.state.save_requests import SaveRequest
+from reknit.worker.state.save_requests import GroupSave
 
 from . import saver_process
 from .decision.actions import Post
@@ -108,7 +108,7 @@ class Saver(abc.ABC):
             after_failure=after_failure
         )
 
-    async def _run_process(self, request: SaveRequest, *, after_failure: bool) -> str | None:
+    async def _run_process(self, request: GroupSave, *, after_failure: bool) -> str | None:
         """Run a saver process, and return the reason for its failure.
 
         A cancellation kills the process.

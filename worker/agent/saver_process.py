@@ -11,10 +11,10 @@ from reknit._utils import process_title
 from reknit._utils.errors import ReknitError
 from reknit._utils.prctl import die_with_parent
 from reknit.worker.process import agent_channel
-from reknit.worker.state.save_requests import GroupSave, SaveRequest
+from reknit.worker.state.save_requests import GroupSave
 
 
-def main(request: SaveRequest, agent: socket.socket) -> NoReturn:
+def main(request: GroupSave, agent: socket.socket) -> NoReturn:
     """Write the checkpoint, send the result to the agent, and exit."""
     die_with_parent(os.getppid())
     # Slurm signals every process of a job.
@@ -31,13 +31,8 @@ def main(request: SaveRequest, agent: socket.socket) -> NoReturn:
     os._exit(0)
 
 
-def _save(request: SaveRequest, agent: socket.socket) -> None:
+def _save(request: GroupSave, agent: socket.socket) -> None:
     # The agent imports this module, and must not load torch.
-    if isinstance(request, GroupSave):
-        from reknit.worker.state.saver import save_with_group  # noqa: PLC0415
+    from reknit.worker.state.saver import save_with_group  # noqa: PLC0415
 
-        save_with_group(request, agent)
-    else:
-        from reknit.worker.ring.replica.saver import save  # noqa: PLC0415
-
-        save(request, lambda event: agent_channel.send(agent, agent_channel.CheckpointEnded(event)))
+    save_with_group(request, agent)

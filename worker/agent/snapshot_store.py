@@ -88,7 +88,7 @@ class SnapshotStore:
                 hold=self.hold,
                 borrow=self._borrow,
                 reply=self._reply,
-                parts=self._parts,
+                parts=self.parts,
             )
             self._listener.serve(protocol.PURPOSE, serve, _MAX_CONNECTIONS)
         return self._listener.address if self._listener is not None else ""
@@ -100,9 +100,10 @@ class SnapshotStore:
 
     def latest(self) -> Part | None:
         """Return a header of the latest snapshot of which this node holds a part."""
-        return max(self._parts().values(), key=lambda part: part.snapshot, default=None)
+        return max(self.parts().values(), key=lambda part: part.snapshot, default=None)
 
-    def _parts(self) -> dict[str, Part]:
+    def parts(self) -> dict[str, Part]:
+        """Return the header of each complete snapshot file, by name."""
         with self._lock:
             headers = {
                 name: protocol.read_header(descriptor) for name, descriptor in self._files.items()

@@ -2,7 +2,7 @@
 
 A *saver* writes a snapshot from the node's shared memory to storage, when the training processes
 cannot do so themselves. In restart mode, a snapshot is spread over the nodes, so their savers form
-a group. In ring mode, one node has the whole state.
+a group. In ring mode, each node has the whole state, and is a group of its own.
 
 The agent imports this module, so it must not import torch.
 """
@@ -13,7 +13,6 @@ import dataclasses
 import socket
 
 from reknit.config.child_process_env import AgentContext
-from reknit.events import CheckpointRestored, RunConfiguration
 from reknit.worker.process.agent_channel import Attached
 
 
@@ -33,27 +32,11 @@ class SaverGroup:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class GroupSave:
-    """A request to write this node's share of a snapshot of restart mode."""
+    """A request to write this node's share of a snapshot."""
 
     context: AgentContext
     group: SaverGroup
     attached: Attached  # This node's snapshot files.
     # The listening socket on the first node, whose TCPStore takes ownership of it. Otherwise None.
     listener: socket.socket | None
-
-
-@dataclasses.dataclass(frozen=True, slots=True)
-class RingSave:
-    """A request to write a snapshot of ring mode, of which this node has a complete copy."""
-
-    context: AgentContext
-    memory: tuple[str, ...]  # The paths of the node's snapshot files.
-    terms: RunConfiguration  # The configuration that the checkpoint's manifest records.
-    generation: int  # The generation of the latest membership.
-    restored: CheckpointRestored | None  # The run's latest restore, if it has had one.
-    script_loaded_step: int  # The number of steps in a state that the script has loaded itself.
-    event_log: str  # The ID of the job's event log.
-    after_failure: bool  # Whether the run has failed.
-
-
-SaveRequest = GroupSave | RingSave
+    claim: str | None = None  # Of several groups with the same claim, only one writes.

@@ -33,6 +33,7 @@ from reknit._utils.errors import CheckpointError
 from reknit.config.address import split
 from reknit.events import History
 
+from .checkpoints.claim import claim_save
 from .checkpoints.rank_checkpoints import Checkpoints
 from .checks.step_digests import CheckpointRecord, gather_traces
 from .group import Group
@@ -55,7 +56,9 @@ def save_with_group(request: GroupSave, agent: socket.socket) -> None:
     """
     _init_process_group(request)
     group = Group()
-    _save_snapshot(request, group, agent)
+    with claim_save(request.context, request.claim) as is_needed:
+        if is_needed:
+            _save_snapshot(request, group, agent)
     group.exit_barrier()  # An earlier exit could break the last collective of another saver.
 
 
@@ -144,10 +147,8 @@ def _save_snapshot(request: GroupSave, group: Group, agent: socket.socket) -> No
         raise CheckpointError(f"the checkpoint of step {selected.step} was not written")
 
     reached = memory.last_step_since(selected.snapshot)
-    group.report(
-        f"saved the snapshot of step {selected.step} as a checkpoint; training had reached step "
-        f"{reached}"
-    )
+    progress = f"; training had reached step {reached}" if not selected.ring else ""
+    group.report(f"saved the snapshot of step {selected.step} as a checkpoint{progress}")
     if traces:
         # The digests only serve to verify a resume, so the checkpoint is valid without them.
         CheckpointRecord(group, *checkpoints.watch_newest()).replace(traces)

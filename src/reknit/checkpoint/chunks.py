@@ -28,7 +28,7 @@ from reknit._utils.atomic_file import PAGE, DurableFile, make_directory
 from reknit._utils.errors import CheckpointError, StoreUnreachable
 
 from .directory import locate_file, read_manifest, write_manifest
-from .local_cache import CACHE_PERMISSIONS, NOT_UPLOADED, cached_directory
+from .local_cache import CACHE_PERMISSIONS, cached_directory
 from .manifest import BASE, INDEX_NUMBER, Manifest, StoredFile
 from .storage import ObjectPath, StoragePath, trying_to
 
@@ -46,20 +46,6 @@ _DOWNLOAD_BYTES = MIN_CHUNK_BYTES + 1024 * 1024
 # The number of verified blocks to cache. Adjacent small reads share a block, which would otherwise
 # be read and hashed for each of them, and several threads may be reading different blocks.
 _CACHED_BLOCKS = 8
-
-
-def chunk_count(total: int, chunk_bytes: int) -> int:
-    """Return the number of chunks for a checkpoint of `total` bytes, which is at least 1."""
-    return max(1, -(-total // chunk_bytes))
-
-
-def chunk_span(total: int, chunk_bytes: int, chunk: int) -> tuple[int, int]:
-    """Return the byte range `[first, end)` of a chunk in the flat buffer.
-
-    The last chunk may be shorter.
-    """
-    first = chunk * chunk_bytes
-    return first, min(first + chunk_bytes, total)
 
 
 def file_size(data_bytes: int) -> int:
@@ -244,7 +230,6 @@ def fetch(path: StoragePath) -> Path:
     with _downloading(path) as local, ThreadPoolExecutor(CONCURRENT_READS) as pool:
         list(pool.map(functools.partial(fetch_file, path), manifest.files))
         write_manifest(local, manifest)
-        (local / NOT_UPLOADED).unlink(missing_ok=True)
     return local
 
 

@@ -162,7 +162,7 @@ def _next_number(root: StoragePath, draft: Manifest) -> int:
     listed = list_manifests(root, draft.job, optional=optional)
     # In restart mode, a loop may save its final step 100, and the code after it may then fail. The
     # job deliberately saves an earlier snapshot, so that the next run repeats the end of the loop.
-    is_rewind = draft.after_failure and draft.has_parts
+    is_rewind = draft.after_failure and draft.terms is None
     for other in usable_manifests(listed):
         # With the highest number, a delayed checkpoint would make a run resume from an older state.
         if other.run == draft.run and other.progress > draft.progress and not is_rewind:

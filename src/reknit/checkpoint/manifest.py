@@ -4,7 +4,7 @@ The ID of checkpoint 7 in generation 3 of a run has one of these forms:
 
     <run>-g3n7              The workers have written it during training.
     <run>-g3n7s5            A saver has written it, in the attempt that 5 identifies.
-    <run>-g3n7end1a2b3c4d   It is the final state of a ring. The hash identifies its writers.
+    <run>-g3n7end           It is the final state of a ring.
 """
 
 from __future__ import annotations
@@ -149,7 +149,6 @@ class Manifest(Record, frozen=True):
     normal_loss_step: int | None = None  # The step to roll back to for a spike not yet detected.
 
     # Restart mode
-    has_parts: bool = False  # The data is the concatenation of the ranks' parts.
     ends_training: bool = False  # This is the final state of a training.
     # A script can run several trainings in sequence, such as pretraining and fine-tuning. A resume
     # also reads the final checkpoints of the earlier trainings, whose directories are listed here.

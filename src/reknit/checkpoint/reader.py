@@ -21,7 +21,6 @@ from reknit._utils.errors import CheckpointError, parsing
 from .chunks import CONCURRENT_READS, READ_BYTES, StoredData, split_range
 from .description import ITEM_BYTES, Description, Segments, StoredPart, StoredTensor
 from .lookup import RankRequired
-from .ring_format import FlatCheckpoint
 from .storage import StoragePath
 
 
@@ -40,17 +39,13 @@ class CheckpointReader:
     def __init__(self, path: StoragePath, rank: int = 0) -> None:
         self._data = StoredData(path)
         self.manifest = self._data.manifest
-        if self.manifest.has_parts:
-            self._parts = msgpack_codec.decode(self._data.read_index_file(), list[StoredPart])
-            if rank not in range(len(self._parts)):
-                raise RankRequired(
-                    f"{path.name} has no rank {rank}",
-                    hint=f"select a rank below {len(self._parts)}",
-                )
-            self._starts = [0, *itertools.accumulate(part.size for part in self._parts)]
-            self.description = msgpack_codec.decode(self._read_description(rank), Description)
-        else:
-            self._parts, self.description = FlatCheckpoint(path).as_parts()
+        self._parts = msgpack_codec.decode(self._data.read_index_file(), list[StoredPart])
+        if rank not in range(len(self._parts)):
+            raise RankRequired(
+                f"{path.name} has no rank {rank}", hint=f"select a rank below {len(self._parts)}"
+            )
+        self._starts = [0, *itertools.accumulate(part.size for part in self._parts)]
+        self.description = msgpack_codec.decode(self._read_description(rank), Description)
         self._segments = Segments(self._parts)
 
         self.shards = [[stored] for stored in self.description.tensors]

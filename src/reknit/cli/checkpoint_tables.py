@@ -118,7 +118,7 @@ def print_checkpoint(manifest: Manifest, rows: list[dict[str, Any]]) -> None:
         f"{saved_at}"
     )
     progress = format_count(manifest.step, "step")
-    if not manifest.has_parts:  # The manifests of restart mode do not record the epoch.
+    if manifest.terms:  # The manifests of restart mode do not record the epoch.
         progress += f" and {format_count(manifest.epoch, 'full epoch')}"
     progress += " completed"
     if not manifest.finite:

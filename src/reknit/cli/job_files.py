@@ -23,7 +23,6 @@ from reknit.checkpoint.directory import (
 )
 from reknit.checkpoint.local_cache import local_directory
 from reknit.checkpoint.manifest import BASE, parse_directory
-from reknit.checkpoint.ring_format import run_of_saver_claim
 from reknit.checkpoint.storage import StoragePath, call_within, is_address, storage_path
 from reknit.config.home import JobDirectory
 from reknit.deploy.dashboard_reader import DASHBOARD_PORT_FILE
@@ -75,9 +74,7 @@ def delete_checkpoints(checkpoint_dir: str, job: str) -> None:
     """Delete the checkpoints of all runs of a job, with their records and cached copies."""
     directory = storage_path(checkpoint_dir) / job
     for path in _entries(directory):
-        if run_of_saver_claim(path.name):
-            path.unlink()
-        elif parse_directory(path.name) and _is_real_directory(path):
+        if parse_directory(path.name) and _is_real_directory(path):
             if has_manifest(path):
                 with contextlib.suppress(UnsupportedFormat):  # Its file names are unknown.
                     delete(path)

@@ -10,13 +10,13 @@ import time
 from pathlib import Path
 
 import pytest
+from reknit.checkpoint.ring_format import open_latest
+from reknit.worker.ring.replica.serialization import load
 
 from reknit.checkpoint.commit import commit
 from reknit.checkpoint.lineage import RunSelection
-from reknit.checkpoint.ring_format import open_latest
 from reknit.services.checkpoint.app import clean_up_checkpoints
-from reknit.worker.ring.replica.serialization import load
-from reknit.worker.ring.replica.tracked import Tracked
+from reknit.worker.ring.tracked import Tracked
 from support.checkpoints import JOB, RUN, Model, catalog_after, write_files
 from support.worker.power_cut import Killed, Recorder, Tree, cuts, lay
 

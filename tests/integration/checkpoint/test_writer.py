@@ -8,12 +8,12 @@ import sys
 from pathlib import Path
 
 import pytest
+from reknit.checkpoint.ring_format import Index
 from safetensors.numpy import load_file
 
 from reknit._utils.atomic_file import DurableFile, make_directory
 from reknit.checkpoint.chunks import chunk_count
-from reknit.checkpoint.ring_format import Index
-from reknit.worker.ring.replica.tracked import Tracked
+from reknit.worker.ring.tracked import Tracked
 from support.checkpoints import CHUNK, JOB, Model, latest_verified, save, snapshot, stored_bytes
 
 

@@ -21,7 +21,7 @@ from torch.optim.swa_utils import AveragedModel
 import reknit
 from reknit._utils.errors import CheckpointError, UsageError
 from reknit.checkpoint.export import Exported, check_destination, export, infer_format, read
-from reknit.worker.ring.replica.tracked import Tracked
+from reknit.worker.ring.tracked import Tracked
 from support.checkpoints import save
 
 

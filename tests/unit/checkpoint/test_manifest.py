@@ -10,6 +10,8 @@ from pathlib import Path
 
 import msgspec
 import pytest
+from reknit.checkpoint.ring_format import assign, file_numbers, open_latest, open_verified
+from reknit.worker.ring.replica.serialization import load
 
 from reknit._utils.errors import CheckpointError, UnsupportedFormat
 from reknit.checkpoint.chunks import verify
@@ -23,9 +25,7 @@ from reknit.checkpoint.manifest import (
     decode_manifest,
     encode_manifest,
 )
-from reknit.checkpoint.ring_format import assign, file_numbers, open_latest, open_verified
-from reknit.worker.ring.replica.serialization import load
-from reknit.worker.ring.replica.tracked import Tracked
+from reknit.worker.ring.tracked import Tracked
 from support.checkpoints import JOB, Model, latest_verified, save
 
 

@@ -14,7 +14,7 @@ from torch import nn
 from typer.testing import CliRunner, Result
 
 from reknit.cli.app import application
-from reknit.worker.ring.replica.tracked import Tracked
+from reknit.worker.ring.tracked import Tracked
 from support.checkpoints import save
 
 

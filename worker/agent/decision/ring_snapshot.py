@@ -30,7 +30,6 @@ class RingSaveStatus:
     Attributes:
         checkpoint_step: The number of steps in the latest checkpoint.
         restored: The latest restore, which can invalidate a snapshot.
-        script_loaded_step: The number of steps in a state that the script has loaded itself.
         committed_step: The highest number of committed steps in a local worker's heartbeats. A
             restore of an earlier step lowers it.
         committed_at: The monotonic time at which that number last increased.
@@ -39,7 +38,6 @@ class RingSaveStatus:
 
     checkpoint_step: int = 0
     restored: CheckpointRestored | None = None
-    script_loaded_step: int = 0
     committed_step: int = 0
     committed_at: float | None = None
     finishing: frozenset[str] = frozenset()
@@ -65,10 +63,7 @@ def _on_restored(status: RingSaveStatus, event: CheckpointRestored) -> RingSaveS
     status = replace(status, committed_step=min(status.committed_step, event.step))
     if event.memory:
         return replace(status, restored=event)
-    status = replace(status, checkpoint_step=event.step, restored=event)
-    if not event.checkpoint:
-        status = replace(status, script_loaded_step=event.step)
-    return status
+    return replace(status, checkpoint_step=event.step, restored=event)
 
 
 def would_lose_steps(

@@ -18,5 +18,5 @@ The interface:
   those of earlier attempts. ``contents.PartContents`` is a part that has yet to be written.
 * ``parts`` defines the header of a part, and selects the snapshot to resume from.
 * ``saved.SavedState`` reads a snapshot or a checkpoint at any world size.
-* ``protocol`` is what an agent needs to hold the files. Ring mode also uses ``memory``.
+* ``protocol`` is what an agent needs to hold the files.
 """

@@ -77,6 +77,16 @@ class CapturedState:
     indices: Mapping[Any, int]  # The index of each tensor, by its `identity`.
     checksums: list[int] | None = None  # Those of the tensors, if they have already been computed.
 
+    def with_checksums(self) -> list[StoredTensor]:
+        """Return the metadata of the tensors, including their checksums."""
+        values = self.checksums or checksums(self.tensors)
+        return [
+            replace(entry, checksum=value, device_checksum=uses_device_checksum(tensor))
+            for entry, tensor, value in zip(
+                self.description.tensors, self.tensors, values, strict=True
+            )
+        ]
+
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class WrittenPart:
@@ -112,13 +122,7 @@ class PartContents:
     ) -> PartContents:
         """Divide a snapshot among the ranks, and complete its header. This is collective."""
         description = captured.description
-        values = captured.checksums or checksums(captured.tensors)
-        stored = [
-            replace(entry, checksum=value, device_checksum=uses_device_checksum(tensor))
-            for entry, tensor, value in zip(
-                description.tensors, captured.tensors, values, strict=True
-            )
-        ]
+        stored = captured.with_checksums()
         buckets = make_buckets(stored)
         holders = agree_on_holders(buckets, previous_holders, group, number=header.snapshot[1])
         stored, slices = place(stored, buckets, holders, group.rank)

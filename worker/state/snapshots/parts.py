@@ -10,7 +10,7 @@ import msgspec
 
 from reknit.checkpoint.description import Slice, StoredPart
 from reknit.checkpoint.manifest import Manifest
-from reknit.events import CheckpointRestored
+from reknit.events import CheckpointRestored, RunConfiguration
 from reknit.worker.state.batch_plan import BatchPlan
 from reknit.worker.state.loss_history import LossHistory
 
@@ -26,6 +26,22 @@ class RunPosition(NamedTuple):
 
     generation: int
     step: int
+
+
+class RingHeader(msgspec.Struct, frozen=True):
+    """What the manifest records about a state of ring mode."""
+
+    terms: RunConfiguration | None
+    chain: int
+    preloaded_steps: int  # The steps in a state that the script has loaded itself.
+    is_recorded: bool  # Whether the sample ledger has all steps since the previous checkpoint.
+
+    def verified_steps(self, step: int, parent: Manifest | None) -> int:
+        """Return how many leading steps the ledger accounts for, without a gap."""
+        first, verified = (parent.step, parent.verified_steps_for(self.terms)) if parent else (0, 0)
+        if self.preloaded_steps > first:
+            return 0
+        return step if verified == first and self.is_recorded else min(verified, step)
 
 
 class Part(StoredPart, frozen=True, kw_only=True):
@@ -51,6 +67,7 @@ class Part(StoredPart, frozen=True, kw_only=True):
     is_result: bool = False  # It ends a training, and has either `planned` or `loop_ended`.
     loop_ended: bool = False  # A restart should repeat the last iteration of the outermost loop.
     losses: LossHistory | None = None  # Only the lowest rank that logs a loss saves it.
+    ring: RingHeader | None = None
 
     # Only the part of rank 0 has the remaining fields.
     final_checkpoints: tuple[str | None, ...] = ()  # The directory for each earlier training.

@@ -1,0 +1,284 @@
+"""Restores the training state when no member has it.
+
+The sources are, in order of preference: this node's snapshots, the checkpoints, and the state that
+the script has created. One member restores the state, and the others receive it through the ring.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Sequence
+from contextlib import closing
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from torch.optim.lr_scheduler import LRScheduler
+
+from reknit._utils import log, msgpack_codec
+from reknit._utils.errors import (
+    NEW_RUN_HINT,
+    CheckpointError,
+    ControlPlaneUnreachable,
+    StateError,
+    StoreUnreachable,
+    UsageError,
+)
+from reknit.checkpoint.chunks import verify
+from reknit.checkpoint.lineage import RunSelection, candidates, readable_manifests
+from reknit.checkpoint.local_cache import list_within
+from reknit.checkpoint.lookup import read_latest
+from reknit.checkpoint.manifest import Manifest
+from reknit.events import CheckpointRestored, WorldChanged
+from reknit.job.sampling.sample_order import schedule_of
+from reknit.worker.process.script_misuse import warn_once
+from reknit.worker.state.checkpoints.finder import CheckpointSource
+from reknit.worker.state.snapshots.memory import SnapshotFile
+from reknit.worker.state.snapshots.parts import Part, PartCopy, position_in, restore_order
+from reknit.worker.state.snapshots.protocol import read_header
+from reknit.worker.state.snapshots.saved import MemorySource, SavedState
+
+if TYPE_CHECKING:
+    from reknit.job.ledger.run_histories import Ledger
+
+    from .data.batches import Batches
+    from .job import Job
+    from .replica import Replica
+
+T = TypeVar("T")
+
+_STORE_TIMEOUT = 3.0  # Seconds to wait for the storage while other sources may have the state.
+_RETRY_PAUSE = 10.0
+
+_log = log.get("checkpoint")
+
+
+class SavedStates:
+    """The snapshots and checkpoints from which this worker can resume the run."""
+
+    def __init__(
+        self,
+        job: Job,
+        replica: Replica,
+        batches: Batches,
+        ledger: Ledger,
+        files: Sequence[SnapshotFile],
+        *,
+        preloaded_steps: int,
+    ) -> None:
+        self._job = job
+        self._context = job.context
+        self._replica = replica
+        self._batches = batches
+        self._ledger = ledger
+        self._files = files
+        self._preloaded_steps = preloaded_steps
+
+    def latest_step(self) -> int:
+        """Return the step of the latest saved state, or -1 if there is none."""
+        manifest, store_error = self._latest_manifest()
+        for part, _ in self._snapshots(manifest):
+            return part.step
+        if store_error:
+            return 0  # The run then waits for the storage instead of starting from scratch.
+        return manifest.step if manifest else -1
+
+    def restore(
+        self, world: WorldChanged, *, has_initial_weights: bool, inside_step: int | None
+    ) -> CheckpointRestored:
+        """Load the latest intact state with its data position, and publish which one it was."""
+        context = self._context
+        if inside_step is not None and self.latest_step() >= 0:
+            raise StateError(
+                "no worker has the latest state, and this worker cannot load a saved state in "
+                f"the middle of step {inside_step}",
+                hint="this worker restarts, and the run resumes from the latest saved state",
+            )
+        # A script that loads its own checkpoint and passes `done=500` takes precedence over saved
+        # states with fewer steps, until training or corruption has changed those weights.
+        preloaded_steps = self._preloaded_steps if has_initial_weights else 0
+        skipped: list[str] = []
+
+        def resume(
+            step: int, position: Any, checkpoint: str = "", **fields: Any
+        ) -> CheckpointRestored:
+            event = CheckpointRestored(
+                run=context.run,
+                worker=context.worker,
+                generation=world.generation,
+                checkpoint=checkpoint,
+                step=step,
+                skipped=tuple(skipped),
+                **fields,
+            )
+            # A restart from step 0 is published too, because it voids the committed steps.
+            if step or world.generation > world.first_generation:
+                self._job.post(event)
+            if self._batches.export() is not None:
+                self._batches.restore(position, step)
+            return event
+
+        manifest, store_error = self._latest_manifest()
+        for part, file in self._snapshots(manifest):
+            if part.step >= preloaded_steps and (saved := self._load_snapshot(part, file, skipped)):
+                assert part.ring
+                position, records = msgpack_codec.unpack(saved.description.position)
+                self._ledger.merge(records)  # The previous workers may not have published them.
+                return resume(part.step, position, chain=part.ring.chain, memory=True)
+
+        if context.checkpoint_dir:
+            self._job.store_error = store_error  # The next attempt can take minutes to fail.
+            opened, damaged = self._through_outages(
+                lambda: read_latest(
+                    context.checkpoint_dir, context.job, open_checkpoint, RunSelection.of(context)
+                )
+            )
+            skipped += damaged
+            if opened and (step := self._resume_step(opened[0])) >= preloaded_steps:
+                manifest, state = opened
+                self._through_outages(lambda: self._replica.load(state))
+                self._warn_about_changes(manifest, step)
+                position, _ = msgpack_codec.unpack(state.description.position)
+                return resume(
+                    step,
+                    position,
+                    manifest.checkpoint,
+                    chain=manifest.chain,
+                    verified_steps=manifest.verified_steps_for(self._job.terms),
+                    # The checkpoint may have counted steps of a different batch size.
+                    counted=manifest.step if manifest.step != step else -1,
+                )
+
+        if not has_initial_weights:
+            raise StateError(
+                "no worker has the state of the run, and this worker no longer has its initial "
+                "weights",
+                hint="this worker restarts, and the run starts again at step 0; enable "
+                "checkpoints to avoid this",
+            )
+        return resume(preloaded_steps, None)
+
+    def _latest_manifest(self) -> tuple[Manifest | None, str | None]:
+        """Return the latest manifest, and the error if the storage does not respond promptly."""
+        context = self._context
+        if not context.checkpoint_dir:
+            return None, None
+        try:
+            listed = list_within(context.checkpoint_dir, context.job, _STORE_TIMEOUT)
+        except StoreUnreachable as error:
+            return None, str(error)
+        manifests = readable_manifests(candidates(listed, RunSelection.of(context)))
+        return next(iter(manifests), None), None
+
+    def _snapshots(self, manifest: Manifest | None) -> list[tuple[Part, SnapshotFile]]:
+        """Return the snapshots that take precedence over a checkpoint, best first."""
+        parts = [read_header(file.descriptor) for file in self._files]
+        run = self._context.run
+        restored = None
+        if any(parts) and self._job.bus:
+            try:
+                last = self._job.bus.call(
+                    lambda bus: bus.last(self._context.job, CheckpointRestored)
+                )
+            except ControlPlaneUnreachable:
+                return []  # The run may have resumed from another state since they were taken.
+            if last and isinstance(last.event, CheckpointRestored):
+                restored = position_in(run, last.event)
+        order = restore_order(filter(None, parts), position_in(run, manifest), restored=restored)
+        return [(part, self._files[parts.index(part)]) for part in order]
+
+    def _load_snapshot(
+        self, part: Part, file: SnapshotFile, skipped: list[str]
+    ) -> SavedState | None:
+        """Load a snapshot, or change no object and record why it is unusable."""
+        copy = PartCopy(part, "shared", self._context.node, address="", last_step=part.step)
+        with closing(MemorySource([copy], {copy.name: file.descriptor}, self._context)) as source:
+            try:
+                saved = SavedState(source, rank=0, current_world_size=1)
+                saved.verify(templates=dict)
+                if not saved.description.is_finite:
+                    raise CheckpointError("it contains NaN or Inf weights")
+            except CheckpointError as error:
+                skipped.append(f"the snapshot of step {part.step} in the node's memory: {error}")
+                file.invalidate()  # The next snapshot must not overwrite the only intact one.
+                return None
+            try:
+                self._replica.load(saved)
+            except StateError:  # The next worker then resumes from a checkpoint.
+                for other in self._files:
+                    other.invalidate()
+                raise
+        return saved
+
+    def _through_outages(self, read: Callable[[], T]) -> T:
+        """Retry without a limit, because an exception would count as a failure of the script."""
+        try:
+            while True:
+                try:
+                    return read()
+                except StoreUnreachable as error:
+                    _log.warning(
+                        "failed to restore the latest checkpoint; retrying",
+                        error=str(error),
+                        hint=error.hint,
+                    )
+                    self._job.store_error = str(error)
+                time.sleep(_RETRY_PAUSE)
+        finally:
+            self._job.store_error = None
+
+    def _resume_step(self, manifest: Manifest) -> int:
+        """Return the step of this run's schedule at which a checkpoint resumes."""
+        if manifest.terms is None:
+            raise StateError("the checkpoint was written in restart mode", hint=NEW_RUN_HINT)
+        schedule = self._batches.schedule
+        try:
+            step = schedule.resume_step(schedule_of(manifest.terms), manifest.step)
+        except UsageError as error:
+            raise CheckpointError(
+                f"cannot resume from checkpoint {manifest.checkpoint} (step {manifest.step}): "
+                f"{error}",
+                hint=error.hint,
+            ) from error
+        if step > schedule.steps:
+            raise CheckpointError(
+                f"checkpoint {manifest.checkpoint} is at step {manifest.step}, but this run has "
+                f"only {schedule.steps} steps in {schedule.epochs} epochs",
+                hint="pass the total number of epochs to ring.steps, including the completed ones",
+            )
+        return step
+
+    def _warn_about_changes(self, manifest: Manifest, step: int) -> None:
+        saved, current = manifest.terms, self._job.terms
+        assert saved
+        assert current
+        if saved.block_size != current.block_size:
+            warn_once(
+                "block size",
+                f"warning: the checkpoint was trained with a block size of {saved.block_size}, and "
+                f"this run uses {current.block_size}, so later steps are rounded differently. To "
+                f"continue with bitwise identical results, pass --block-size {saved.block_size}",
+            )
+        if saved.gradient_dtype != current.gradient_dtype:
+            warn_once(
+                "gradient dtype",
+                f"warning: the checkpoint was trained with {saved.gradient_dtype} gradients, and "
+                f"this run uses {current.gradient_dtype}. To continue with bitwise "
+                f"identical results, pass --gradient-dtype {saved.gradient_dtype}",
+            )
+        objects = self._replica.tracked.non_modules
+        names = [name for name, value in objects.items() if isinstance(value, LRScheduler)]
+        saved_total, total = schedule_of(saved).steps, self._batches.schedule.steps
+        if names and (manifest.step, saved_total) != (step, total):
+            warn_once(
+                "outdated schedule",
+                f"warning: the checkpoint was saved at step {manifest.step} of {saved_total}, and "
+                f"this run resumes at step {step} of {total}. load_state_dict() "
+                "restored the saved position and settings (such as T_max or total_steps) of "
+                f"{', '.join(names)}, so the schedule does not adapt to this run. To use another "
+                f"schedule, compute the learning rate from step.index, or {NEW_RUN_HINT}",
+            )
+
+
+def open_checkpoint(path: Path) -> tuple[Manifest, SavedState]:
+    """Verify all files of a checkpoint, so that damage is found before any object changes."""
+    return verify(path), SavedState(CheckpointSource(path), rank=0, current_world_size=1)

@@ -1,0 +1,570 @@
+"""Takes a ring's checkpoints and snapshots. See "Ring mode" in docs/design/checkpoints.md.
+
+Both consist of one part of ``worker.state.snapshots``, which is copied between two steps. A copy
+becomes usable when the next step commits, because the members have then compared that state.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import math
+import mmap
+import os
+import time
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+from msgspec.structs import replace
+
+from reknit._utils import log, msgpack_codec
+from reknit._utils.errors import CheckpointError, StateError
+from reknit._utils.large_buffers import Buffer
+from reknit.checkpoint.chunks import MIN_CHUNK_BYTES
+from reknit.checkpoint.description import aligned, pieces_of
+from reknit.checkpoint.manifest import INDEX_NUMBER, checkpoint_id, run_of
+from reknit.checkpoint.policy import CheckpointSchedule, snapshot_interval
+from reknit.config.child_process_env import WorkerContext
+from reknit.events import (
+    CheckpointCommitted,
+    CheckpointFailed,
+    CheckpointRequested,
+    CheckpointRestored,
+    Event,
+    WorldChanged,
+)
+from reknit.job.run.grace import pending_checkpoint_timeout
+from reknit.worker.process.script_misuse import print_notice
+from reknit.worker.process.streams import current_stream
+from reknit.worker.state.checkpoints.committer import OUTAGE_TIMEOUT, STALL_TIMEOUT, Committer
+from reknit.worker.state.checkpoints.pending import PendingCheckpoint, Share, Stage
+from reknit.worker.state.checks.numerics import Level, worst_level
+from reknit.worker.state.snapshots import memory
+from reknit.worker.state.snapshots.contents import (
+    Bucket,
+    Holders,
+    PartContents,
+    append_metadata,
+    digest,
+    place,
+)
+from reknit.worker.state.snapshots.parts import Part, RingHeader
+from reknit.worker.state.snapshots.placement import MAX_COPIES_PER_PART
+from reknit.worker.state.snapshots.protocol import read_header
+from reknit.worker.state.tensors.tensor_bytes import RunningChecksum, checksums, on_device
+
+from .collective.step_agreement import SaveActivity, SaveStatus
+from .protocol.instructions import Commit
+from .restore import SavedStates
+
+if TYPE_CHECKING:
+    from reknit.job.ledger.run_histories import Ledger
+
+    from .data.batches import Batches
+    from .job import Job
+    from .replica import Replica
+
+# The fractions of the grace period until which a leaving worker waits for a ring that can save, and
+# for the storage. The rest lets the worker exit before it is killed.
+_RING_WAIT_SHARE = 0.5
+_SAVE_WAIT_SHARE = 0.9
+_MIN_SNAPSHOT_INTERVAL = 0.1  # This also limits the attempts to take over a node's snapshots.
+_POLL_INTERVAL = 0.05
+_SHARE_ALIGNMENT = 4096  # Direct I/O needs it.
+
+_log = log.get("checkpoint")
+
+
+class Saving:
+    """Proposes checkpoints and snapshots, and writes those on which the ring decides.
+
+    A checkpoint is identified by the number of its steps. It is *taken* when the ring decides to
+    write it, and *saved* once it is committed.
+    """
+
+    def __init__(
+        self, job: Job, replica: Replica, batches: Batches, ledger: Ledger, preloaded_steps: int
+    ) -> None:
+        self._job = job
+        self._context = context = job.context
+        self._replica = replica
+        self._batches = batches
+        self._ledger = ledger
+        self._preloaded_steps = preloaded_steps
+        self._snapshots = _NodeSnapshots(context)
+        self._sources = SavedStates(
+            job, replica, batches, ledger, self._snapshots.files, preloaded_steps=preloaded_steps
+        )
+        self._committer = Committer(
+            context.worker, context, announce=self._announce, event_log=lambda: job.event_log
+        )
+        self._memory = memory.SnapshotMemory()  # For this worker's share of a checkpoint.
+        self._schedule = CheckpointSchedule(
+            context.checkpoint_every_steps, context.checkpoint_every_seconds
+        )
+
+        self.saved_steps = 0
+        self._requested_steps = 0
+        self._record_taken(0)
+        self._previous: Commit | None = None  # The latest step, until `begin_step` has seen it.
+        self._in_progress: Commit | None = None  # The step after which a checkpoint was taken.
+        self._periodic: PendingCheckpoint | None = None  # The latest one that this worker started.
+        self._checkpoint_seconds: float | None = None
+        self._snapshot_due_at = 0.0
+        self._is_unshared = False
+        self._leaving_since = math.inf
+        self._awaited_steps: int | None = None  # What a leaving worker needs to have saved.
+
+    def on_event(self, event: Event) -> None:
+        """Handle an event of the job, on any thread."""
+        run = self._context.run
+        match event:
+            case CheckpointRequested():
+                self._requested_steps = max(self._requested_steps, event.at_step)
+            case CheckpointCommitted() if run_of(event.checkpoint) == run:
+                self.saved_steps = max(self.saved_steps, event.step)
+                self._checkpoint_seconds = event.seconds
+            case CheckpointRestored() if event.run == run and event.checkpoint:
+                self._committer.lineage.resumed_from = event.checkpoint
+            case CheckpointFailed() if run_of(event.checkpoint) == run:
+                self._is_unshared |= event.unshared
+                pending = self._periodic
+                if pending and pending.checkpoint == event.checkpoint and not pending.last_error:
+                    self._committer.discard(pending, peer_error=event.reason)
+
+    def restorable_step(self) -> int:
+        """Return the step of the latest state that this worker can restore, or -1 for none."""
+        return max(self._sources.latest_step(), self._preloaded_steps or -1)
+
+    def restore(
+        self, world: WorldChanged, *, has_initial_weights: bool, inside_step: int | None
+    ) -> tuple[int, int]:
+        """Load a saved state because no member has the state, and return its step and chain."""
+        self._drop_unconfirmed()
+        restored = self._sources.restore(
+            world, has_initial_weights=has_initial_weights, inside_step=inside_step
+        )
+        self._in_progress = None
+        self._record_taken(restored.step)
+        if not restored.memory:
+            self.saved_steps = restored.step
+        return restored.step, restored.chain
+
+    def begin_step(self, step: int) -> None:
+        """Make the copy on which the previous step has decided, if any."""
+        previous, self._previous = self._previous, None
+        if previous is None or previous.step + 1 != step:
+            return
+        if previous.checkpoint:
+            self._take_checkpoint(previous)
+        elif not previous.saving.delays_snapshot:
+            self._take_snapshot(previous)
+
+    def status(self, step: int) -> SaveStatus:
+        """Return this worker's part of a step's proposal."""
+        now = time.monotonic()
+        # A copy delays the whole ring, so all nodes take their snapshots before the same step.
+        delays_snapshot = now < self._snapshot_due_at
+        if not self._context.checkpoint_dir:
+            return SaveStatus(delays_snapshot=delays_snapshot)
+
+        if max(self.saved_steps, self._taken_steps) > step:  # A peer has restored an earlier state.
+            self._in_progress = None
+            self.saved_steps = 0
+            self._record_taken(0)
+        # This precedes the read of `saved_steps`, or a concurrent commit would look like a failure.
+        activity = SaveActivity.IDLE
+        if unfinished := self._committer.unfinished:
+            is_writing = any(pending.stage < Stage.REPORTED for pending in unfinished)
+            activity = SaveActivity.WRITING if is_writing else SaveActivity.COMMITTING
+        is_requested = self._taken_steps < self._requested_steps <= step + 1
+        return SaveStatus(
+            taken=self._taken_steps,
+            saved=self.saved_steps,
+            awaited=self._awaited_steps if self._awaited_steps and self._seconds_left() > 0 else 0,
+            is_due=is_requested or step + 1 >= self._due_steps or now >= self._due_at,
+            activity=activity,
+            delays_snapshot=delays_snapshot,
+        )
+
+    def commit(self, commit: Commit) -> None:
+        """Confirm the copies from before a step, and follow what the ring has decided in it."""
+        self._previous = commit
+        status = commit.saving
+        if self._snapshots.unconfirmed:
+            self._snapshots.confirm()
+        for pending in self._committer.unfinished:
+            if pending.awaits_verification:
+                self._committer.mark_verified(pending)
+            elif status.activity is not SaveActivity.WRITING:  # A missing writer has failed.
+                self._committer.expect_no_more_reports(pending)
+
+        self.saved_steps = max(self.saved_steps, status.saved)
+        if self._in_progress and status.activity is SaveActivity.IDLE:
+            start, self._in_progress = self._in_progress, None
+            if self.saved_steps <= start.step:
+                self._handle_failure(start, commit)
+        if commit.checkpoint:
+            self._in_progress = commit
+            self._record_taken(commit.step + 1)
+        elif status.taken > self._taken_steps:
+            self._record_taken(status.taken)
+
+    def discard(self) -> None:
+        """Discard the copies of a state that is about to be replaced, as it may be wrong."""
+        if self._periodic and self._periodic.awaits_verification and not self._periodic.has_ended:
+            reason = f"the state of {self._context.worker} differed from that of its peers"
+            self._committer.fail(self._periodic, reason)
+        self._previous = None
+        if self._snapshots.is_writer:
+            self.delete_snapshots()
+
+    def request_leave(self, step: int) -> None:
+        """Start the grace period, on any thread."""
+        if self._context.checkpoint_dir and self._leaving_since == math.inf:
+            self._leaving_since = time.monotonic()
+            self._awaited_steps = step
+
+    def waits_for_ring(self, step: int) -> bool:
+        """Return whether this leaving worker waits for a ring that can save ``step`` steps."""
+        has_time = self._seconds_left(_RING_WAIT_SHARE) > 0
+        return self._awaited_steps is not None and self.saved_steps < step and has_time
+
+    def save_final(
+        self,
+        step: int,
+        chain: int,
+        generation: int,
+        writers: Sequence[str],
+        check: Callable[[], None],
+    ) -> str | None:
+        """Write this worker's share of the agreed final state, and return any error to report.
+
+        The first writer also commits the checkpoint. ``check`` raises if the ring has broken.
+        """
+        context = self._context
+        if not context.checkpoint_dir or self.saved_steps == step or context.worker not in writers:
+            return None
+        self._drop_unconfirmed()  # The script has left its loop in the step that would confirm it.
+        try:
+            contents, common_size = self._capture(step, chain, generation)
+        except StateError:  # `ScriptChecks` has warned that this run cannot have checkpoints.
+            return None
+        try:
+            pending = self._copy_share(contents, common_size, writers)
+        except StateError as error:
+            return f"{context.worker}: {error}"
+        if pending is None:
+            return None
+        pending.checkpoint += "end"
+        pending.retries_errors = True
+        try:
+            return self._write_final(pending, check)
+        finally:
+            self._committer.cancel(pending)
+
+    def delete_snapshots(self) -> None:
+        """Keep all workers from restoring this node's snapshots."""
+        self._snapshots.unconfirmed = None
+        for file in self._snapshots.files:
+            file.invalidate()
+
+    def close(self) -> None:
+        """Stop writing checkpoints."""
+        for pending in self._committer.unfinished:
+            self._committer.cancel(pending)
+        self._memory.drop()
+
+    def _record_taken(self, steps: int) -> None:
+        interval = self._schedule.every_steps
+        self._taken_steps = steps
+        self._due_steps = (steps // interval + 1) * interval if interval else math.inf
+        self._due_at = time.monotonic() + self._schedule.seconds
+
+    def _handle_failure(self, start: Commit, end: Commit) -> None:
+        """Replace a checkpoint that may have lost a writer. Otherwise the storage is at fault."""
+        steps = start.step + 1
+        if start.generation != end.generation:
+            self._requested_steps = max(self._requested_steps, steps + 1)
+        elif steps >= (self._awaited_steps or 0):
+            self._awaited_steps = None
+
+    def _seconds_left(self, share: float = _SAVE_WAIT_SHARE) -> float:
+        return self._leaving_since + share * self._context.grace - time.monotonic()
+
+    def _announce(self, event: CheckpointCommitted | CheckpointFailed) -> None:
+        self._job.post(event)
+        if isinstance(event, CheckpointCommitted):
+            self.on_event(event)
+            notice = f"checkpoint of step {event.step} written without the broker: {event.path}"
+        else:
+            notice = f"checkpoint failed: {event.reason}"
+        if self._job.is_offline:  # Otherwise the launcher reports the event.
+            print_notice(notice)
+
+    def _drop_unconfirmed(self) -> None:
+        self._previous = self._snapshots.unconfirmed = None
+        if self._periodic and self._periodic.awaits_verification:
+            self._committer.discard(self._periodic)
+
+    def _start_timer(self) -> float:
+        # CUDA spins while it waits, so the previous step's kernels would count as CPU time.
+        if device := self._replica.tracked.items.device():
+            current_stream(device).synchronize()
+        return time.thread_time()
+
+    def _capture(self, step: int, chain: int, generation: int) -> tuple[PartContents, int]:
+        """Lay out the state, and return how many of its leading bytes are equal on all members."""
+        captured = self._replica.capture()
+        stored = captured.with_checksums()
+        common = {*captured.description.parameters, *captured.optimizer_tensors}
+        order = sorted(range(len(stored)), key=lambda i: (i not in common, stored[i].path))
+        holders = {0: Holders.of([0], rank=0)}
+        stored, slices = place(stored, [Bucket(id=0, key=0, indices=order)], holders, rank=0)
+        leading = [stored[index] for index in order[: len(common)]]
+
+        tracked = self._replica.tracked
+        parameters = worst_level(tensor for _, tensor in tracked.parameters())
+        buffers = worst_level(tensor for _, tensor in tracked.buffers())
+        description = replace(
+            captured.description,
+            tensors=tuple(stored),
+            position=msgpack_codec.pack([self._batches.export(), self._ledger.export()]),
+            is_finite=parameters is Level.FINITE and buffers < Level.NAN,  # A mask may have Inf.
+        )
+        is_recorded = self._ledger.covers(self.saved_steps, step)
+        header = Part(
+            step=step,
+            rank=0,
+            world_size=1,
+            snapshot=(generation, step),
+            replicated_digest=digest([(entry.size, entry.checksum) for entry in leading]),
+            ring=RingHeader(self._job.terms, chain, self._preloaded_steps, is_recorded),
+        )
+        part, metadata = append_metadata(header, slices, description)
+        contents = PartContents(part, holders, captured.tensors, description, metadata)
+        return contents, sum(aligned(entry.size) for entry in leading)
+
+    def _take_snapshot(self, after: Commit) -> None:
+        interval = _MIN_SNAPSHOT_INTERVAL
+        if self._snapshots.try_to_lock():
+            started = self._start_timer()
+            with suppress(StateError):  # `ScriptChecks` reports a state that cannot be serialized.
+                contents, _ = self._capture(after.step + 1, after.chain, after.generation)
+                started += self._snapshots.write(contents)
+            interval = max(interval, snapshot_interval(time.thread_time() - started))
+        self._snapshot_due_at = time.monotonic() + interval
+
+    def _take_checkpoint(self, after: Commit) -> None:
+        worker = self._context.worker
+        owners = [owner.worker for owner in after.owners]
+        if worker not in owners:
+            return
+        step = after.step + 1
+        started = self._start_timer()
+        try:
+            pending = self._copy_share(*self._capture(step, after.chain, after.generation), owners)
+        except (StateError, RuntimeError) as error:  # For example, the device has no free memory.
+            name = checkpoint_id(self._context.run, after.generation, step)
+            self._announce(
+                CheckpointFailed(checkpoint=name, reason=str(error), step=step, worker=worker)
+            )
+            return
+        if pending:
+            pending.cost = time.thread_time() - started
+            pending.awaits_verification = True
+            self._periodic = pending
+            self._committer.start(pending)
+
+    def _copy_share(
+        self, contents: PartContents, common_size: int, candidates: Sequence[str]
+    ) -> PendingCheckpoint | None:
+        """Return this worker's share of a checkpoint, unless the state needs fewer writers."""
+        context = self._context
+        part = contents.part
+        writers = candidates[: math.ceil(common_size / MIN_CHUNK_BYTES) or 1]
+        if context.worker not in writers:
+            return None
+
+        # The first writer has the last share, which extends over the values that may differ.
+        is_first = context.worker == writers[0]
+        number = writers[::-1].index(context.worker)
+        share_size = common_size // len(writers) // _SHARE_ALIGNMENT * _SHARE_ALIGNMENT
+        start = number * share_size
+        size = part.size - start if is_first else share_size
+        if self._committer.unfinished:  # An earlier checkpoint may still need the pages.
+            self._memory.drop()
+        buffer = self._memory.reserve(size)
+        if self._snapshots.describe_shortage(part.size):  # Otherwise reuse avoids page faults.
+            self._memory.drop()
+        check = _copy_range(contents, start, buffer)
+
+        chunk_bytes = self._committer.writer.chunk_bytes
+        offsets = range(0, size, chunk_bytes(size))
+        chunks = (buffer.data[offset : offset + offsets.step] for offset in offsets)
+        files = dict(enumerate(chunks, number * math.ceil(share_size / chunk_bytes(share_size))))
+        if is_first:
+            metadata = contents.metadata
+            buffer.data[part.description_offset - start :][: len(metadata)] = metadata
+            files[INDEX_NUMBER] = memoryview(msgpack_codec.encode([part]))
+        return PendingCheckpoint(
+            checkpoint=checkpoint_id(context.run, *part.snapshot),
+            step=part.step,
+            generation=part.generation,
+            writers=writers,
+            shares=[Share(files, check)],
+            fingerprint=part.replicated_digest,
+            workers=len(candidates),
+            ring=part.ring,
+        )
+
+    def _write_final(self, pending: PendingCheckpoint, check: Callable[[], None]) -> str | None:
+        committer = self._committer
+        directory = self._context.checkpoint_dir
+        now = time.monotonic()
+        deadlines = {}  # When a periodic checkpoint must make way, to fit into the grace period.
+        for earlier in committer.unfinished:
+            timeout = pending_checkpoint_timeout(
+                self._seconds_left(), self._checkpoint_seconds, now - earlier.start_time
+            )
+            deadlines[earlier] = math.inf if timeout is None else now + timeout
+        committer.reset_outage_timer()
+        committer.start(pending)
+
+        lacks_mark = None
+        while self.saved_steps != pending.step and not self._is_unshared:
+            stage = pending.stage  # The committer runs concurrently, so this is read only once.
+            if stage >= Stage.REPORTED and len(pending.writers) > 1 and not self.saved_steps:
+                lacks_mark = lacks_mark or committer.check_unshared()
+            is_checking = lacks_mark and not lacks_mark.done()
+            if lacks_mark and not is_checking and lacks_mark.result():
+                if time.monotonic() - committer.progress_at >= STALL_TIMEOUT:
+                    reason = (
+                        f"the nodes do not share {directory}; all nodes must see the same "
+                        "checkpoint directory"
+                    )
+                    event = CheckpointFailed(
+                        checkpoint=pending.checkpoint,
+                        reason=reason,
+                        step=pending.step,
+                        unshared=True,
+                    )
+                    self._job.post(event)  # It also ends the wait of the first writer.
+                    return None
+            elif stage is Stage.ENDED and not is_checking:
+                if pending.is_committed or committer.name != pending.writers[0]:
+                    return None
+                return pending.last_error or "it was not committed"
+
+            until_outage = committer.seconds_until_outage()
+            if self._seconds_left() <= 0:
+                return pending.last_error or "it was not committed within the grace period"
+            if until_outage <= 0:
+                return pending.last_error or f"timed out waiting for {directory}"
+            for earlier, deadline in deadlines.items():
+                # A stall may affect only the earlier files, so half of the timeout is reserved.
+                is_overdue = until_outage < OUTAGE_TIMEOUT / 2 or time.monotonic() >= deadline
+                if earlier.stage < Stage.REPORTED and is_overdue:
+                    committer.cancel(earlier)
+            check()
+            time.sleep(_POLL_INTERVAL)
+        return None
+
+
+def _copy_range(contents: PartContents, start: int, buffer: Buffer) -> Callable[[], bool]:
+    """Fill a buffer with the tensors' bytes from ``start`` on, and return its `Share.is_finite`."""
+    description = contents.description
+    wanted = replace(contents.part.slices[0], start=start, size=len(buffer))
+    pieces = list(pieces_of(description.tensors, [wanted]))
+    memory.copy_pieces(contents.tensors, pieces, buffer)
+    expected = [stored.checksum for stored in description.tensors]
+    for index, first, size, _ in pieces:
+        if size < description.tensors[index].size:  # The range cuts through at most two tensors.
+            (expected[index],) = checksums(
+                [on_device(contents.tensors[index], first, first + size)]
+            )
+
+    def check() -> bool:
+        for index, _, size, offset in pieces:
+            checksum = RunningChecksum(device_checksum=description.tensors[index].device_checksum)
+            checksum.update(buffer[offset : offset + size])
+            if checksum.value() != expected[index]:
+                raise CheckpointError(
+                    "a snapshot does not match the digest that the workers agreed on, which may "
+                    "indicate faulty memory"
+                )
+        return description.is_finite
+
+    return check
+
+
+class _NodeSnapshots:
+    """The two files that the node's agent holds. The worker that locks them writes them in turn."""
+
+    def __init__(self, context: WorkerContext) -> None:
+        self._context = context
+        self.files: list[memory.SnapshotFile] = []
+        with suppress(OSError):  # If the agent has exited, training continues without snapshots.
+            self.files = [memory.SnapshotFile(os.open(path, os.O_RDWR)) for path in context.memory]
+        self.is_writer = False
+        self.unconfirmed: tuple[memory.SnapshotFile, Part] | None = None
+        self._checked_size = 0
+
+    def try_to_lock(self) -> bool:
+        """Return whether this worker writes the snapshots, which it then does until it exits."""
+        if self.files and not self.is_writer:
+            with suppress(OSError):
+                fcntl.flock(self.files[0].descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                self.is_writer = True
+        return self.is_writer
+
+    def describe_shortage(self, size: int) -> str | None:
+        """Return why the node cannot keep its copies of a state, if it cannot."""
+        if size > self._checked_size:
+            descriptors = [file.descriptor for file in self.files]
+            budget = memory.memory_budget(self._context.snapshot_memory, descriptors)
+            # The default budget is most of the free memory, of which each joiner needs one copy.
+            joiners = 0 if self._context.snapshot_memory else self._context.local_workers
+            if (needed := (MAX_COPIES_PER_PART + joiners) * size) > budget:
+                return memory.describe_shortage(self._context.node, needed, budget)
+            self._checked_size = size + memory.headroom(size)
+        return None
+
+    def write(self, contents: PartContents) -> float:
+        """Overwrite the older snapshot. Return the CPU time of the allocation, which is rare."""
+
+        def recency(file: memory.SnapshotFile) -> tuple[int, ...]:
+            part = read_header(file.descriptor)
+            return part.snapshot if part else ()
+
+        started = time.thread_time()
+        file = min(self.files, key=recency)
+        file.invalidate()
+        size = contents.part.size
+        try:
+            if shortage := self.describe_shortage(size):
+                raise StateError(shortage)
+            buffer = file.allocate(size, pin_for=memory.pinning_device(contents.tensors))
+        except (StateError, OSError) as error:
+            self._disable(error)
+            return 0.0
+        seconds = time.thread_time() - started
+        contents.write(buffer)
+        self.unconfirmed = file, contents.part
+        return seconds
+
+    def confirm(self) -> None:
+        """Make the snapshot from the last `write` usable."""
+        assert self.unconfirmed
+        (file, part), self.unconfirmed = self.unconfirmed, None
+        file.seal(part)
+
+    def _disable(self, error: Exception) -> None:
+        _log.warning("in-memory snapshots are disabled", reason=str(error))
+        # The files stay open, so that the lock keeps the node's other workers from trying again.
+        self.is_writer = False
+        self._locked_files, self.files = self.files, []
+        for file in self._locked_files:
+            file.invalidate()
+            with suppress(OSError):
+                file.mapping.madvise(mmap.MADV_REMOVE)
