@@ -19,16 +19,13 @@ from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
 
-from reknit.checkpoint.ring_format import open_latest
-from reknit.worker.ring.replica.serialization import load
 
 from reknit.checkpoint.lineage import RunSelection
 from reknit.checkpoint.manifest import MANIFEST, is_checkpoint_file
 from reknit.events import CheckpointFailed
 from reknit.services.checkpoint.app import clean_up_checkpoints
 from reknit.services.checkpoint.decide import Catalog
-from reknit.worker.ring.tracked import Tracked
-from support.checkpoints import JOB, RUN, Model, Saver, catalog_after
+from support.checkpoints import JOB, RUN, Model, Saver, catalog_after, open_latest
 
 KEEP = 2
 
@@ -77,7 +74,7 @@ def one_round(root: Path, first: int, seconds: float) -> tuple[int, int, list[st
     found = 0
     if restored is not None:
         model = Model(-1)
-        load(Tracked(model=model), restored.index.layout, restored.read)
+        restored.load_into(model)
         found = model.encoded_step()
         assert found == restored.manifest.step
     assert found >= committed, f"step {committed} was committed, but step {found} was restored"

@@ -11,7 +11,6 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import fsspec
-import msgspec
 import pytest
 
 from reknit._utils.errors import CheckpointError, StoreUnreachable, UsageError
@@ -19,11 +18,9 @@ from reknit.checkpoint.chunks import StoredData, fetch, verify
 from reknit.checkpoint.commit import commit
 from reknit.checkpoint.directory import KEPT_CLAIMS, claim, list_manifests, read_manifest
 from reknit.checkpoint.local_cache import (
-    commit_locally,
     describe_location,
     list_checkpoints,
     local_directory,
-    mark_uploaded,
     prune_cache,
 )
 from reknit.checkpoint.lookup import find, read_latest
@@ -148,7 +145,7 @@ def test_byte_range_is_read_without_downloading_its_chunks(
     stored = StoredData(path)
     target = memoryview(bytearray(200))
     stored.read_unverified(4000, target, download=False)
-    assert target == snapshot(10).memory[4000:4200]
+    assert target == snapshot(10).data.data[4000:4200]
     assert not list(local_directory(ADDRESS).rglob("chunk-*"))
     (path / stored.manifest.chunks[1].file).write_bytes(b"")
     with pytest.raises(CheckpointError, match=r"chunk-00001.* is truncated"):
@@ -296,62 +293,24 @@ def test_commit_fails_when_chunk_is_missing_from_store(server: ObjectServer) -> 
         commit(storage_path(ADDRESS), one, event_log=None)
 
 
-@pytest.mark.slow
-def test_local_only_checkpoint_is_used_until_later_generation_commits(server: ObjectServer) -> None:
-    first = commit(storage_path(ADDRESS), draft(10), event_log=None)
-    for file in local_directory(ADDRESS).rglob("chunk-*"):
-        file.unlink()  # Simulate chunks that were written by other nodes.
-    mark_uploaded(ADDRESS, first)
-    only = draft(20)
-    commit_locally(ADDRESS, only)
-    assert [
-        (item.manifest and item.manifest.step, describe_location(item))
-        for item in list_checkpoints(ADDRESS, JOB)
-    ] == [
-        (20, "local only"),
-        (10, "uploaded"),
-    ]
-    assert read_latest(ADDRESS, JOB, verify)[0].step == 20  # type: ignore[union-attr]
-    elsewhere = msgspec.structs.replace(draft(15), generation=2)
-    latest = commit(storage_path(ADDRESS), elsewhere, event_log=None)
-    assert read_latest(ADDRESS, JOB, verify)[0].step == 15  # type: ignore[union-attr]
-    mark_uploaded(ADDRESS, latest)
-    assert describe_location(list_checkpoints(ADDRESS, JOB)[0]) == "uploaded and cached"
-
-
-def test_downloads_and_aborted_saves_do_not_evict_the_latest_checkpoint(tmp_path: Path) -> None:
-    save(tmp_path, 10)
-    latest = save(tmp_path, 20)
-    (latest / "not-uploaded").touch()
-    os.utime(latest, (0, 0))
-    (tmp_path / JOB / f"step-00000030-{RUN}-30").mkdir()
+def test_cache_keeps_the_most_recent_checkpoints(tmp_path: Path) -> None:
+    paths = [save(tmp_path, step) for step in (10, 20, 30)]
+    os.utime(paths[1], (0, 0))
     prune_cache(tmp_path / JOB, 2)
-    assert read_manifest(latest).step == 20
+    assert [path.exists() for path in paths] == [True, False, True]
 
 
-def test_cache_pruning_keeps_checkpoints_that_were_never_uploaded(server: ObjectServer) -> None:
-    home = local_directory(ADDRESS)
-    for run, steps in (("old", (10, 20)), (RUN, (30, 40, 50))):
-        for step in steps:
-            path = save(home, step, run=run)
-            if step in (20, 30):
-                (path / "not-uploaded").touch()
-    prune_cache(home / JOB, 2)
-    left = sorted(path.name for path in (home / JOB).iterdir())
-    assert left == ["step-00000020-old-20", f"step-00000040-{RUN}-40", f"step-00000050-{RUN}-50"]
-
-
-@pytest.mark.parametrize("location", ["uploaded and cached", "local only"])
-def test_checkpoint_of_two_writers_is_usable_even_if_its_upload_fails(
-    server: ObjectServer, location: str
+@pytest.mark.parametrize("locations", [["uploaded and cached"], []])
+def test_checkpoint_of_two_writers_exists_once_it_is_uploaded(
+    server: ObjectServer, locations: list[str]
 ) -> None:
-    if location == "local only":
+    if not locations:
         server.refused = frozenset({"PUT"})
     for name in "ba":
         saver = Saver(name, ADDRESS)
-        pending = saver.reach(saver.save(5, "ab", commits_locally=True))
+        pending = saver.reach(saver.save(5, "ab"))
         assert (f"failed to access {ADDRESS}" in str(pending.last_error)) == bool(server.refused)
-    assert [describe_location(item) for item in list_checkpoints(ADDRESS, JOB)] == [location]
+    assert [describe_location(item) for item in list_checkpoints(ADDRESS, JOB)] == locations
 
 
 def test_configured_s3_client_options_are_kept(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -10,14 +10,11 @@ import time
 from pathlib import Path
 
 import pytest
-from reknit.checkpoint.ring_format import open_latest
-from reknit.worker.ring.replica.serialization import load
 
 from reknit.checkpoint.commit import commit
 from reknit.checkpoint.lineage import RunSelection
 from reknit.services.checkpoint.app import clean_up_checkpoints
-from reknit.worker.ring.tracked import Tracked
-from support.checkpoints import JOB, RUN, Model, catalog_after, write_files
+from support.checkpoints import JOB, RUN, Model, catalog_after, open_latest, write_files
 from support.worker.power_cut import Killed, Recorder, Tree, cuts, lay
 
 CHUNK = 16384
@@ -55,7 +52,7 @@ def resumable_step(directory: Path) -> int:
     if restored is None:
         return 0
     model = Model(-1)
-    load(Tracked(model=model), restored.index.layout, restored.read)
+    restored.load_into(model)
     assert model.encoded_step() == restored.manifest.step
     return restored.manifest.step
 

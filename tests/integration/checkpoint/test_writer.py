@@ -2,18 +2,19 @@
 
 from __future__ import annotations
 
+import math
 import os
 import subprocess
 import sys
 from pathlib import Path
 
+import msgspec
 import pytest
-from reknit.checkpoint.ring_format import Index
 from safetensors.numpy import load_file
 
 from reknit._utils.atomic_file import DurableFile, make_directory
-from reknit.checkpoint.chunks import chunk_count
 from reknit.worker.ring.tracked import Tracked
+from reknit.worker.state.snapshots.parts import Part
 from support.checkpoints import CHUNK, JOB, Model, latest_verified, save, snapshot, stored_bytes
 
 
@@ -22,20 +23,21 @@ def test_chunks_are_safetensors_files(tmp_path: Path) -> None:
     files = sorted(path.glob("chunk-*"))
     flat = b"".join(load_file(file)["flat"].tobytes() for file in files)
     copied = snapshot(12)
-    assert flat == bytes(copied.memory)
-    index = Index.decode(next(path.glob("index-*")).read_bytes())
-    assert index.layout == copied.layout
-    assert len(files) == chunk_count(copied.layout.total, CHUNK)
+    assert flat == bytes(copied.data)
+    index = next(path.glob("index-*")).read_bytes()
+    assert msgspec.msgpack.decode(index, type=list[Part]) == [copied.part]
+    assert len(files) == math.ceil(copied.part.size / CHUNK)
 
 
 @pytest.mark.parametrize("workers", [1, 2, 3, 7, 20])
 def test_saved_state_is_independent_of_writer_count(tmp_path: Path, workers: int) -> None:
     path = save(tmp_path, 5, workers=[f"w{i}" for i in range(workers)])
-    assert stored_bytes(path) == bytes(snapshot(5).memory)
+    assert stored_bytes(path) == bytes(snapshot(5).data)
 
 
 def test_empty_state_has_index_and_one_chunk(tmp_path: Path) -> None:
-    assert stored_bytes(save(tmp_path, 0, tracked=Tracked())) == b""
+    save(tmp_path, 0, tracked=Tracked())
+    assert len(latest_verified(tmp_path, JOB)[0].chunks) == 1
 
 
 # --- Durable files ---

@@ -10,8 +10,6 @@ from pathlib import Path
 
 import msgspec
 import pytest
-from reknit.checkpoint.ring_format import assign, file_numbers, open_latest, open_verified
-from reknit.worker.ring.replica.serialization import load
 
 from reknit._utils.errors import CheckpointError, UnsupportedFormat
 from reknit.checkpoint.chunks import verify
@@ -25,8 +23,7 @@ from reknit.checkpoint.manifest import (
     decode_manifest,
     encode_manifest,
 )
-from reknit.worker.ring.tracked import Tracked
-from support.checkpoints import JOB, Model, latest_verified, save
+from support.checkpoints import JOB, Model, latest_verified, open_latest, save
 
 
 def steps(found: tuple[Manifest | None, tuple[str, ...]]) -> int | None:
@@ -46,7 +43,7 @@ def test_latest_checkpoint_is_found_and_restores_state(tmp_path: Path) -> None:
     assert restored is not None
     assert skipped == ()
     model = Model(0)
-    load(Tracked(model=model), restored.index.layout, restored.read)
+    restored.load_into(model)
     assert model.encoded_step() == 30
     assert restored.manifest.chain == 7
 
@@ -294,25 +291,5 @@ def test_checkpoint_of_another_format_is_neither_skipped_nor_deleted(
 
 def test_written_checkpoint_verifies_and_manifest_is_json(tmp_path: Path) -> None:
     path = save(tmp_path, 10)
-    assert verify(path) == read_manifest(path) == open_verified(path).manifest
+    assert verify(path) == read_manifest(path)
     assert json.loads((path / MANIFEST).read_text())["manifest"]["step"] == 10
-
-
-# --- File assignment ---
-
-
-@pytest.mark.parametrize("chunks", [1, 2, 3, 7, 100])
-@pytest.mark.parametrize("workers", [1, 2, 3, 8])
-def test_each_file_is_assigned_to_exactly_one_worker(chunks: int, workers: int) -> None:
-    names = [f"w{i}" for i in range(workers)]
-    parts = assign(file_numbers(chunks), names)
-    assert list(parts) == names
-    assert sorted(n for part in parts.values() for n in part) == list(range(-1, chunks))
-    assert -1 in parts["w0"]
-    counts = [len([n for n in part if n >= 0]) for part in parts.values()]
-    assert max(counts) - min(counts) <= 1
-
-
-def test_assignment_without_workers_is_rejected() -> None:
-    with pytest.raises(CheckpointError):
-        assign(file_numbers(2), [])

@@ -60,7 +60,7 @@ def checkpoint(tmp_path: Path) -> Path:
     headers = msgpack_codec.encode(parts)
     index = StoredFile(INDEX_NUMBER, len(headers), xxhash.xxh3_128_hexdigest(headers), "w")
     (path / index.file).write_bytes(headers)
-    write_manifest(path, Manifest("c", 1, "job", "run", 1, index, chunks, has_parts=True))
+    write_manifest(path, Manifest("c", 1, "job", "run", 1, index, chunks))
     return path
 
 

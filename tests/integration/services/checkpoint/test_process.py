@@ -12,7 +12,6 @@ import pytest
 from reknit.checkpoint.commit import RunRecords
 from reknit.checkpoint.directory import list_manifests
 from reknit.checkpoint.manifest import MANIFEST, PIN
-from reknit.checkpoint.ring_format import saver_claim_name
 from reknit.config.child_process_env import Endpoint
 from reknit.events import (
     CheckpointDeleted,
@@ -97,8 +96,6 @@ def test_cleanup_covers_earlier_terms_that_never_committed(tmp_path: Path) -> No
         records.mark(run)
         assert records.claim(JobSubmitted(run=run, script="t.py", term=term), "log")
         write_files(tmp_path, term, f"{run}-g1n1s7")
-        (tmp_path / JOB / saver_claim_name(run, 1, 1)).touch()
     write_files(tmp_path, 3, "independent-g1n3")
     clean_up_checkpoints(tmp_path, JOB, RUN, keep=1, catalog=Catalog(), event_log="log")
     assert steps_in(tmp_path) == [2, 3]
-    assert [path.name for path in tmp_path.glob("*/.saving-*")] == [saver_claim_name(RUN, 1, 1)]
