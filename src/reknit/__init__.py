@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from .worker.leases.api import lease
     from .worker.leases.file_cache.open_file import open as open  # noqa: A004
     from .worker.process.metrics import log
-    from .worker.ring.gradients.accumulation_schedule import GradientNoise
+    from .worker.ring.gradients.accumulation import GradientNoise
     from .worker.ring.training.ring_api import Ring, join
     from .worker.ring.training.step_api import Step
     from .worker.state.accumulation import accumulation_steps
@@ -37,7 +37,7 @@ __all__ = [
 # `open` is not in `__all__`, so that `from reknit import *` does not shadow the built-in function.
 _LAZY_IMPORTS = {
     "accumulation_steps": "reknit.worker.state.accumulation",
-    "GradientNoise": "reknit.worker.ring.gradients.accumulation_schedule",
+    "GradientNoise": "reknit.worker.ring.gradients.accumulation",
     "join": "reknit.worker.ring.training.ring_api",
     "lease": "reknit.worker.leases.api",
     "load": "reknit.checkpoint.export",

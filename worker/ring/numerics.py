@@ -20,7 +20,7 @@ from reknit.worker.process.preloading import recorder
 
 from .data.batches import Batches
 from .data.dataset_fingerprint import CPU_BUDGET, RESTART_CPU_BUDGET
-from .gradients.module_buffers import preserve_buffers_and_rng
+from .gradients.buffers import preserve_buffers_and_rng
 from .tracked import Tracked
 
 # Math libraries select their kernels with these.

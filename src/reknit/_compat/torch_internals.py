@@ -55,6 +55,11 @@ def copy_all(targets: Sequence[torch.Tensor], sources: Sequence[torch.Tensor]) -
     sys.modules["torch"]._foreach_copy_(targets, sources)
 
 
+def add_all(targets: Sequence[torch.Tensor], sources: Sequence[torch.Tensor]) -> None:
+    """Add each tensor in ``sources`` to the corresponding tensor in ``targets``."""
+    sys.modules["torch"]._foreach_add_(targets, sources)
+
+
 def loss_reduction(node: Any) -> int | None:
     """Return the reduction that the autograd node of a loss has saved, or None for other nodes."""
     return getattr(node, "_saved_reduction", None)

@@ -92,6 +92,8 @@ def test_tensor_functions() -> None:
     assert torch_internals.tensor_version(tensor) > version
     torch_internals.copy_all([tensor], [torch.full((2,), 3.0)])
     assert tensor.tolist() == [3, 3]
+    torch_internals.add_all([tensor], [torch.ones(2)])
+    assert tensor.tolist() == [4, 4]
     with torch.inference_mode():
         assert torch_internals.tensor_version(torch.ones(1)) == 0
     loss = nn.functional.mse_loss(tensor.requires_grad_(), torch.ones(2), reduction="sum")

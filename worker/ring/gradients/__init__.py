@@ -1,1 +1,1 @@
-"""Packs, sums and accumulates a ring worker's gradients for the all-reduce."""
+"""Sums the gradients and merges the module buffers of a step, and accumulates several steps."""

@@ -1,145 +1,166 @@
-"""Gradient accumulation: an optimizer step consists of several *rounds* of one all-reduce each.
+"""Gradient accumulation: an optimizer step consists of several *rounds* with one sum each.
 
-The ring protocol treats each round as an ordinary step, so accumulation does not affect the
-micro-batch assignment, the sample order or the sample ledger. The optimizer runs only after the
-last round. The gradients accumulated in earlier rounds are therefore part of the training state,
-and are saved and transferred like optimizer state.
+The ring treats each round as an ordinary step, so accumulation does not affect the assignment of
+slots, the sample order or the ledger. The optimizer runs only after the last round. The gradients
+of earlier rounds are therefore training state, and are saved and transferred like optimizer state.
 """
 
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Iterable, Mapping, Sequence
-from typing import Any
+import math
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any, Literal, TypeAlias
 
 import msgspec
 import torch
+from torch.utils.hooks import RemovableHandle
 
 from reknit._utils.errors import UnsupportedInRingMode, UsageError
 from reknit.events.common import encode_adaptive_accumulation
-from reknit.worker.ring.collective.step_agreement import StepDecision
 
-from . import accumulation_schedule
-from .accumulation_schedule import GradientNoise, NoiseEstimate
-from .lr_scaling import LearningRateScaler, LrRule
+LrRule: TypeAlias = Literal["linear", "sqrt"]
+_LR_RULES: dict[str, Callable[[float], float]] = {"linear": float, "sqrt": math.sqrt}
 
-SQUARED_NORM = "squared_gradient_of_a_slot"
-"""The name of the metric that holds the squared gradient norm of a micro-batch.
-
-The sample ledger stores it.
-"""
-_NORM_CHUNK = 1 << 16
-"""The number of elements that are converted to fp64 at a time.
-
-Larger chunks miss the cache and are slower.
-"""
+SQUARED_NORM = "squared_gradient_of_a_slot"  # The metric from which the noise is estimated.
+_SMOOTHING = 0.05  # The weight of the latest step, whose own estimate is very noisy.
+MIN_STEPS_BETWEEN_CHANGES = 20  # The moving averages cover about 1 / _SMOOTHING steps.
+_NORM_CHUNK = 1 << 16  # Converting more elements to fp64 at a time would miss the cache.
 
 
-@dataclasses.dataclass(slots=True)
-class GradientTotals:
-    """The sums over the rounds so far."""
+@dataclasses.dataclass(frozen=True, slots=True)
+class GradientNoise:
+    """Adapts the accumulation rounds per step to the gradient noise scale, in powers of two.
 
-    names: list[str]  # The names of the trained parameters.
-    values: list[torch.Tensor]  # Their flat gradients, as one tensor per dtype.
-    counts: list[float]  # For each parameter, the number of slots in which it had a gradient.
-    # Three sums over the slots: their weight, their weighted loss, and the weight of those that
-    # reported a loss.
-    loss_stats: list[float]
+    Args:
+        largest: The maximum number of rounds per step. It must be a power of two and at least 2.
+
+    Raises:
+        UsageError: If ``largest`` is invalid.
+
+    Example::
+
+        for step in ring.steps(
+            dataset, micro_batch=32, accumulate=reknit.GradientNoise(largest=8), lr_rule="sqrt"
+        ):
+            ...
+    """
+
+    largest: int
+
+    def __post_init__(self) -> None:
+        is_power_of_two = self.largest & (self.largest - 1) == 0
+        if self.largest < 2 or not is_power_of_two:
+            raise UsageError(
+                f"largest must be a power of two of at least 2, got {self.largest}",
+                hint="use 2, 4, 8, …",
+            )
 
 
-def _encode_totals(totals: GradientTotals | None) -> list[Any]:
-    """Return the checkpoint format: one list per field, all of which are empty for None."""
-    if totals is None:
-        return [[], [], [], []]
-    return [totals.names, totals.values, totals.counts, totals.loss_stats]
+@dataclasses.dataclass
+class NoiseEstimate:
+    """The running estimate of the gradient noise scale, and the batch size that follows from it.
+
+    The scale is the batch size at which the noise in a gradient is as large as the true gradient
+    (McCandlish et al., "An Empirical Model of Large-Batch Training", 2018).
+    """
+
+    rounds: int = 1
+    # The total variance of a slot's gradient, and the squared norm of the true gradient. Both are
+    # smoothed in the same way, so their ratio needs no bias correction.
+    variance: float = 0.0
+    signal: float = 0.0
+    steps: int = 0  # Since `rounds` has changed.
+
+    @property
+    def scale(self) -> float:
+        """The gradient noise scale, in micro-batches."""
+        if self.variance <= 0:
+            return 0.0
+        return self.variance / self.signal if self.signal > 0 else math.inf
+
+    def observe(
+        self,
+        mean_squared_norm: float,
+        squared_norm_of_mean: float,
+        count: float,
+        slots: int,
+        largest: int,
+    ) -> None:
+        """Include the gradients of a step with ``count`` micro-batches, and choose `rounds`."""
+        excess = mean_squared_norm - squared_norm_of_mean
+        if count < 2 or not math.isfinite(excess):
+            return
+        # These are the unbiased estimators of appendix A.1, for 1 and `count` micro-batches.
+        variance = excess * count / (count - 1)
+        signal = squared_norm_of_mean - variance / count
+        self.variance += _SMOOTHING * (variance - self.variance)
+        self.signal += _SMOOTHING * (signal - self.signal)
+        self.steps += 1
+        if self.steps < MIN_STEPS_BETWEEN_CHANGES:
+            return
+        # The gap between the two thresholds keeps the size constant while the noise is.
+        wanted = self.scale / slots
+        if 2 * self.rounds <= min(wanted, largest):
+            self.rounds *= 2
+            self.steps = 0
+        elif wanted < self.rounds / 2 and self.rounds > 1:
+            self.rounds //= 2
+            self.steps = 0
 
 
-def _decode_totals(fields: Sequence[Any]) -> GradientTotals | None:
-    """Invert `_encode_totals`. This is unambiguous, because every round has loss statistics."""
-    if not any(fields):
-        return None
-    names, values, counts, loss_stats = fields
-    return GradientTotals(names, values, counts, loss_stats)
+def squared_norm(tensors: Iterable[torch.Tensor]) -> float:
+    """Return the sum of the squares of all elements, computed in fp64 and in a fixed order."""
+    total: torch.Tensor | None = None
+    for tensor in tensors:
+        for part in tensor.reshape(-1).split(_NORM_CHUNK):
+            squares = part.double().square().sum()
+            total = squares if total is None else squares + total.to(part.device)
+    return 0.0 if total is None else float(total)
 
 
 class GradientSum:
-    """Accumulates the all-reduced gradients over the rounds of one optimizer step.
+    """Adds up the summed gradients of the rounds of one optimizer step."""
 
-    Each round calls `start_round`, `add` and `record_norm`, in this order.
-
-    Attributes:
-        totals: The sums of the current step, or None if no round has been accumulated.
-        squared_norm: The squared norm of the last complete step's gradient, if ``measures_norm`` is
-            set.
-    """
-
-    def __init__(self, *, measures_norm: bool = False) -> None:
-        self._is_last_round = True
-        self.squared_norm = 0.0
+    def __init__(self, *, measures_norm: bool) -> None:
         self._measures_norm = measures_norm
-        self.totals: GradientTotals | None = None
-
-    def clear(self) -> None:
-        """Reset the accumulated gradients for the next optimizer step."""
-        self.totals = None
+        self._is_last_round = True
+        self.squared_norm = 0.0  # Of the latest complete step's gradient.
+        # The arguments of `add`, summed over the rounds so far.
+        self.totals: tuple[list[str], list[torch.Tensor], list[float]] | None = None
 
     def start_round(self, *, is_last: bool) -> None:
         """Declare whether the next round completes its optimizer step."""
         self._is_last_round = is_last
 
     def add(
-        self,
-        names: list[str],
-        values: list[torch.Tensor],
-        counts: list[float],
-        loss_stats: list[float],
-    ) -> tuple[list[torch.Tensor], list[float], list[float]]:
-        """Add the gradients of one accumulation round, and return the totals.
-
-        The arguments are the fields of `GradientTotals`. A single round is not copied.
-
-        Raises:
-            UnsupportedInRingMode: If this round trains other parameters than the earlier rounds.
-        """
-        totals = self.totals
-        if totals is None:
-            if self._is_last_round:
-                return values, counts, loss_stats
-            totals = GradientTotals(names, [value.clone() for value in values], counts, loss_stats)
-            self.totals = totals
-        elif names != totals.names:
-            differing = ", ".join(sorted(set(names) ^ set(totals.names)))
-            raise UnsupportedInRingMode(
-                f"the accumulation rounds of a step train different parameters: {differing[:200]}",
-                hint=(
-                    "freeze and unfreeze parameters after the loop over the micro-batches, not "
-                    "inside it"
-                ),
-            )
-        else:
+        self, names: list[str], values: list[torch.Tensor], counts: list[float]
+    ) -> tuple[list[torch.Tensor], list[float]]:
+        """Add a round's gradient sections and the counts in its trailer, and return the totals."""
+        if self.totals:
+            earlier_names, earlier_values, earlier_counts = self.totals
+            if names != earlier_names:
+                differing = ", ".join(sorted(set(names) ^ set(earlier_names)))[:200]
+                raise UnsupportedInRingMode(
+                    f"the accumulation rounds of a step train different parameters: {differing}",
+                    hint="freeze and unfreeze parameters after the loop over the micro-batches, "
+                    "not inside it",
+                )
             # Sums that were loaded from a checkpoint or from a peer are in host memory.
-            totals.values = [
+            values = [
                 total.to(new.device).add_(new)
-                for total, new in zip(totals.values, values, strict=True)
+                for total, new in zip(earlier_values, values, strict=True)
             ]
-            totals.counts = [a + b for a, b in zip(totals.counts, counts, strict=True)]
-            totals.loss_stats = [a + b for a, b in zip(totals.loss_stats, loss_stats, strict=True)]
-        return totals.values, totals.counts, totals.loss_stats
+            counts = [total + new for total, new in zip(earlier_counts, counts, strict=True)]
+        elif not self._is_last_round:
+            values = [value.clone() for value in values]
+        self.totals = None if self._is_last_round else (names, values, counts)
+        return values, counts
 
     def record_norm(self, means: Iterable[torch.Tensor]) -> None:
-        """Record the squared norm of a complete step's mean gradient, if it is being measured."""
+        """Measure a complete step's mean gradient, if the noise estimate needs it."""
         if self._measures_norm and self._is_last_round:
             self.squared_norm = squared_norm(means)
-
-
-def squared_norm(tensors: Iterable[torch.Tensor]) -> float:
-    """Return the sum of the squares of all elements, computed in fp64 and in a fixed order."""
-    total = torch.zeros((), dtype=torch.float64, device="cpu")
-    for tensor in tensors:
-        for part in tensor.reshape(-1).split(_NORM_CHUNK):
-            wide = part.double()
-            total = (wide * wide).sum().add(total.to(wide.device))
-    return float(total)
 
 
 class AccumulatedStep(msgspec.Struct, frozen=True):
@@ -156,18 +177,8 @@ class AccumulatedStep(msgspec.Struct, frozen=True):
 class Accumulation:
     """Counts the rounds of each optimizer step, and sums their results.
 
-    In each round, the step loop has the replica add its result to `gradients`, and then calls
-    `add`. After the last round, `end` reads the norm from `gradients` and clears the sums. It also
-    passes the number of rounds to `lr_scaler`, for the next ``optimizer.step()``.
-
-    Args:
-        slots: The number of slots per round.
-        accumulate: The number of rounds per step. See :meth:`Ring.steps`.
-        lr_rule: How the learning rate scales with the number of rounds, or None to leave it
-            unchanged.
-
-    Raises:
-        UsageError: If an argument is invalid.
+    Each round adds to `gradients` and then calls `add`, and `end` follows the last round.
+    `Ring.steps` describes the arguments.
     """
 
     def __init__(
@@ -177,125 +188,193 @@ class Accumulation:
         lr_rule: LrRule | None = None,
     ) -> None:
         self.lr_scaler = LearningRateScaler(lr_rule)
-        if isinstance(accumulate, GradientNoise) and slots < 2:
-            raise UsageError(
-                "GradientNoise compares the micro-batches of a step, but the step has only one",
-                hint="call ring.steps with slots=2 or more",
-            )
-
         self._slots = slots
-        self._schedule: GradientNoise | dict[int, int] | None  # None without accumulation.
+        self._largest = 0  # The limit of a `GradientNoise`.
         if isinstance(accumulate, GradientNoise):
-            self._schedule = accumulate
+            if slots < 2:
+                raise UsageError(
+                    "GradientNoise compares the micro-batches of a step, but the step has only one",
+                    hint="call ring.steps with slots=2 or more",
+                )
+            self._largest = accumulate.largest
+            self._schedule = encode_adaptive_accumulation(accumulate.largest)
         else:
-            self._schedule = accumulation_schedule.parse_schedule(accumulate) or None
-
-        # The number of committed rounds of the current step.
-        self.rounds_done = 0
+            self._schedule = _parse_schedule(accumulate)
+        self.is_enabled = bool(self._schedule)
+        self.measures_noise = bool(self._largest)
         self.gradients = GradientSum(measures_norm=self.measures_noise)
-        self._noise_estimate = NoiseEstimate()
+        self._noise = NoiseEstimate()
         self._clear()
 
     def _clear(self) -> None:
         self.rounds_done = 0
-        self.samples = 0
-        self.metrics: dict[str, tuple[float, float]] = {}  # The mean and the total weight, by name.
-        self.nonfinite: tuple[tuple[int, tuple[int, ...]], ...] = ()
-        self.gradients.clear()
-
-    @property
-    def measures_noise(self) -> bool:
-        """Whether the gradient noise is measured, which needs each micro-batch's gradient norm."""
-        return isinstance(self._schedule, GradientNoise)
-
-    @property
-    def is_enabled(self) -> bool:
-        """Whether an optimizer step may have several rounds."""
-        return self._schedule is not None
+        self._samples = 0
+        self._metrics: dict[str, tuple[float, float]] = {}  # The mean and the total weight.
+        self._nonfinite: tuple[tuple[int, tuple[int, ...]], ...] = ()
 
     def encode_schedule(self) -> dict[int, int]:
         """Return the schedule in the format of ``RunConfiguration.accumulate``."""
-        if isinstance(self._schedule, GradientNoise):
-            return encode_adaptive_accumulation(self._schedule.largest)
-        return self._schedule or {}
+        return self._schedule
 
     def continues_after(self, round_index: int) -> bool:
-        """Return whether the optimizer step needs a further round after the current one.
-
-        Call this before `add` counts the current round, whose index is ``round_index``.
-        """
-        if self._schedule is None:
-            return False
-        if isinstance(self._schedule, GradientNoise):
-            rounds = self._noise_estimate.rounds
-        else:
+        """Return whether a further round follows the current one, which `add` has not counted."""
+        if self.measures_noise:
+            return self.rounds_done + 1 < self._noise.rounds
+        for start, rounds in reversed(self._schedule.items()):
             # The step's first round selects the entry: round 8 if two rounds precede round 10.
-            first_round = round_index - self.rounds_done
-            rounds = accumulation_schedule.rounds_at(self._schedule, first_round)
-        return self.rounds_done + 1 < rounds
+            if start <= round_index - self.rounds_done:
+                return self.rounds_done + 1 < rounds
+        return False
 
-    def add(self, decision: StepDecision, samples: int) -> None:
-        """Add the metrics and the sample count of one round to the step's totals."""
-        for (name, mean), weight in zip(
-            decision.metrics.items(), decision.weights_of_metrics, strict=True
-        ):
-            self._add_metric(name, mean, weight)
-        first_slot = self.rounds_done * self._slots
-        self.nonfinite += tuple((first_slot + slot, ids) for slot, ids in decision.nonfinite)
-        self.samples += samples
+    def add(
+        self,
+        metrics: Mapping[str, tuple[float, float]],
+        nonfinite: Iterable[tuple[int, tuple[int, ...]]],
+        samples: int,
+    ) -> None:
+        """Count a round, given the sum and the weight of each of its metrics."""
+        for name, (total, weight) in metrics.items():
+            mean = total / weight if weight else math.nan
+            earlier_mean, earlier_weight = self._metrics.get(name, (0.0, 0.0))
+            # The mean of a single round is not recomputed, because that could round it.
+            if not earlier_weight:
+                self._metrics[name] = (mean, weight)
+            elif weight:
+                both = earlier_weight + weight
+                self._metrics[name] = ((earlier_mean * earlier_weight + mean * weight) / both, both)
+        for slot, ids in nonfinite:
+            self._nonfinite += ((self.rounds_done * self._slots + slot, ids),)
+        self._samples += samples
         self.rounds_done += 1
 
-    def _add_metric(self, name: str, mean: float, weight: float) -> None:
-        earlier_mean, earlier_weight = self.metrics.get(name, (0.0, 0.0))
-        # The mean of a single round is not recomputed, because that could round it.
-        if not earlier_weight:
-            self.metrics[name] = (mean, weight)
-        elif weight:
-            total = earlier_mean * earlier_weight + mean * weight
-            total_weight = earlier_weight + weight
-            self.metrics[name] = (total / total_weight, total_weight)
-
     def end(self) -> AccumulatedStep:
-        """Return the totals of the completed optimizer step, and reset them for the next step."""
-        mean_squared_norm, measured_slots = self.metrics.pop(SQUARED_NORM, (0.0, 0.0))
-        if isinstance(self._schedule, GradientNoise):
-            self._noise_estimate = accumulation_schedule.observe(
-                self._noise_estimate,
-                mean_squared_norm=mean_squared_norm,
-                squared_norm_of_mean=self.gradients.squared_norm,
-                count=measured_slots,
-                slots=self._slots,
-                largest=self._schedule.largest,
-            )
-        self.lr_scaler.set_rounds(self.rounds_done)
-
-        metrics = {name: mean for name, (mean, _) in sorted(self.metrics.items())}
-        # The estimate counts slots. With 64 samples in 8 slots, a scale of 3 is 24 samples.
+        """Return the totals of the completed optimizer step, and reset them."""
         noise_samples = 0.0
-        if measured_slots:
-            noise_samples = self._noise_estimate.scale * self.samples / measured_slots
+        if SQUARED_NORM in self._metrics:
+            mean_squared_norm, count = self._metrics.pop(SQUARED_NORM)
+            self._noise.observe(
+                mean_squared_norm, self.gradients.squared_norm, count, self._slots, self._largest
+            )
+            noise_samples = self._noise.scale * self._samples / count
+        self.lr_scaler.rounds = self.rounds_done
+        metrics = {name: mean for name, (mean, _) in sorted(self._metrics.items())}
         result = AccumulatedStep(
-            self.rounds_done, self.samples, metrics, self.nonfinite, noise_samples
+            self.rounds_done, self._samples, metrics, self._nonfinite, noise_samples
         )
         self._clear()
         return result
 
     def state_dict(self) -> dict[str, Any]:
-        """Return this step's accumulated gradients and metrics, and the gradient noise estimate."""
+        """Return the totals of the rounds so far, and the noise estimate."""
         return {
             "done": self.rounds_done,
-            "samples": self.samples,
-            "metrics": self.metrics,
-            "nonfinite": self.nonfinite,
-            "gradients": _encode_totals(self.gradients.totals),
-            "noise": dataclasses.astuple(self._noise_estimate),
+            "samples": self._samples,
+            "metrics": self._metrics,
+            "nonfinite": self._nonfinite,
+            "gradients": self.gradients.totals,
+            "noise": dataclasses.astuple(self._noise),
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Restore the gradient accumulation state that :meth:`state_dict` returned."""
+        """Continue from the result of `state_dict`."""
         self.rounds_done = state["done"]
-        self.samples = state["samples"]
-        self.metrics = dict(state["metrics"])
-        self.nonfinite = state["nonfinite"]
-        self.gradients.totals = _decode_totals(state["gradients"])
-        self._noise_estimate = NoiseEstimate(*state["noise"])
+        self._samples = state["samples"]
+        self._metrics = dict(state["metrics"])
+        self._nonfinite = state["nonfinite"]
+        self.gradients.totals = state["gradients"]
+        self._noise = NoiseEstimate(*state["noise"])
+
+
+def _parse_schedule(accumulate: object) -> dict[int, int]:
+    """Return the rounds per step by starting round, in order, or nothing without accumulation."""
+    schedule = {0: accumulate} if isinstance(accumulate, int) else accumulate
+    if not isinstance(schedule, Mapping):
+        raise UsageError(
+            f"invalid value for accumulate: {accumulate!r}",
+            hint="pass a number such as 4, a schedule such as {0: 1, 1000: 4}, or "
+            "reknit.GradientNoise(largest=8)",
+        )
+    for first, rounds in schedule.items():
+        if type(first) is not int or first < 0:
+            raise UsageError(
+                f"invalid step {first!r} in the accumulate schedule",
+                hint="use non-negative integers as keys; for example, {0: 1, 1000: 4} accumulates "
+                "4 rounds from step 1000 on",
+            )
+        if type(rounds) is not int or rounds < 1:
+            raise UsageError(
+                f"accumulate must be an integer of at least 1, got {rounds!r} for step {first}"
+            )
+    return {} if schedule == {0: 1} else dict(sorted(schedule.items()))
+
+
+class LearningRateScaler:
+    """Scales the learning rates during ``optimizer.step()``, so that schedulers do not see it."""
+
+    def __init__(self, rule: LrRule | None) -> None:
+        if rule not in (None, *_LR_RULES):
+            raise UsageError(
+                f"unknown lr_rule {rule!r}", hint="use one of linear, sqrt, or omit lr_rule"
+            )
+        self.rounds = 1  # Of the latest complete step.
+        self._rule = rule or ""
+        # For each running `step()`, outermost first: the groups that it has scaled, with their
+        # unscaled rates.
+        self._calls: list[list[tuple[dict[str, Any], Any]]] = []
+        self._hooks: list[RemovableHandle] = []
+
+    def register_hooks(self, optimizers: Iterable[torch.optim.Optimizer]) -> None:
+        """Apply the rule, if any, to these optimizers."""
+        if not self._rule:
+            return
+        for optimizer in optimizers:
+            for group in optimizer.param_groups:
+                if not isinstance(group.get("lr"), float | int | torch.Tensor):
+                    raise UsageError(
+                        f"lr_rule cannot be used with {type(optimizer).__name__}, which chooses "
+                        "its own learning rate",
+                        hint="omit lr_rule",
+                    )
+            self._hooks += [
+                optimizer.register_step_pre_hook(self._scale),
+                optimizer.register_step_post_hook(self._restore),
+            ]
+
+    def _scale(self, optimizer: torch.optim.Optimizer, args: Any, kwargs: dict[str, Any]) -> None:
+        closure = args[1] if len(args) > 1 else kwargs.get("closure")  # `args[0]` is the optimizer.
+        if closure is not None:
+            raise UsageError(
+                f"lr_rule cannot be used with {type(optimizer).__name__}.step(closure), because "
+                "the batch size is unknown until the closure has run",
+                hint="compute the gradient first and call step() without a closure, or omit "
+                "lr_rule",
+            )
+        # Calls are nested if an optimizer calls its base class, shares its groups with an
+        # optimizer inside it, or is tracked under two names.
+        scaled = {id(group) for call in self._calls for group, _ in call}
+        self._calls.append([])
+        for group in optimizer.param_groups:
+            if self.rounds > 1 and id(group) not in scaled:
+                self._calls[-1].append((group, group["lr"]))
+                group["lr"] = group["lr"] * _LR_RULES[self._rule](self.rounds)
+
+    def _restore(self, *_: object) -> None:
+        for group, lr in self._calls.pop():
+            group["lr"] = lr
+
+    def check_and_reset(self) -> None:
+        """Forget the calls of ``optimizer.step()`` that have ended with an exception."""
+        if any(self._calls):
+            raise UsageError(
+                "optimizer.step() raised an exception that the script caught, so lr_rule could "
+                "not restore the learning rate",
+                hint="do not catch exceptions from optimizer.step(), or omit lr_rule",
+            )
+        self._calls.clear()
+
+    def close(self) -> None:
+        """Restore any scaled rates, and remove the hooks."""
+        while self._calls:
+            self._restore()
+        for hook in self._hooks:
+            hook.remove()
