@@ -18,14 +18,6 @@ from .participants import WorkerIncarnation
 from .phi_accrual import Window
 
 
-class Computation(NamedTuple):
-    """The step that a worker is computing."""
-
-    incarnation: int
-    step: int
-    started_at: float
-
-
 class ReachabilityReport(NamedTuple):
     """An agent's report of the nodes that it cannot reach."""
 
@@ -55,7 +47,6 @@ class LivenessEvidence:
     Attributes:
         heartbeat_windows: The recent heartbeat intervals, by worker ID or `node_key`.
         heartbeats: The latest heartbeat of each worker.
-        computations: The current computation of each worker.
         last_heartbeat: Time of the latest heartbeat from any sender, if one has arrived.
         heartbeat_interval: Seconds between two heartbeats of an agent in this job's mode.
         disconnected: Time of the broker's disconnect notification, by worker ID or `node_key`.
@@ -68,7 +59,6 @@ class LivenessEvidence:
 
     heartbeat_windows: Mapping[str, Window] = dataclasses.field(default_factory=dict)
     heartbeats: Mapping[str, WorkerHeartbeat] = dataclasses.field(default_factory=dict)
-    computations: Mapping[str, Computation] = dataclasses.field(default_factory=dict)
     last_heartbeat: float | None = None
     heartbeat_interval: float = INTERVAL
 

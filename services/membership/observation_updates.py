@@ -23,8 +23,8 @@ from reknit.events import (
 from reknit.events.heartbeats import INTERVAL, RESTART_MODE_INTERVAL
 
 from . import tracing
-from .local_state import Computation, LocalObservations, ReachabilityReport, is_node_key, node_key
-from .observations import COMPUTING_PHASES, is_silence_an_outage
+from .local_state import LocalObservations, ReachabilityReport, is_node_key, node_key
+from .observations import is_silence_an_outage
 from .participants import WorkerIncarnation
 from .phi_accrual import Window
 from .state import LogState
@@ -71,7 +71,6 @@ class _HeartbeatBatch:
         self._failure_reported_at = local.liveness.failure_reported_at
         # By worker:
         self._heartbeats = dict(local.liveness.heartbeats)
-        self._computations = dict(local.liveness.computations)
         # By node:
         self._latencies = dict(local.latencies)
         self._reports = dict(local.liveness.reachability_reports)
@@ -114,7 +113,6 @@ class _HeartbeatBatch:
 
     def add_worker(self, heartbeat: WorkerHeartbeat, now: float) -> None:
         self._heartbeats[heartbeat.worker] = heartbeat
-        _update_computation(self._computations, heartbeat, now)
         self._mark_alive(heartbeat.worker, now)
 
     def _mark_alive(self, key: str, now: float) -> None:
@@ -131,7 +129,6 @@ class _HeartbeatBatch:
             heartbeat_interval=self._interval,
             heartbeat_windows=self._windows,
             heartbeats=self._heartbeats,
-            computations=self._computations,
             disconnected=self._disconnected,
             failure_reported_at=self._failure_reported_at,
             reachability_reports=self._reports,
@@ -144,23 +141,6 @@ class _HeartbeatBatch:
         )
         return frozen.replace(
             self._local, liveness=liveness, restart=restart, latencies=self._latencies
-        )
-
-
-def _update_computation(
-    computations: dict[str, Computation], heartbeat: WorkerHeartbeat, now: float
-) -> None:
-    """Record when the worker started to compute its current step."""
-    if heartbeat.phase not in COMPUTING_PHASES:
-        computations.pop(heartbeat.worker, None)
-        return
-
-    before = computations.get(heartbeat.worker)
-    position = (heartbeat.incarnation, heartbeat.step)
-    if before is None or (before.incarnation, before.step) != position:
-        started_at = now - heartbeat.in_phase
-        computations[heartbeat.worker] = Computation(
-            heartbeat.incarnation, heartbeat.step, started_at
         )
 
 
@@ -240,7 +220,6 @@ def _monitor_new_ring(
         local.liveness,
         heartbeat_windows=restrict(windows, names | agents),
         heartbeats=restrict(local.liveness.heartbeats, names),
-        computations=restrict(local.liveness.computations, names),
         pending_probes=restrict(local.liveness.pending_probes, names),
         failure_reported_at=report_times,
     )

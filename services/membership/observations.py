@@ -24,8 +24,6 @@ OUTAGE_INTERVALS = 3
 # because all nodes may really have failed.
 MAX_CUT_OFF_SECONDS = 60.0
 
-COMPUTING_PHASES = ("compute", "user", "evaluate")
-
 
 def update_timer(since: float | None, now: float, *, is_active: bool) -> float | None:
     """Return since when a condition has held, or ``None`` if it does not hold now."""

@@ -9,7 +9,6 @@ from reknit.events import (
     Event,
     ProcessStateChanged,
     RingBroken,
-    WorkerCaughtUp,
     WorkerDying,
     WorkerExited,
     WorkerFailed,
@@ -36,7 +35,7 @@ def record_trace_cause(
     `trace` is the event's traceparent, or empty. `published_at` is its wall-clock time, or 0 if
     that is unknown.
     """
-    if isinstance(event, WorkerRegistered | WorkerCaughtUp):
+    if isinstance(event, WorkerRegistered):
         if not trace or local.traces.joins.get(event.worker) == trace:
             return local
         joins = {**local.traces.joins, event.worker: trace}

@@ -102,7 +102,7 @@ def _apply_to_live_worker(log_state: LogState, worker: Worker, event: Event) -> 
     match event:
         case WorkerLeaving():
             return _on_leaving(log_state, worker, event)
-        case WorkerCaughtUp():
+        case WorkerCaughtUp() if worker.key in log_state.member_keys:
             return update_worker(log_state, worker, has_state=True)
         case WorkerFinished() if log_state.open:
             return _on_finished(log_state, worker, event)
@@ -212,6 +212,8 @@ def _mark_exiting(log_state: LogState, event: WorkerDying) -> LogState:
 
 
 def _is_exit_requested(log_state: LogState, worker: Worker) -> bool:
+    if not worker.has_state and log_state.has_completed():
+        return True  # No peer remains to send the state, so the worker exits by itself.
     return log_state.stop_request is not None or log_state.is_leaving(worker)
 
 
@@ -245,8 +247,8 @@ def _is_graceful_exit(log_state: LogState, process: WorkerIncarnation, event: Wo
     """
     if event.expected or log_state.stop_request is not None:
         return True
-    if event.code == 0 and not log_state.is_registered(process):
-        return True  # The script succeeded without joining the ring.
+    if event.code == 0 and (not log_state.is_registered(process) or log_state.has_completed()):
+        return True  # The script succeeded without joining the ring, or joined too late.
     if ending := log_state.endings.get(process):
         return ending.is_graceful or ending.was_refused
     worker = live_incarnation(log_state, *process)

@@ -8,7 +8,6 @@ from typing import NamedTuple, TypeVar
 
 from reknit.events import (
     CheckpointRestored,
-    EvaluationDiffers,
     Event,
     JobFinished,
     StepNotFinite,
@@ -42,7 +41,6 @@ class UnresolvedFailures:
         diverged: The divergence of each worker that has not resynced yet.
         nodes_diverged: The divergences in this run that count against each node.
         not_finite: The current series of non-finite steps.
-        evaluation_mismatch: The latest evaluation for which two workers computed different results.
     """
 
     failed: Mapping[str, WorkerFailed] = dataclasses.field(default_factory=dict)
@@ -52,7 +50,6 @@ class UnresolvedFailures:
         default_factory=dict
     )
     not_finite: NonFiniteSteps | None = None
-    evaluation_mismatch: EvaluationDiffers | None = None
 
     def apply(self, event: Event, status: Status) -> UnresolvedFailures:  # noqa: PLR0911 - One case per event type.
         """Return the unresolved failures after one event, given the job status after it."""
@@ -75,8 +72,6 @@ class UnresolvedFailures:
             case StepNotFinite() if event.run == status.run:
                 first = self.not_finite.first if self.not_finite is not None else event
                 return dataclasses.replace(self, not_finite=NonFiniteSteps(first, event))
-            case EvaluationDiffers() if event.run == status.run:
-                return dataclasses.replace(self, evaluation_mismatch=event)
             case StepsCommitted() | CheckpointRestored() if self.not_finite is not None:
                 return self._finite_again(event, status)
             case JobFinished(outcome="completed" | "stopped"):

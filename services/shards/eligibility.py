@@ -20,13 +20,9 @@ class EligibleWorkers:
 
 
 def select_eligible_workers(
-    world: WorldChanged, synced: frozenset[Key], leaving: frozenset[Key], min_nodes: int
+    world: WorldChanged, synced: frozenset[Key], leaving: frozenset[Key]
 ) -> EligibleWorkers:
     """Choose the workers for micro-batches: active workers that are synced and not leaving.
-
-    The exception is a departure that leaves fewer than `min_nodes` nodes, so that the job will
-    pause. The leaving workers must then continue until a checkpoint is saved. They keep their
-    micro-batches, because only workers with micro-batches take part in the decision to save.
 
     If no worker qualifies, the fallbacks are synced spares, then leaving workers, then syncing
     workers.
@@ -37,11 +33,9 @@ def select_eligible_workers(
 
     synced_members = [member for member in world.members if key_of(member) in synced]
     staying = [member for member in synced_members if not departing(member)]
-    would_lose_quorum = bool(staying) and len({member.node for member in staying}) < min_nodes
-    available = synced_members if would_lose_quorum else staying
-    active = [member for member in available if member.role == "active"]
+    active = [member for member in staying if member.role == "active"]
 
-    best_group = active or available or synced_members or list(world.members)
+    best_group = active or staying or synced_members or list(world.members)
     workers = tuple(member.worker for member in best_group)
 
     chosen = frozenset(workers)

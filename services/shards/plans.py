@@ -31,7 +31,7 @@ def next_plan(
         return None, state.tracker
 
     slots = state.sample_schedule.slots
-    chosen = select_eligible_workers(world, state.synced, state.leaving, state.min_nodes)
+    chosen = select_eligible_workers(world, state.synced, state.leaving)
     plan = state.plan
     if plan is None or plan.generation != world.generation:
         ranges = _initial_ranges(state, slots, chosen.workers)

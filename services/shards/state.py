@@ -51,7 +51,6 @@ class ShardsState:
         job: The job's name.
         run: ID of the current run; empty before the first run.
         over: Whether the run has finished.
-        min_nodes: The minimum number of nodes, below which the job pauses.
         world: The run's latest membership.
         world_trace: Traceparent of the latest membership change.
         members: The worker ID and incarnation of each member of `world`.
@@ -71,7 +70,6 @@ class ShardsState:
     job: str
     run: str = ""
     over: bool = False
-    min_nodes: int = 1
     world: WorldChanged | None = None
     world_trace: str = ""
     members: frozenset[Key] = frozenset()
@@ -115,8 +113,7 @@ def apply_event(state: ShardsState, event: Event, seq: int, trace: str) -> Shard
     """Return a job's work assignment state after applying one event from the event log."""
     match event:
         case JobSubmitted() if lifecycle.is_run_start(event, state.run, over=state.over):
-            state = _reset_for_new_run(state, event.run)
-            return dataclasses.replace(state, min_nodes=event.min_nodes)
+            return _reset_for_new_run(state, event.run)
         case JobFinished() if lifecycle.is_run_end(event, state.run, over=state.over):
             return dataclasses.replace(state, over=True)
         case AgentJoined():
@@ -185,16 +182,9 @@ def _record_registration(state: ShardsState, event: WorkerRegistered) -> ShardsS
 def _mark_synced(state: ShardsState, event: WorkerCaughtUp) -> ShardsState:
     """Mark a member, or a worker that has registered in this run, as having the training state."""
     key = (event.worker, event.incarnation)
-    if key in state.members or _is_registered(state, event.worker, event.incarnation):
+    if key in state.members:
         return dataclasses.replace(state, synced=state.synced | {key})
     return state
-
-
-def _is_registered(state: ShardsState, worker: str, incarnation: int) -> bool:
-    registration = state.registered.get(worker)
-    if registration is None:
-        return False
-    return registration.run == state.run and registration.incarnation == incarnation
 
 
 def _mark_restored(state: ShardsState, event: CheckpointRestored) -> ShardsState:

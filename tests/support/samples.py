@@ -284,7 +284,6 @@ SAMPLES: tuple[events.Event | events.Heartbeat, ...] = (
         handshake_seconds=0.002,
         decision="slots 3 to 4 of n3-0: n1-0 takes 3, n2-0 takes 4",
     ),
-    events.RingRepaired(worker="n1-0", generation=3, without=("n2-0",), step=41, seconds=0.75),
     events.RingRecovered(worker="n1-0", generation=3, step=41, seconds=0.0625, computed_again=2),
     events.WorldChanged(
         generation=3,
@@ -329,7 +328,6 @@ SAMPLES: tuple[events.Event | events.Heartbeat, ...] = (
         times={12: 2},
         seconds=0.25,
         metrics={"accuracy": 0.5},
-        dead=1,
         orders=(
             events.OrderDrawn(
                 run="r1", epoch=1, worker="w0", digest=77, batches=9, samples=50, distinct=49
@@ -361,21 +359,6 @@ SAMPLES: tuple[events.Event | events.Heartbeat, ...] = (
         skipped=("c8: no manifest",),
     ),
     events.CheckpointDeleted(checkpoint="c6", reason="only 5 are kept"),
-    events.EvaluationPart(
-        run="r1",
-        evaluation="after/100/validation/0",
-        step=100,
-        worker="n2-0",
-        generation=3,
-        scores=(
-            events.Scores(
-                names=("accuracy", "loss"),
-                numbers=(4, 7),
-                sums=(3.0, 0.5, 4.0, 0.25),
-                weights=(4.0,) * 4,
-            ),
-        ),
-    ),
     events.EvaluationFinished(
         run="r1",
         evaluation="after/100/validation/0",
@@ -385,15 +368,6 @@ SAMPLES: tuple[events.Event | events.Heartbeat, ...] = (
         means={"accuracy": 0.875},
         samples=8,
         seconds=0.5,
-    ),
-    events.EvaluationDiffers(
-        run="r1",
-        evaluation="after/100/validation/0",
-        step=100,
-        micro_batches=(7, 8),
-        worker="n2-0",
-        first="n1-0",
-        detail="loss is 0.25 in the first result, but 0.5 in the second",
     ),
     events.Alert(
         alert="worker-lost",

@@ -31,7 +31,6 @@ from reknit.network.gossip.dissemination import GossipEvent
 from reknit.worker.process import agent_channel, liveness_lock
 
 from . import endpoints, procfs
-from .broker_outage import DeathNotices
 from .decision.actions import (
     Action,
     CheckHealth,
@@ -129,7 +128,6 @@ class Agent:
 
         # The direct connections to other nodes.
         self._network = NodeNetwork(context, self._on_gossip)
-        self._death_notices = DeathNotices(context)
 
         # The parts that make a restart fast and lossless.
         self._snapshots = SnapshotStore(context)
@@ -206,7 +204,6 @@ class Agent:
             end = await self._ended
             await self._job.flush(self._report)
         finally:
-            self._death_notices.close()
             self._network.close()
             startup.cancel()
             if ticker is not None:
@@ -349,16 +346,9 @@ class Agent:
             self._reporter.record_process_states(
                 {worker: sample.letter for worker, sample in samples.items()}
             )
-            self._handle_outages(bus)
+            if message := self._outages.poll(bus.connected, time.monotonic()):
+                self._report(message)
             await self._send_heartbeat(bus)
-
-    def _handle_outages(self, bus: Bus) -> None:
-        if message := self._outages.poll(bus.connected, time.monotonic()):
-            self._report(message)
-        if self._state.is_run_over:
-            return
-        if message := self._death_notices.poll(self._job.world):
-            self._report(message)
 
     async def _send_heartbeat(self, bus: Bus) -> None:
         await self._job.send_heartbeat(bus, self._reporter.heartbeat())
@@ -381,7 +371,6 @@ class Agent:
         if code is None or running.ended:
             return
         running.detach()
-        self._death_notices.reaped(running.handle.pid, code)
         exited = running.build_exit_input(code, time.monotonic(), orphaned=self._forkserver.lost)
         if worker in self._ranks:
             exited = self._ranks.on_exit(exited)
@@ -473,7 +462,6 @@ class Agent:
     ) -> None:
         """Start to follow the output, the heartbeats and the exit of a new worker process."""
         running = self._workers.add(worker, process, incarnation, oom_kills)
-        self._death_notices.forked(worker, process.handle.pid, process.lock)
         self._tasks.start(self._job.subscribe_heartbeats(worker, self._on_heartbeat))
         running.attach(asyncio.get_running_loop(), lambda: self._on_exit(worker, running))
 

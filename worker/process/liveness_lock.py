@@ -28,9 +28,8 @@ from reknit._utils import memfd
 _PAGE_BYTES = mmap.PAGESIZE
 # Offset in the shared page at which the holder stores its PID. The mutex takes about 40 bytes.
 _HOLDER_OFFSET = 2048
-# The PID is followed by three 64-bit integers, which the holder shares with the waiting process.
-_GENERATION_OFFSET = _HOLDER_OFFSET + 8
-_STEP_OFFSET = _GENERATION_OFFSET + 8
+# The PID is followed by two 64-bit integers, which the holder shares with the waiting process.
+_STEP_OFFSET = _HOLDER_OFFSET + 8
 _JOINED_SEQ_OFFSET = _STEP_OFFSET + 8
 _PTHREAD_PROCESS_SHARED = 1
 _PTHREAD_MUTEX_ROBUST = 1
@@ -46,7 +45,7 @@ class LivenessLock:
     process is being spawned. Each process closes its own mapping of the shared page.
 
     The page also stores values that must remain readable after the holder dies: a worker's
-    `generation` and `step`, or an agent's `joined_seq`.
+    `step`, or an agent's `joined_seq`.
     """
 
     def __init__(self, fd: int) -> None:
@@ -71,7 +70,6 @@ class LivenessLock:
         self._page: int = page
         self._mutex = ctypes.c_void_p(page)
         self._holder = ctypes.c_int.from_address(page + _HOLDER_OFFSET)
-        self._generation = ctypes.c_int64.from_address(page + _GENERATION_OFFSET)
         self._step = ctypes.c_int64.from_address(page + _STEP_OFFSET)
         self._joined_seq = ctypes.c_int64.from_address(page + _JOINED_SEQ_OFFSET)
         # One thread may close the page while another reads it. The setters need no lock, because
@@ -123,16 +121,6 @@ class LivenessLock:
         """PID of the process that acquired the lock; 0 if it has not been acquired."""
         with self._mapping_lock:
             return int(self._holder.value)
-
-    @property
-    def generation(self) -> int:
-        """The generation of a worker that holds the lock, or 0. Readable after `close`."""
-        with self._mapping_lock:
-            return int(self._generation.value)
-
-    @generation.setter
-    def generation(self, number: int) -> None:
-        self._generation.value = number
 
     @property
     def joined_seq(self) -> int:
@@ -206,7 +194,6 @@ class LivenessLock:
                 return
             # Private copies keep the values readable after the page is unmapped.
             self._holder = ctypes.c_int(self._holder.value)
-            self._generation = ctypes.c_int64(self._generation.value)
             self._step = ctypes.c_int64(self._step.value)
             self._joined_seq = ctypes.c_int64(self._joined_seq.value)
             self._libc.munmap(self._mutex, ctypes.c_size_t(_PAGE_BYTES))
@@ -218,12 +205,6 @@ def hold_as_worker(lock: LivenessLock) -> None:
     global _worker_lock  # noqa: PLW0603 - A process holds one lock.
     _worker_lock = lock
     lock.hold()
-
-
-def note_generation(generation: int) -> None:
-    """Store this worker's membership generation, which the agent reads if the worker dies."""
-    if _worker_lock is not None:
-        _worker_lock.generation = generation
 
 
 def note_step(step: int) -> None:

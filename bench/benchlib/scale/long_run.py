@@ -81,11 +81,6 @@ class LongRun:
 
     def _evaluation(self) -> Iterator[ev.Event]:
         name = f"evaluation-{self._step}"
-        scores = ev.Scores(("loss",), (0,), (1.0,), (1.0,))
-        part = ev.EvaluationPart(
-            RUN, name, self._step, self._workers[0], self._generation, (scores,)
-        )
-        yield from [part] * len(self._workers)
         yield ev.EvaluationFinished(RUN, name, self._step, self._workers[0], means={"loss": 1.0})
 
     def _checkpoint(self) -> Iterator[ev.Event]:

@@ -21,11 +21,6 @@ from reknit.services.membership.topology import build_topology, natural_sort_key
 from .order import first_order, next_order
 
 # ---------------------------------------------------------------------------------- Joining workers
-# While a ring is running and a member has the training state, a joining worker syncs outside the
-# ring. The worker is admitted only after it has published `worker.caught_up`, so the ring never
-# waits for it. Without such a ring (at the start, while paused, or after all state was lost), all
-# registered workers are admitted and sync inside the ring.
-#
 # Workers of a quarantined node wait. The caller overrides that if the quorum needs them, and uses
 # `unquarantined_waiting_workers` to start a new ring.
 #
@@ -34,8 +29,8 @@ from .order import first_order, next_order
 
 # Seconds to wait for more joining workers, so that one membership change admits them all.
 JOIN_WINDOW = 0.1
-# Replaces `JOIN_WINDOW` while other joining workers are still syncing.
-JOIN_SYNC_WINDOW = 1.0
+# Replaces `JOIN_WINDOW` while other joining workers are still starting.
+JOIN_START_WINDOW = 1.0
 # Minimum seconds between a membership change and the next admission.
 QUIET_AFTER_WORLD = 0.3
 
@@ -55,7 +50,7 @@ def workers_to_admit(
 ) -> tuple[Worker, ...]:
     """Return the workers that the next membership change admits, in arrival order.
 
-    While a ring is running, a worker must have caught up, and must be neither quarantined nor
+    While a ring is running, a worker must be neither quarantined nor
     suspect. An unresponsive worker would stall the ring as soon as it was admitted. If no member
     can send its state, all waiting workers are returned, including quarantined ones.
     """
@@ -63,9 +58,7 @@ def workers_to_admit(
     if not log_state.has_state_source(gone):
         return workers
     quarantined = quarantined_nodes(log_state, local, now)
-    candidates = [
-        worker for worker in workers if worker.has_state and worker.node not in quarantined
-    ]
+    candidates = [worker for worker in workers if worker.node not in quarantined]
     return tuple(worker for worker in candidates if not is_suspect(log_state, local, worker, now))
 
 
@@ -86,18 +79,11 @@ def unquarantined_waiting_workers(
     return tuple(worker for worker in waiting_workers(log_state) if worker.node not in quarantined)
 
 
-def syncing_joiners(log_state: LogState, gone: Collection[str]) -> tuple[Worker, ...]:
-    """Return the joining workers that have not caught up yet, in arrival order."""
-    if not log_state.has_state_source(gone):
-        return ()
-    return tuple(worker for worker in waiting_workers(log_state) if not worker.has_state)
-
-
-def is_admission_due(local: LocalObservations, now: float, *, has_syncing_workers: bool) -> bool:
+def is_admission_due(local: LocalObservations, now: float, *, expects_more: bool) -> bool:
     """Return whether the delay that batches joining workers has expired."""
     if local.ring.joins_since is None:
         return False
-    window = JOIN_SYNC_WINDOW if has_syncing_workers else JOIN_WINDOW
+    window = JOIN_START_WINDOW if expects_more else JOIN_WINDOW
     if local.world_at is not None and now < local.world_at + QUIET_AFTER_WORLD:
         return False
     return now >= local.ring.joins_since + window
@@ -110,7 +96,7 @@ def admission_deadlines(local: LocalObservations) -> list[float]:
     """
     if local.ring.joins_since is None:
         return []
-    return [local.ring.joins_since + JOIN_WINDOW, local.ring.joins_since + JOIN_SYNC_WINDOW]
+    return [local.ring.joins_since + JOIN_WINDOW, local.ring.joins_since + JOIN_START_WINDOW]
 
 
 def is_suspect(log_state: LogState, local: LocalObservations, worker: Worker, now: float) -> bool:

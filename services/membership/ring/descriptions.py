@@ -111,21 +111,9 @@ def describe_joins(joiners: Sequence[Worker], members: Sequence[Member]) -> list
     return clauses
 
 
-def describe_syncing(workers: Sequence[Worker]) -> list[str]:
-    """Describe the joining workers that are still copying the training state."""
-    return _clause([worker.worker for worker in workers], "is still syncing", "are still syncing")
-
-
 def describe_quarantined(quarantined: Mapping[str, Quarantine]) -> list[str]:
     """Describe the quarantined nodes whose workers are waiting for admission."""
     return [f"{node} is not admitted ({quarantined[node].reason})" for node in sorted(quarantined)]
-
-
-def describe_state_holders(workers: Sequence[Worker]) -> list[str]:
-    """Describe the joining workers that have the training state after all members were lost."""
-    return _clause(
-        [worker.worker for worker in workers], "has the latest state", "have the latest state"
-    )
 
 
 def describe_promotions(before: Sequence[Member], members: Sequence[Member]) -> list[str]:

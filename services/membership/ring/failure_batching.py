@@ -28,7 +28,7 @@ from reknit.services.membership.observations import has_elapsed, node_is_gone
 from reknit.services.membership.participants import key_of
 from reknit.services.membership.state import LogState
 
-from .failure_detector import Verdict
+from .failure_detector import COMPUTING_PHASES, Verdict, live_heartbeats, longest_wait
 
 # Seconds for which the set of failed workers must remain unchanged.
 SETTLE_SECONDS = 0.1
@@ -51,6 +51,10 @@ REBUILD_DELAY = 0.15
 # Replaces `REBUILD_DELAY` if a worker broke the link after a divergence, since no death follows.
 DIVERGENCE_REBUILD_DELAY = 0.01
 
+# Seconds within which a member reports that it cannot connect to its successor.
+CONNECT_SECONDS = 1.75
+# Seconds before finished members are removed, in which a heartbeat corrects an outdated phase.
+FINISH_WAIT = 0.35
 _MAX_DOUBLINGS = 8
 
 
@@ -81,6 +85,8 @@ def is_removal_due(
     if waited >= MAX_DELAY:
         return True
 
+    if not verdict.dead and log_state.has_completed():
+        return waited >= FINISH_WAIT
     has_settled = now - removal.changed_at >= SETTLE_SECONDS
     has_inferred_death = not verdict.certain
     if has_inferred_death:
@@ -142,7 +148,7 @@ def removable_workers(log_state: LogState, verdict: Verdict) -> frozenset[str]:
     suppose that worker A finishes in generation 5, and the death of B then leads to generation 6,
     which still lists A. The neighbors of A would wait for it to connect, so A must be removed.
     """
-    if not log_state.has_completed():
+    if not log_state.has_completed() or verdict.awaits_ring:
         return verdict.gone  # The dead workers, and those that have exited gracefully.
     finished = {
         member.worker for member in log_state.members if _has_finished_earlier(log_state, member)
@@ -193,6 +199,14 @@ def is_ring_rebuild_due(
     """Return whether to rebuild the ring because a connection broke, although no worker died."""
     if not log_state.breaks or verdict.dead:
         return False
+    if any(report.unmade for report in log_state.breaks):
+        # A link without a report counts as working, so every member must have tried its link.
+        for heartbeat in live_heartbeats(log_state, local, now):
+            if heartbeat.phase in COMPUTING_PHASES and heartbeat.generation < log_state.generation:
+                return False
+            is_connecting = heartbeat.phase in ("recover", "sync")
+            if is_connecting and longest_wait(local, [heartbeat], now) < CONNECT_SECONDS:
+                return False
     return has_elapsed(local.ring.breaks_since, ring_rebuild_delay(log_state), now)
 
 

@@ -39,7 +39,6 @@ from reknit.network.gossip.observers import Reachability, aggregate_reports, obs
 from reknit.services.membership.evidence import is_conclusive, make_evidence
 from reknit.services.membership.local_state import LocalObservations, node_key
 from reknit.services.membership.observations import (
-    COMPUTING_PHASES,
     has_open_report,
     is_cut_off,
     is_late,
@@ -58,6 +57,11 @@ MIN_STALL_SECONDS = 1.0
 MIN_STALL_STEPS = 3.0
 # Seconds for which an agent's reachability report is valid.
 REPORT_TTL = 3.0
+
+# A member notices a new generation only between micro-batches, so it may connect late.
+RECOVERY_STUCK_FACTOR = 10
+
+COMPUTING_PHASES = ("starting", "compute", "user", "evaluate")
 
 NO_REPORTS = Reachability({}, frozenset())
 # The maximum number of workers that a message lists.
@@ -88,6 +92,7 @@ class Verdict:
     slow: frozenset[str]
     disputed: frozenset[str] = frozenset()
     nearly_dead: frozenset[str] = frozenset()
+    awaits_ring: bool = False  # Whether a member cannot continue without a new ring.
 
     @property
     def gone(self) -> frozenset[str]:
@@ -173,6 +178,11 @@ def classify_workers(log_state: LogState, local: LocalObservations, now: float) 
         slow=frozenset(slow),
         disputed=frozenset(disputed),
         nearly_dead=frozenset(nearly_dead),
+        awaits_ring=bool(done)
+        and any(
+            heartbeat.phase in ("recover", "sync", "wait")
+            for heartbeat in live_heartbeats(log_state, local, now)
+        ),
     )
 
 
@@ -184,10 +194,26 @@ def _is_healthy(log_state: LogState, local: LocalObservations, member: Member, n
     """Return whether a member is running, sends its heartbeats on time, and is not stuck."""
     if log_state.termination_of(member) is not None or phi_of(local, member.worker, now) > 0.0:
         return False
-    computation = local.liveness.computations.get(member.worker)
-    return (
-        computation is None or now - computation.started_at <= log_state.settings.ring_stuck_after
-    )
+    return _computing_seconds(local, member, now) <= log_state.settings.ring_stuck_after
+
+
+def _computing_seconds(local: LocalObservations, member: Member, now: float) -> float:
+    heartbeat = local.liveness.heartbeats.get(member.worker)
+    if heartbeat is None or heartbeat.incarnation != member.incarnation:
+        return 0.0
+    return longest_wait(local, [heartbeat], now) if heartbeat.phase in COMPUTING_PHASES else 0.0
+
+
+def live_heartbeats(
+    log_state: LogState, local: LocalObservations, now: float
+) -> Iterator[WorkerHeartbeat]:
+    """Yield the latest heartbeats of the responsive members that have not ended."""
+    for member in log_state.members:
+        heartbeat = local.liveness.heartbeats.get(member.worker)
+        if heartbeat is None or heartbeat.incarnation != member.incarnation:
+            continue
+        if not log_state.termination_of(member) and not is_unresponsive(local, member.worker, now):
+            yield heartbeat
 
 
 def _collect_evidence(
@@ -274,30 +300,21 @@ def _ring_waits(log_state: LogState, local: LocalObservations, now: float) -> Ri
     """Determine which workers are blocked in the all-reduce and which are still computing."""
     waiting = []
     computing = set()
-    for member in log_state.members:
-        heartbeat = local.liveness.heartbeats.get(member.worker)
-        if heartbeat is None or heartbeat.incarnation != member.incarnation:
-            continue
-        if heartbeat.generation < log_state.oldest_running_generation:
-            continue
-        if is_unresponsive(local, member.worker, now):
-            continue
-
-        # After the last step, workers wait until all have left the training loop.
-        is_finishing = heartbeat.phase == "finish" and log_state.termination_of(member) is None
-        if heartbeat.phase == "reduce" or is_finishing:
+    for heartbeat in live_heartbeats(log_state, local, now):
+        if heartbeat.phase in ("reduce", "finish"):
+            if heartbeat.generation >= log_state.oldest_running_generation:
+                waiting.append(heartbeat)
+        elif heartbeat.phase == "recover" or (heartbeat.phase == "wait" and log_state.breaks):
             waiting.append(heartbeat)
         elif heartbeat.phase in COMPUTING_PHASES:
-            computing.add(member.worker)
-
-    waited = _longest_wait(local, waiting, now)
+            computing.add(heartbeat.worker)
+    waited = longest_wait(local, waiting, now)
     step = max((heartbeat.step_seconds for heartbeat in waiting), default=0.0)
     return RingWaits(tuple(waiting), frozenset(computing), waited, step, _waiting_names(waiting))
 
 
-def _longest_wait(
-    local: LocalObservations, waiting: Sequence[WorkerHeartbeat], now: float
-) -> float:
+def longest_wait(local: LocalObservations, waiting: Sequence[WorkerHeartbeat], now: float) -> float:
+    """Return the most seconds that any of these workers has spent in its phase."""
     waits = (
         heartbeat.in_phase + local.liveness.heartbeat_windows[heartbeat.worker].silence(now)
         for heartbeat in waiting
@@ -309,25 +326,24 @@ def _stuck_evidence(
     log_state: LogState, local: LocalObservations, member: Member, ring_waits: RingWaits, now: float
 ) -> Evidence | None:
     """Return certain evidence if a worker's computation has blocked its peers for too long."""
-    computation = local.liveness.computations.get(member.worker)
-    if computation is None or computation.incarnation != member.incarnation:
+    busy = _computing_seconds(local, member, now)
+    limit = log_state.settings.ring_stuck_after
+    if busy <= limit:
         return None
-    timeout = log_state.settings.ring_stuck_after
-    if now - computation.started_at <= timeout:
-        return None
-
-    peers = [heartbeat for heartbeat in ring_waits.waiting if heartbeat.worker != member.worker]
+    step = local.liveness.heartbeats[member.worker].step
+    recovering = [peer for peer in ring_waits.waiting if peer.phase in ("recover", "wait")]
     # A worker that is between steps or evaluating blocks the next step.
-    blocked = [heartbeat for heartbeat in peers if heartbeat.step >= computation.step]
-    seconds = min(now - computation.started_at, _longest_wait(local, blocked, now))
-    if seconds <= timeout:
-        return None
-
-    detail = (
-        f"stuck at step {computation.step} for {seconds:.0f} s (timeout {timeout:g} s), blocking "
-        f"{_waiting_names(peers)}"
-    )
-    return make_evidence("progress", member.worker, "membership", detail, certain=True)
+    blocked = [peer for peer in ring_waits.waiting if peer not in recovering and peer.step >= step]
+    factor = RECOVERY_STUCK_FACTOR if log_state.workers[member.worker].has_state else 1
+    for peers, timeout in (blocked, limit), (recovering, factor * limit):
+        seconds = min(busy, longest_wait(local, peers, now))
+        if seconds > timeout:
+            detail = (
+                f"stuck at step {step} for {seconds:.0f} s (timeout {timeout:g} s), blocking "
+                f"{_waiting_names(peers)}"
+            )
+            return make_evidence("progress", member.worker, "membership", detail, certain=True)
+    return None
 
 
 def _blocking_evidence(

@@ -31,12 +31,10 @@ from .admission import (
     has_quorum,
     has_starting_workers,
     is_admission_due,
-    is_suspect,
     may_start,
     needs_final_checkpoint,
     next_members,
     quarantined_with_waiting_workers,
-    syncing_joiners,
     unquarantined_waiting_workers,
     waiting_workers,
     workers_to_admit,
@@ -57,7 +55,6 @@ class _Joiners(NamedTuple):
     """The waiting workers that a change admits, and the reasons why others keep waiting."""
 
     admitted: Sequence[Worker]
-    syncing: Sequence[Worker]
     quarantined: Mapping[str, Quarantine]  # By node name.
 
 
@@ -82,18 +79,16 @@ def _propose_change(state: MembershipState, verdict: Verdict, now: float) -> Wor
     log_state = state.log_state
     local = state.local
     admitted = workers_to_admit(log_state, local, verdict.gone, now)
-    syncing = syncing_joiners(log_state, verdict.gone)
     should_admit = bool(admitted) and is_admission_due(
-        local, now, has_syncing_workers=bool(syncing)
+        local, now, expects_more=has_starting_workers(log_state)
     )
     if not should_admit and not _is_change_due_without_joiners(log_state, local, verdict, now):
         return None
 
-    joiners = _Joiners(admitted, syncing, quarantined_with_waiting_workers(log_state, local, now))
+    joiners = _Joiners(admitted, quarantined_with_waiting_workers(log_state, local, now))
     if _needs_all_joiners(log_state, verdict, joiners):
-        # Admitting syncing or quarantined workers is better than pausing. They finish syncing
-        # inside the ring.
-        joiners = _Joiners(admitted=waiting_workers(log_state), syncing=(), quarantined={})
+        # Admitting quarantined workers is better than pausing.
+        joiners = _Joiners(admitted=waiting_workers(log_state), quarantined={})
 
     if not verdict.gone and is_ring_rebuild_due(log_state, local, verdict, now):
         change = rebuild_ring(log_state, joiners.admitted)
@@ -106,8 +101,8 @@ def _propose_change(state: MembershipState, verdict: Verdict, now: float) -> Wor
 
 
 def _needs_all_joiners(log_state: LogState, verdict: Verdict, joiners: _Joiners) -> bool:
-    """Return whether the job would pause while syncing or quarantined workers keep waiting."""
-    if not joiners.syncing and not joiners.quarantined:
+    """Return whether the job would pause while quarantined workers keep waiting."""
+    if not joiners.quarantined:
         return False
     return not can_run(log_state, next_members(log_state, verdict.gone, joiners=joiners.admitted))
 
@@ -122,7 +117,6 @@ def _describe_additions(
     ]
     if _must_resume_to_save(log_state, verdict):
         clauses.append("resuming to save a checkpoint before workers leave")
-    clauses += descriptions.describe_syncing(joiners.syncing)
     clauses += descriptions.describe_quarantined(joiners.quarantined)
     return clauses
 
@@ -160,8 +154,7 @@ def _propose_without_ring(
 ) -> WorldChanged | None:
     """Return the membership that starts a new ring, or that states what the job waits for.
 
-    If responsive workers still hold the training state, their ring starts as soon as it can run.
-    Otherwise, a ring starts once the backoff after a failure has ended and `may_start` permits it.
+    A ring starts once the backoff after a failure has ended and `may_start` permits it.
     Workers of quarantined nodes take part only if the quorum needs them.
     """
     log_state = state.log_state
@@ -172,40 +165,13 @@ def _propose_without_ring(
         candidates = [*members, *waiting_workers(log_state)]
 
     has_removals = bool(removable_workers(log_state, verdict))
-    is_batching_failures = has_removals and not is_removal_due(log_state, local, verdict, now)
-    if not is_batching_failures and (resumed := _propose_resume(state, verdict, candidates, now)):
-        return resumed
-
     retry_at = retries.next_attempt_at(log_state, local.broker_time(now))
     if retry_at is None and may_start(log_state, local, candidates, now):
-        return _propose_new_ring(state, verdict, candidates, ())
+        return _propose_new_ring(state, verdict, candidates)
     # The announcement of a retry keeps all members, so departed members must be removed first.
     if retry_at is None or has_removals:
         return _propose_pause(state, verdict, candidates, now)
     return _announce_retry(state, verdict, retry_at)
-
-
-def _propose_resume(
-    state: MembershipState, verdict: Verdict, candidates: Sequence[Worker], now: float
-) -> WorldChanged | None:
-    """Return a new ring that continues from the training state of responsive workers, if it can.
-
-    For example, a joining worker has copied the state, and all members die before it is admitted.
-    The new ring then continues from that worker's copy.
-    """
-    log_state = state.log_state
-    responsive = [
-        worker for worker in candidates if not is_suspect(log_state, state.local, worker, now)
-    ]
-    state_holders = [worker for worker in responsive if worker.has_state]
-    if not state_holders:
-        return None
-    must_save = needs_final_checkpoint(
-        log_state, [worker.member("active") for worker in state_holders]
-    )
-    if must_save or has_quorum(log_state, responsive):
-        return _propose_new_ring(state, verdict, responsive, state_holders)
-    return None
 
 
 def _announce_retry(
@@ -231,19 +197,14 @@ def _propose_new_ring(
     state: MembershipState,
     verdict: Verdict,
     present: Sequence[Worker],
-    state_holders: Sequence[Worker],
 ) -> WorldChanged:
-    """Return the membership of a new all-reduce ring.
-
-    `state_holders` are the workers that have the training state.
-    """
+    """Return the membership of a new all-reduce ring."""
     log_state = state.log_state
     members = first_order(present, log_state.max_active, build_topology(log_state, state.local))
     expected = log_state.max_active + log_state.settings.spares
     started = "ring restarted" if log_state.has_committed else "ring started"
     clauses = descriptions.describe_departures(log_state, verdict)
     clauses.append(f"{started}: {len(present)} of {expected} workers registered")
-    clauses += descriptions.describe_state_holders(state_holders)
     return make_world_event(state, verdict, MemberChange(members, clauses))
 
 

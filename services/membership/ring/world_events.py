@@ -131,5 +131,8 @@ def _is_planned(log_state: LogState, verdict: Verdict, status: str) -> bool:
 
 def _has_left_gracefully(log_state: LogState, member: Member) -> bool:
     """Return whether a worker handed over its micro-batches before it left."""
-    evidence = log_state.endings[key_of(member)].evidence
-    return evidence.source == "leave" and evidence.observer == member.worker
+    ending = log_state.endings[key_of(member)]
+    evidence = ending.evidence
+    return (
+        ending.how == "left" and evidence.source == "leave" and evidence.observer == member.worker
+    )

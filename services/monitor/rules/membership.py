@@ -11,7 +11,6 @@ from collections.abc import Iterable
 from reknit.job.run import sizes
 from reknit.job.status.alerts import AlertType
 from reknit.job.status.exit_status import describe_worker_exit
-from reknit.job.status.json_report import describe_sync_progress
 from reknit.job.status.worker_counts import ADD_WORKERS_HINT
 from reknit.services.monitor.alerting import Finding
 from reknit.services.monitor.state import View
@@ -30,7 +29,7 @@ WAIT_AFTER_FAILURE_SECONDS = 5.0
 WAIT_SECONDS = 60.0
 # Seconds to wait for the removal of a dead worker, whose reason explains more than the exit does.
 REMOVAL_SECONDS = 2.0
-# Seconds that a joining worker may take to receive the state and catch up.
+# Seconds that a joining worker may take to receive the state.
 SYNC_SECONDS = 120.0
 
 # The shortest quarantine, in seconds, for which a node is reported as flapping. The membership
@@ -83,23 +82,19 @@ def _dead_members(view: View) -> Iterable[Finding]:
 
 
 def _sync_stalled(view: View, _now: float) -> Iterable[Finding]:
-    """Report joining workers that do not catch up in time. Training continues without them."""
+    """Report joining workers that do not catch up in time."""
     for name, worker in view.status.workers.items():
         if worker.state == "syncing":
-            progress = describe_sync_progress(worker, view.status.committed)
-            reason = (
-                f"{name} on {worker.node} has not caught up within {SYNC_SECONDS:.0f} s: {progress}"
-            )
-            hint = (
-                "check the worker's log; it must receive the state and apply updates faster than "
-                "training produces them"
-            )
+            reason = f"{name} on {worker.node} has not caught up within {SYNC_SECONDS:.0f} s"
+            hint = "check the worker's log and its network; the ring waits until it has the state"
             yield Finding(AlertType.SYNC_STALLED, name, reason, hint, hold=SYNC_SECONDS)
 
 
 def _recovery_stalled(view: View, _now: float) -> Iterable[Finding]:
     """Report that no step has been committed for a long time after a membership change."""
-    if _is_recovering(view):
+    # The ring pauses for a state transfer, to which `SYNC_SECONDS` applies.
+    is_syncing = any(worker.state == "syncing" for worker in view.status.members)
+    if _is_recovering(view) and not is_syncing:
         world = view.status.world
         assert world is not None
         heartbeats = [worker.heartbeat for worker in view.status.members if worker.heartbeat]

@@ -149,24 +149,6 @@ def _loss_spikes(view: View, _now: float) -> Iterable[Finding]:
             yield Finding(AlertType.LOSS_SPIKE, f"step-{spike.step}", describe_spike(spike), hint)
 
 
-def _evaluation_mismatch(view: View, _now: float) -> Iterable[Finding]:
-    """Report that two workers computed different results for the same evaluation batch."""
-    event = view.failures.evaluation_mismatch
-    if event is not None:
-        batches = (
-            f"{len(event.micro_batches)} micro-batches of an evaluation after step {event.step}"
-        )
-        reason = (
-            f"{event.worker} computed different results for {batches}: {event.detail} (expected: "
-            f"{event.first})"
-        )
-        hint = (
-            "the evaluation function must depend only on the weights and samples, not on other "
-            "state, time or files"
-        )
-        yield Finding(AlertType.EVALUATION_MISMATCH, event.worker, reason, hint)
-
-
 def _describe_divergence(event: WorkerDiverged) -> str:
     summary = f"{event.worker} on {event.node} had {_DIFFERENCES[event.quantity]} step {event.step}"
     return f"{summary} ({_DETECTED_BY[event.attribution]}); no corrupted data was committed"
@@ -261,7 +243,6 @@ RULES = (
     Rule((AlertType.RUN_NONDETERMINISTIC,), _nondeterministic, clears_at_end=True),
     Rule((AlertType.LOSS_SPIKE,), _loss_spikes),
     Rule((AlertType.RESUME_DIFFERS,), _resume_differs),
-    Rule((AlertType.EVALUATION_MISMATCH,), _evaluation_mismatch),
     Rule((AlertType.NON_FINITE_LOSS,), _non_finite_loss),
     Rule((AlertType.NON_FINITE_GRADIENT,), _non_finite_gradient),
 )

@@ -44,7 +44,7 @@ from .common import (
     Scores,
     SlotNotFinite,
 )
-from .evaluation import EvaluationDiffers, EvaluationFinished, EvaluationPart
+from .evaluation import EvaluationFinished
 from .heartbeats import (
     MAX_METRICS,
     LoggedValue,
@@ -120,7 +120,7 @@ from .numerics import (
     NumericalFaultReported,
 )
 from .reduction import ReductionSelected, ReductionServerJoined, ReductionServerLeft
-from .ring import RingBroken, RingLinked, RingRecovered, RingRepaired
+from .ring import RingBroken, RingLinked, RingRecovered
 from .shards import OrderDrawn, ShardsPlanned, StepNotFinite, StepsCommitted
 from .sizes import FailedSize, SizeLimited, SizeLimits, UsableSizes, UsableSizesReported
 from .worker import (

@@ -110,17 +110,17 @@ class WorkerHeartbeat(Heartbeat, frozen=True, tag="worker"):
     # The worker's current activity.
     # * `starting`: not training yet.
     # * `compute`: computing a micro-batch.
-    # * `reduce`: running the all-reduce.
-    # * `recover`: rebuilding the ring or running the recovery handshake.
+    # * `reduce`: waiting for peers in a working ring, also in an evaluation or after the last step.
+    # * `recover`: waiting, with the training state, for a new ring to connect and settle.
     # * `wait`: waiting for a membership change.
-    # * `sync`: receiving state from another worker.
-    # * `user`: running the script's own code between steps.
-    # * `evaluate`: running `ring.evaluate`.
-    # * `finish`: running the code after the last step.
+    # * `sync`: waiting for the training state, restoring it, or seeking in a stream.
+    # * `user`: running the script's own code between steps, or loading a piece of received state.
+    # * `evaluate`: computing a micro-batch of `ring.evaluate`.
+    # * `finish`: saving the final checkpoint, or running the code after the training loop.
     phase: Literal[
         "starting", "compute", "reduce", "recover", "wait", "sync", "user", "evaluate", "finish"
     ] = "starting"
-    # Seconds since the phase or the step last changed.
+    # Seconds since the phase, the micro-batch or the piece of state began.
     in_phase: float = 0.0
     # Total number of samples in committed steps.
     samples: int = 0

@@ -32,10 +32,7 @@ class RingLinked(Event, frozen=True, tag="ring.linked"):
     step: int
     link_seconds: float = 0.0
     handshake_seconds: float = 0.0
-    decision: str = ""
-    """A description of the recovery plan: which all-reduce results are resent, and which
-    micro-batches are recomputed.
-    """
+    decision: str = ""  # A description of how the ring resumes.
 
 
 class RingRecovered(Event, frozen=True, tag="ring.recovered"):
@@ -49,17 +46,3 @@ class RingRecovered(Event, frozen=True, tag="ring.recovered"):
     step: int
     seconds: float  # Time from when this worker detected the failure until the commit.
     computed_again: int = 0  # Number of micro-batches that had to be recomputed.
-
-
-class RingRepaired(Event, frozen=True, tag="ring.repaired"):
-    """The workers bypassed a failed worker and committed a step without the control plane.
-
-    This happens when the membership service does not respond to the failure, for example because
-    the broker is down.
-    """
-
-    worker: str  # The publishing worker, which owns slot 0.
-    generation: int
-    without: tuple[str, ...]  # The failed workers, as reported by their agents.
-    step: int
-    seconds: float  # Time from when this worker detected the failure until the commit.

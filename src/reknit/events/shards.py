@@ -62,9 +62,6 @@ class StepsCommitted(Event, frozen=True, tag="shards.committed"):
     age: float = 0.0
     # Global means of the metrics that the script logged in the last step.
     metrics: dict[str, float] = {}
-    # Number of failed members that the ring bypassed (`ring.repaired`). Orders events in a
-    # generation.
-    dead: int = 0
     # The script's sampler orders for the epochs that start in these steps.
     orders: tuple[OrderDrawn, ...] = ()
 

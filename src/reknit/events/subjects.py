@@ -41,7 +41,6 @@ PERIODIC_KINDS = (
     *STANDING_KINDS,
     "checkpoint.deleted",
     "evaluation.finished",
-    "evaluation.part",
     "ring.linked",
     "shards.not_finite",
 )

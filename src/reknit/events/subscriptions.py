@@ -77,7 +77,7 @@ def for_submission() -> list[str]:
 
 def for_ring_worker() -> list[str]:
     """Return the events that a worker needs in ring mode."""
-    areas = ("world", "shards", "checkpoint", "job", "node", "worker")
+    areas = ("world", "shards", "checkpoint", "job", "node", "worker", "evaluation")
     unhandled: set[type[Event]] = {
         WorkerStarted,
         WorkerRegistered,

@@ -204,7 +204,7 @@ class WorkerLeaving(Event, frozen=True, tag="worker.leaving"):
 
 
 class WorkerCaughtUp(Event, frozen=True, tag="worker.caught_up"):
-    """A joining worker has received the current state and can be assigned micro-batches."""
+    """A member has received the current state and can be assigned micro-batches."""
 
     worker: str
     incarnation: int

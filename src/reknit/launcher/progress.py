@@ -14,7 +14,6 @@ from reknit.events import (
     JobScaled,
     JobSubmitted,
     ReductionSelected,
-    RingRepaired,
     SizeLimited,
     WorkerFailed,
     WorkerHeartbeat,
@@ -316,8 +315,6 @@ def event_line(  # noqa: PLR0911 - one return per event type
             return _restart_membership_line(event)
         case WorldChanged():
             return _ring_membership_line(event, slots, show_wait_reason=show_wait_reason)
-        case RingRepaired(without=dead):
-            return f"recovered at step {event.step} without {', '.join(dead)}", "yellow"
         case CheckpointCommitted():
             return f"saved a checkpoint at step {event.step}: {event.path}", ""
         case CheckpointFailed():

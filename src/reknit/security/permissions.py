@@ -37,11 +37,11 @@ _STREAM_PUBLISH = [
 # The event types that a role may publish, by category.
 _WORKER_EVENTS = {
     "checkpoint": ("committed", "failed", "restored"),
-    "evaluation": ("part", "finished", "differs"),
+    "evaluation": ("finished",),
     "job": ("inexact", "unverified"),
     "reduction": ("selected",),
     "results": ("given",),
-    "ring": ("broken", "linked", "recovered", "repaired"),
+    "ring": ("broken", "linked", "recovered"),
     "shards": ("committed", "not_finite"),
     "work": ("reported",),
     "worker": ("registered", "failed", "leasing", "leaving", "caught_up", "finished", "diverged"),

@@ -126,12 +126,10 @@ def test_job_survives_a_key_rotation_and_a_subsequent_worker_failure(sandbox: Sa
     assert_matches_baseline(notes, sandbox.directory)
 
 
-def test_ring_bypasses_the_main_process_when_it_dies_while_the_broker_is_frozen(
+def test_ring_replaces_the_main_process_when_it_dies_while_the_broker_is_frozen(
     sandbox: Sandbox,
 ) -> None:
-    """The agent's notices to the survivors need the keys, and the broker must accept the survivors'
-    reports.
-    """
+    """The ring waits for the broker, which must then accept the survivors' reports."""
     notes = StepLog(sandbox.directory)
     sandbox.script("train.py", SCRIPT + MARK_MAIN_PROCESS)
     sandbox.call("secure", "init")
@@ -141,18 +139,15 @@ def test_ring_bypasses_the_main_process_when_it_dies_while_the_broker_is_frozen(
     (broker,) = sandbox.pids("nats-server")
     os.kill(broker, signal.SIGSTOP)
     os.kill(next(step.pid for step in notes.read() if step.worker == "n-0"), signal.SIGKILL)
-    assert wait_until_training_together(notes, 2) == {"n-1", "n-2"}
-    assert sorted(file.name for file in sandbox.directory.glob("main-*")) == [
-        "main-n-0",
-        "main-n-1",
-    ]
-    sandbox.open("go")
-    until(lambda: max(step.step for step in notes.read()) == 79, "the last step", TIMEOUT, 0.1)
     os.kill(broker, signal.SIGCONT)
+    until((sandbox.directory / "main-n-1").exists, "a new main process", TIMEOUT, 0.1)
+    sandbox.open("go")
     assert run.wait(TIMEOUT) == 0, run.shown
     assert permission_violations(sandbox.home) == []
     events = [row["event"] for row in sandbox.json("events")]
-    assert [event["without"] for event in events if event["kind"] == "ring.repaired"] == [["n-0"]]
+    worlds = [event for event in events if event["kind"] == "world.changed"]
+    assert [world["removed"] for world in worlds if world.get("removed")] == [["n-0"]]
+    assert {file.name for file in sandbox.directory.glob("main-*")} == {"main-n-0", "main-n-1"}
     assert sandbox.json("ledger", "verify")["steps"] == 80
     assert [checkpoint["step"] for checkpoint in sandbox.json("checkpoints", "ls")] == [80]
 

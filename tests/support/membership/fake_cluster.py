@@ -178,7 +178,7 @@ class FakeCluster(FakeProcesses):
                     WorkerHeartbeat(
                         worker=proc.worker,
                         incarnation=proc.incarnation,
-                        generation=latest if self.ring is None else self.ring,
+                        generation=proc.generation or self.ring or latest,
                         step=proc.step,
                         committed=proc.step,
                         phase=proc.phase,

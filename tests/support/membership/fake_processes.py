@@ -51,6 +51,8 @@ class FakeWorker:
     address: str
     client_id: int
     sends_heartbeats: bool = True
+    generation: int | None = None
+    """The generation in its heartbeats, if the worker has not noticed the latest one."""
     phase: str = "compute"
     step: int = 0
     in_phase: float = 0.0
@@ -137,7 +139,7 @@ class FakeProcesses:
         return proc
 
     def sync(self, proc: FakeWorker) -> None:
-        """Sync a worker's state as soon as a running ring contains a state source."""
+        """Sync a worker's state once it is in a running ring with a state source."""
         worker_key = (proc.worker, proc.incarnation)
         if (
             self.workers.get(proc.worker) is not proc
@@ -145,7 +147,7 @@ class FakeProcesses:
             or worker_key in self.holders
         ):
             return
-        if self.state_sources():
+        if self.state_sources() and worker_key in self.incarnations_of(self.world):
             self.caught_up(proc.worker)
         else:
             self.later(0.05, lambda: self.sync(proc))
@@ -164,7 +166,7 @@ class FakeProcesses:
         return {(m.worker, m.incarnation) for m in world.members}
 
     def caught_up(self, worker: str) -> None:
-        """Publish that a worker has received the training state and all step results since."""
+        """Publish that a worker has received the training state."""
         proc = self.workers[worker]
         self.holders.add((worker, proc.incarnation))
         generation = self.world.generation if self.worlds else 0

@@ -363,18 +363,10 @@ class FaultInjector:
     def check_change(
         self, world: WorldChanged, before: WorldChanged, state_sources: set[WorkerKey]
     ) -> None:
-        now, old = self.cluster.incarnations_of(world), self.cluster.incarnations_of(before)
+        now = self.cluster.incarnations_of(world)
         healthy = state_sources - self.truth.recently_frozen
         if healthy:
             assert now & state_sources, f"the training state was lost although {healthy} have it"
-            unsynced = now - old - self.cluster.holders
-            enough = {m.node for m in world.members if (m.worker, m.incarnation) not in unsynced}
-            # A lagging service may not know yet that other workers have caught up.
-            assert (
-                not unsynced
-                or self.cluster.lag
-                or len(enough) < self.cluster.services[0].view.log_state.spec.min_nodes
-            ), f"{unsynced} were admitted before they had caught up"
         if [(m.worker, m.incarnation, m.role) for m in world.members] == [
             (m.worker, m.incarnation, m.role) for m in before.members
         ]:
@@ -394,8 +386,6 @@ class FaultInjector:
             w.key for w in log_state.workers.values() if log_state.is_leaving(w.member("active"))
         }
         expected = truth.alive - going
-        if cluster.world.status == "running" and log_state.has_state_source():
-            expected -= truth.never_sync - now
         assert expected <= now, f"live workers were not admitted: {expected - now}"
         spec = log_state.spec
         assert spec is not None

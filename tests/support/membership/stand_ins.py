@@ -92,12 +92,12 @@ async def worker(options: dict[str, Any]) -> None:
     register()
     while True:
         inside = latest is not None and latest.generation == generation
-        if latest is not None and not inside and latest.status == "running" and latest.members:
-            if generation:
+        if latest is not None and latest.status == "running" and latest.members:
+            if generation and not inside:
                 incarnation, generation, caught_up = incarnation + 1, 0, False
                 register()
-            if not caught_up:
-                catch_up(latest.generation)
+            elif inside and not caught_up:
+                catch_up(generation)
         await bus.send_heartbeat(
             options["job"],
             WorkerHeartbeat(

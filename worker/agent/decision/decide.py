@@ -240,6 +240,8 @@ def _leave_if_superseded(state: AgentState, event: AgentJoined, now: float) -> A
 def _on_worker_event(
     state: AgentState, event: WorkerFailed | WorkerFinished | WorkerLeaving
 ) -> AgentDecision:
+    if isinstance(event, WorkerFinished) and not event.interrupted:
+        state = replace(state, has_loop_ended=True)
     record = state.record(event.worker)
     if record is None or event.incarnation < record.incarnation:
         return AgentDecision(state)

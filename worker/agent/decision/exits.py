@@ -162,8 +162,9 @@ def on_exit(state: AgentState, trigger: Exited) -> AgentDecision:
     if trigger.code != 0:
         record = replace(record, stderr_tail=trigger.stderr_tail, log_path=trigger.log)
 
-    completed_without_joining = trigger.code == 0 and not record.participation.registered
-    expected = completed_without_joining or _is_exit_expected(state, record)
+    # A worker that lacks the training state exits by itself once a peer has finished.
+    may_exit = not record.participation.registered or state.has_loop_ended
+    expected = (trigger.code == 0 and may_exit) or _is_exit_expected(state, record)
     exited = WorkerExited(
         worker=record.worker,
         incarnation=record.incarnation,

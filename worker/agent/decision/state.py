@@ -208,6 +208,7 @@ class AgentState:
         signaled_at: Monotonic time of the first stop signal.
         linger_until: Monotonic time until which an agent without workers waits for the run to end.
         stop_signal: The signal with which ranks are asked to stop.
+        has_loop_ended: Whether any worker of the ring has completed its training loop.
         ring_step: The number of committed steps at the latest tick without a broker.
         stalled_since: Since when there has been neither a broker nor a step.
         health: None without `--health-check`.
@@ -239,6 +240,7 @@ class AgentState:
     saving: Saving = Saving()
 
     # These fields limit how long a ring waits for the broker. See `shutdown.leave_if_stalled`.
+    has_loop_ended: bool = False
     ring_step: int = 0
     stalled_since: float | None = None
 

@@ -111,7 +111,6 @@ class SpanStore:
             first_seq=seq,
             last_seq=seq,
             chains=chains,
-            bypassed_members=record.dead,
         )
         return self._insert_span(span)
 

@@ -361,12 +361,6 @@ class AlertType(enum.Enum):
         ),
         action="Drain the node and test its memory.",
     )
-    EVALUATION_MISMATCH = AlertDefinition(
-        name="evaluation-mismatch",
-        severity="critical",
-        description="Two workers computed different results for the same evaluation batch.",
-        action="Make the evaluation depend only on the weights and the samples.",
-    )
     RESIZE_FAILED = AlertDefinition(
         name="resize-failed",
         severity="warning",

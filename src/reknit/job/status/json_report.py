@@ -355,18 +355,6 @@ def _in_ring_order(status: Status) -> list[WorkerStatus]:
     return in_ring + rest
 
 
-def describe_sync_progress(worker: WorkerStatus, committed: int) -> str:
-    """Describe the progress of a worker's state sync; empty if the worker is not syncing."""
-    if worker.state != "syncing":
-        return ""
-    if worker.heartbeat is None or worker.heartbeat.committed <= 0:
-        return "receiving the state"
-    behind = committed - worker.heartbeat.committed
-    if behind > 0:
-        return f"{format_count(behind, 'step')} behind"
-    return "up to date"
-
-
 def _worker(worker: WorkerStatus, now: float | None, status: Status) -> dict[str, Any]:
     heartbeat = worker.heartbeat
     log = worker.exit.log if worker.exit else ""
@@ -377,7 +365,7 @@ def _worker(worker: WorkerStatus, now: float | None, status: Status) -> dict[str
         "pid": worker.pid,
         "state": worker.state,
         "stuck": worker.stuck_reason,
-        "note": describe_sync_progress(worker, status.committed) or worker.note,
+        "note": worker.note,
         "log": log,
     }
     if heartbeat is None:

@@ -53,7 +53,7 @@ def apply_ring_change(status: Status, world: WorldChanged, now: float, wall: flo
     if world.status == "running" and not status.has_running_world:
         running_since = now
     lost = _unreplaced_losses(status, world)
-    status = frozen.replace(
+    return frozen.replace(
         status,
         world=world,
         world_changed_at=now,
@@ -63,7 +63,6 @@ def apply_ring_change(status: Status, world: WorldChanged, now: float, wall: flo
         partitioned=(status.partitioned | frozenset(world.partitioned)) & lost.keys(),
         worlds=_extend_records(status, world, wall),
     )
-    return _update_joining_workers(status)
 
 
 def _is_stale(status: Status, world: WorldChanged) -> bool:
@@ -152,7 +151,7 @@ def _state_and_note(
     if worker.state in ("leaving", "finished"):
         return worker.state, worker.note
     if any_has_state and not worker.has_current_state:
-        return "syncing", ""
+        return "syncing", "receiving the state"
     return member.role, ""
 
 
@@ -168,18 +167,6 @@ def _status_of_member(worker: WorkerStatus | None, member: Member, now: float) -
     if worker is None or worker.incarnation != member.incarnation:
         return WorkerStatus(member.worker, member.incarnation, since=now)
     return worker
-
-
-def _update_joining_workers(status: Status) -> Status:
-    """Mark joining workers as `syncing` if the ring can provide the state, or else as `ready`."""
-    member_names = status.member_names
-    state: WorkerState = "syncing" if status.has_state_source else "ready"
-    workers = dict(status.workers)
-    for name, worker in status.workers.items():
-        is_joining = name not in member_names and worker.state in ("ready", "syncing")
-        if is_joining and not worker.has_current_state:
-            workers[name] = frozen.replace(worker, state=state)
-    return frozen.replace(status, workers=workers)
 
 
 def apply_node_ready(status: Status, event: NodeReady, now: float) -> Status:

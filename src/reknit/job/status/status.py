@@ -457,13 +457,6 @@ class Status:
         return self.reported.step
 
     @property
-    def has_state_source(self) -> bool:
-        """Whether training is running and a worker can send its state to joining workers."""
-        if self.mode != "ring" or not self.is_running:
-            return False
-        return any(worker.has_current_state and worker.state not in GONE for worker in self.members)
-
-    @property
     def slots(self) -> int:
         """The number of slots (micro-batches) per step, or 0 if it is not known yet."""
         if self.terms is not None:

@@ -2,7 +2,7 @@
 
 In ring mode, a worker normally passes through these states::
 
-    starting -> ready or syncing -> active or spare -> (leaving) -> finished
+    starting -> ready -> (syncing) -> active or spare -> (leaving) -> finished
 
 In restart mode, `node.ready` makes a process `ready`, or `spare` during an attempt, and the start
 of an attempt makes its ranks `active`. In both modes, a worker that is evicted or unreachable
@@ -102,7 +102,7 @@ def _next_worker_status(  # noqa: C901, PLR0911, PLR0912 - One case per event ty
                 worker,
                 node=event.node,
                 pid=event.pid,
-                state="syncing" if status.has_state_source else "ready",
+                state="ready",
                 note="",
                 has_current_state=False,
             )

@@ -150,7 +150,7 @@ class Worker:
             or self.worker_key in self._training.holders
         ):
             return
-        if not self._node.running or not self._training.has_state_source:
+        if not (self._node.running and self._is_member and self._training.has_state_source):
             self._clock.after(_SYNC_RETRY, self._sync, registration)
             return
         self._training.holders.add(self.worker_key)
@@ -204,6 +204,8 @@ class Worker:
         if not self.registered:
             return "starting", 0.0
         if not self._is_member or self._world is None or self._world.status != "running":
-            return ("wait" if self.worker_key in self._training.holders else "sync"), 0.0
+            return "wait", 0.0
+        if self.worker_key not in self._training.holders:
+            return "sync", 0.0
         halted = self._training.halted
         return ("compute", 0.0) if halted is None else ("reduce", self._clock.now - halted)

@@ -10,7 +10,6 @@ from hypothesis import strategies as st
 
 from reknit.events import (
     AgentJoined,
-    EvaluationDiffers,
     JobFinished,
     JobInexact,
     SlotNotFinite,
@@ -144,25 +143,6 @@ def test_non_finite_gradient_alert_clears_after_delay() -> None:
     assert job.alert_log() == [("non-finite-values", "j", "raised")]
     job.advance(4)
     assert job.alert_log()[-1] == ("non-finite-values", "j", "cleared")
-
-
-def test_evaluation_mismatch_raises_alert() -> None:
-    job = MonitoredJob("w1-0", "w2-0")
-    job.advance(5)
-    mismatch = EvaluationDiffers(
-        run="r1",
-        evaluation="e",
-        step=9,
-        micro_batches=(3, 4),
-        worker="w2-0",
-        first="w1-0",
-        detail="the loss differs",
-    )
-    job.publish(mismatch)
-    assert job.alert_log() == [("evaluation-mismatch", "w2-0", "raised")]
-    assert (
-        "2 micro-batches of an evaluation after step 9" in job.alert("evaluation-mismatch").reason
-    )
 
 
 def test_no_progress_ignores_long_evaluation_but_not_stuck_micro_batch() -> None:

@@ -8,4 +8,4 @@ def test_values_are_readable_after_close() -> None:
     lock.step = 3
     lock.close_descriptor()
     lock.close()
-    assert (lock.holder, lock.generation, lock.step) == (0, 0, 3)
+    assert (lock.holder, lock.step) == (0, 3)
