@@ -400,6 +400,7 @@ def train(
     declare(ring, **c.objects())
     if isinstance(c, Odd):
         ring.merge("model.mean", "mean")
+        ring.merge("model.calls", "first")
     trail = {}
     nonfinite = {}
     for step in ring.steps(

@@ -14,7 +14,7 @@ from reknit._utils.errors import StateError, UsageError, WireError
 from reknit.checkpoint import codec, export
 from reknit.config.settings import MonitorSettings
 from reknit.services.monitor.providers.provision import Provisioner
-from reknit.worker.reduction import flat_layout
+from reknit.worker.ring.gradients.layout import unpack_schema
 
 
 def test_export_rejects_file_names_chosen_by_checkpoint(tmp_path: Path) -> None:
@@ -45,7 +45,7 @@ def test_enum_decoding_does_not_trigger_module_getattr(monkeypatch) -> None:
 def test_decompressed_schema_size_is_limited(monkeypatch) -> None:
     monkeypatch.setattr(msgpack_codec, "MAX_INFLATED_BYTES", 1000)
     with pytest.raises(WireError, match="more than"):
-        flat_layout.unpack_schema(zlib.compress(bytes(2000)))
+        unpack_schema(zlib.compress(bytes(2000)))
 
 
 def test_symlinked_or_world_writable_temporary_directory_is_rejected(tmp_path: Path) -> None:

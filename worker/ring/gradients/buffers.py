@@ -102,7 +102,7 @@ class MergeRules:
         if kind.__module__.startswith("torch.ao.quant") and attribute in _QUANTIZATION_BUFFERS:
             if kind.__name__ in _MIN_MAX_OBSERVERS:
                 return {"min_val": "min", "max_val": "max"}.get(attribute)
-            return "mean"
+            return "mean_of_all" if attribute == "histogram" else "mean"
         # Spectral normalization is either a parametrization, or a hook that renames the weight.
         weight, _, vector = attribute.rpartition("_")
         is_parametrization = kind.__module__ == "torch.nn.utils.parametrizations"

@@ -50,3 +50,35 @@ assert torch.equal(model.constant.cpu(), torch.ones(2))
 @pytest.mark.slow
 def test_buffers_are_combined_on_their_device() -> None:
     subprocess.run([sys.executable, "-c", SCRIPT], cwd=ROOT / "tests", check=True)
+
+
+SPARE_SCRIPT = """
+import torch
+from support.fake_device import counters
+from support.worker.gradients import compute, gradients_of, sum_and_apply
+
+def build():
+    model = torch.nn.Sequential(torch.nn.Linear(2, 1), torch.nn.Identity()).to("fake")
+    model[1].register_buffer("late", None)
+    return model, gradients_of(model, 7, {"*.late": "mean"}, block_size=2)
+
+def run(slot):
+    model[1].late = torch.full((2,), float(slot)).to("fake")
+    model(model[1].late).sum().backward()
+
+(model, worker), (idle, spare) = build(), build()
+for slots in ([5, 6], [0, 1, 2, 3], [4]):
+    before = counters["syncs"]
+    assert compute(worker, slots, run) == []
+    assert counters["syncs"] == before + 1
+spare.adopt_layout(worker.shape.schema)
+assert sum_and_apply(worker, spare) == [(1.5, 7)] * 2
+assert counters["syncs"] == before + 1
+assert idle[1].late.device.type == "fake"
+assert idle[1].late.cpu().tolist() == idle[0].weight.grad[0].cpu().tolist() == [3, 3]
+"""
+
+
+@pytest.mark.slow
+def test_spare_creates_buffer_on_the_device_after_a_recovery_with_one_wait_per_attempt() -> None:
+    subprocess.run([sys.executable, "-c", SPARE_SCRIPT], cwd=ROOT / "tests", check=True)

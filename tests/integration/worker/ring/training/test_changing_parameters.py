@@ -20,7 +20,7 @@ from reknit._utils.errors import UsageError
 from reknit.config.child_process_env import Endpoint
 from reknit.deploy.embedded_broker import Broker
 from reknit.events import WorkerFailed, WorkerRefused
-from reknit.worker.ring.gradients.buffer_strategies import UndeclaredBufferError
+from reknit.worker.ring.gradients.buffers import UndeclaredBufferError
 from support.scripts.changing import CHANGES, train
 from support.worker_group import WorkerGroup, alone
 
@@ -214,7 +214,7 @@ def train_first_layer(layer: nn.Module, *, slots: int = 4, declare: bool = False
 def test_changing_buffer_of_custom_module_must_be_declared() -> None:
     with pytest.raises(UndeclaredBufferError) as caught:
         train_first_layer(RunningMean())
-    assert caught.value.name == "model.0.mean"
+    assert "the buffer model.0.mean changes" in str(caught.value)
 
 
 @pytest.mark.usefixtures("one_thread")

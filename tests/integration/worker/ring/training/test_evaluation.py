@@ -62,6 +62,8 @@ def has_caught_up(group: WorkerGroup, worker: str) -> bool:
 
 def ready(ring: reknit.Ring, model: nn.Module | None = None, **more: Any) -> Any:
     declare(ring, model=model or nn.Linear(1, 1))
+    if isinstance(model, Noisy):
+        ring.merge("model.calls", "first")
     return ring.steps(DATA, micro_batch=8, slots=2, **more)
 
 

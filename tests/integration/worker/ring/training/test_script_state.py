@@ -146,6 +146,7 @@ def test_state_loads_into_new_objects_at_any_step_without_changing_source(case: 
     with reknit.join(reknit.State(**c.objects())) as ring:
         if case == "odd":
             ring.merge("model.mean", "mean")
+            ring.merge("model.calls", "first")
         for step in ring.steps(
             c.dataset, micro_batch=c.micro, slots=c.slots, epochs=c.epochs, seed=3
         ):

@@ -4,6 +4,7 @@ gradient noise scale.
 
 from __future__ import annotations
 
+import copy
 import math
 from typing import Any
 
@@ -13,13 +14,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from reknit._utils.errors import UsageError
-from reknit.worker.ring.gradients.accumulation_schedule import (
+from reknit.worker.ring.gradients.accumulation import (
     MIN_STEPS_BETWEEN_CHANGES,
+    Accumulation,
     GradientNoise,
     NoiseEstimate,
-    observe,
-    parse_schedule,
-    rounds_at,
 )
 
 SLOTS = 4
@@ -35,15 +34,14 @@ def steady(
     found = []
     for _ in range(steps):
         count = noise.rounds * SLOTS
-        noise = observe(
-            noise,
+        noise.observe(
             mean_squared_norm=signal + variance,
             squared_norm_of_mean=signal + variance / count,
             count=count,
             slots=SLOTS,
             largest=largest,
         )
-        found.append(noise)
+        found.append(copy.copy(noise))
     return found
 
 
@@ -55,8 +53,7 @@ def test_estimates_of_variance_and_signal_are_unbiased() -> None:
     for _ in range(4000):
         slots = true + sigma * rng.standard_normal((SLOTS, 200))
         each, mean = float((slots**2).sum(1).mean()), float((slots.mean(0) ** 2).sum())
-        noise = observe(
-            noise,
+        noise.observe(
             mean_squared_norm=each,
             squared_norm_of_mean=mean,
             count=SLOTS,
@@ -91,8 +88,7 @@ def test_batch_size_stays_in_range_and_changes_one_level_at_a_time(
     noise, since = NoiseEstimate(), 0
     for each, mean in norms:
         before = noise.rounds
-        noise = observe(
-            noise,
+        noise.observe(
             mean_squared_norm=each,
             squared_norm_of_mean=mean,
             count=SLOTS * before,
@@ -115,17 +111,8 @@ def test_uninformative_step_does_not_change_estimate(
     each: float, mean: float, count: float
 ) -> None:
     noise = NoiseEstimate(2, 1.0, 2.0, 5)
-    assert (
-        observe(
-            noise,
-            mean_squared_norm=each,
-            squared_norm_of_mean=mean,
-            count=count,
-            slots=SLOTS,
-            largest=8,
-        )
-        == noise
-    )
+    noise.observe(each, mean, count, SLOTS, largest=8)
+    assert noise == NoiseEstimate(2, 1.0, 2.0, 5)
 
 
 def test_pure_noise_selects_largest_batch_and_no_noise_smallest() -> None:
@@ -156,17 +143,21 @@ def test_pure_noise_selects_largest_batch_and_no_noise_smallest() -> None:
     ],
 )
 def test_schedule_gives_rounds_for_step_starting_at_index(spec: Any, at: int, rounds: int) -> None:
-    assert rounds_at(parse_schedule(spec), at) == rounds
+    accumulation = Accumulation(SLOTS, spec)
+    while accumulation.continues_after(at + accumulation.rounds_done):
+        accumulation.add({}, (), 1)
+    assert accumulation.rounds_done + 1 == rounds
 
 
 def test_single_round_parses_to_empty_schedule() -> None:
-    assert parse_schedule(1) == parse_schedule({0: 1}) == parse_schedule({}) == {}
+    for spec in (1, {0: 1}, {}):
+        assert Accumulation(SLOTS, spec).encode_schedule() == {}
 
 
 @pytest.mark.parametrize("spec", [0, -1, {0: 0}, {-1: 2}, {0: 1.5}, {"a": 2}, True, 2.0, "4"])
 def test_invalid_schedule_is_rejected(spec: Any) -> None:
     with pytest.raises(UsageError, match="accumulate"):
-        parse_schedule(spec)
+        Accumulation(SLOTS, spec)
 
 
 @pytest.mark.parametrize("largest", [0, 1, 3, 6, -2])

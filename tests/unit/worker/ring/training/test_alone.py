@@ -138,6 +138,7 @@ def through_reknit(model, make_optimizer, dataset, **options) -> nn.Module:
     with reknit.join(state) as ring:
         if any(isinstance(module, Counting) for module in model.modules()):
             ring.merge("*.mean", "mean")
+            ring.merge("*.seen", "first")
         for step in ring.steps(
             dataset, micro_batch=MICRO, slots=SLOTS, epochs=EPOCHS, seed=3, **options
         ):
