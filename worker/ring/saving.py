@@ -157,7 +157,7 @@ class Saving:
             return
         if previous.checkpoint:
             self._take_checkpoint(previous)
-        elif not previous.saving.delays_snapshot:
+        elif not previous.proposal.saving.delays_snapshot:
             self._take_snapshot(previous)
 
     def status(self, step: int) -> SaveStatus:
@@ -190,7 +190,7 @@ class Saving:
     def commit(self, commit: Commit) -> None:
         """Confirm the copies from before a step, and follow what the ring has decided in it."""
         self._previous = commit
-        status = commit.saving
+        status = commit.proposal.saving
         if self._snapshots.unconfirmed:
             self._snapshots.confirm()
         for pending in self._committer.unfinished:
@@ -357,7 +357,7 @@ class Saving:
 
     def _take_checkpoint(self, after: Commit) -> None:
         worker = self._context.worker
-        owners = [owner.worker for owner in after.owners]
+        owners = [owner.worker for owner in after.owners if owner.worker not in after.released]
         if worker not in owners:
             return
         step = after.step + 1

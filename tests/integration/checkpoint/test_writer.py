@@ -101,7 +101,7 @@ if mounted.returncode:
 from reknit.checkpoint.commit import commit
 from reknit.checkpoint.directory import delete
 from support.checkpoints import JOB, Saver, latest_verified
-from support.ring.rings import wait_until
+from harness.waiting import until
 
 saver = Saver("w0", root)
 # Each checkpoint needs about 68 kB.
@@ -109,7 +109,7 @@ first, second, failed = (saver.reach(saver.save(step)) for step in (1, 2, 3))
 assert "No space left on device" in failed.last_error, failed.last_error
 manifest, skipped = latest_verified(root, JOB)
 assert manifest.step == 2 and skipped == (), (manifest, skipped)
-wait_until(lambda: not (root / JOB / failed.directory).exists(), what="the files are removed")
+until(lambda: not (root / JOB / failed.directory).exists(), what="the files are removed")
 delete(root / JOB / first.directory)
 assert saver.reach(saver.save(4)).is_committed
 

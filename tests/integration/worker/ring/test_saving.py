@@ -1,0 +1,526 @@
+"""Tests for a ring's checkpoints and snapshots, and for resuming from them."""
+
+from __future__ import annotations
+
+import functools
+import itertools
+import os
+import tempfile
+import time
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+from unittest import mock
+
+import pytest
+import torch
+from msgspec.structs import replace
+from reknit.worker.ring.agreement import (
+    Commit,
+    Position,
+    Proposal,
+    SaveActivity,
+    SaveStatus,
+    decide,
+)
+from reknit.worker.ring.ledger import Ledger
+
+import reknit
+from harness.waiting import until
+from reknit._utils.errors import CheckpointError, StoreUnreachable
+from reknit.checkpoint.commit import RunRecords
+from reknit.checkpoint.directory import list_manifests
+from reknit.checkpoint.manifest import Manifest
+from reknit.config.child_process_env import AgentContext, Endpoint, WorkerContext
+from reknit.events import CheckpointFailed, CheckpointRequested
+from reknit.job.sampling.micro_batch_assignment import split
+from reknit.job.sampling.sample_order import schedule_of
+from reknit.worker.agent.snapshot_store import SnapshotStore
+from reknit.worker.process import agent_channel
+from reknit.worker.ring import restore, saving
+from reknit.worker.ring.replica import Replica
+from reknit.worker.ring.tracked import Tracked
+from reknit.worker.state.checkpoints import claim
+from reknit.worker.state.save_requests import GroupSave, SaverGroup
+from reknit.worker.state.saver import save_with_group
+from reknit.worker.state.snapshots import memory
+from reknit.worker.state.snapshots.protocol import DATA_OFFSET
+from support.checkpoints import JOB, RUN, TERMS
+
+CHAIN = 77
+
+
+class Worker:
+    """A worker without a broker, whose model depends only on the number of its steps."""
+
+    def __init__(self, context: WorkerContext, slots: int) -> None:
+        torch.manual_seed(0)
+        self.model = torch.nn.Sequential(torch.nn.Linear(50, 70), torch.nn.BatchNorm1d(70))
+        self.optimizer = torch.optim.Adam(self.model.parameters())
+        self.notes: list[torch.Tensor] = []
+        tracked = Tracked(model=self.model, optimizer=self.optimizer, notes=self.notes)
+        self.replica = Replica(tracked, None, None, print)
+        self.events: list[Any] = []
+        self.job = SimpleNamespace(
+            context=context,
+            worker=context.worker,
+            bus=None,
+            post=self.events.append,
+            is_offline=False,
+            event_log="",
+            terms=replace(TERMS, slots=slots),
+        )
+        self.batches = mock.Mock(schedule=schedule_of(self.job.terms), export=lambda: "position")
+        self.ledger = Ledger(self.job, slots)
+        self.saving = saving.Saving(self.job, self.replica, self.batches, self.ledger, 0)
+
+    def train(self, step: int) -> None:
+        torch.manual_seed(step)
+        self.model(torch.randn(4, 50)).square().sum().backward()
+        self.optimizer.step()
+
+    def restore(self) -> int:
+        world = SimpleNamespace(generation=2, first_generation=1)
+        step, chain = self.saving.restore(world, has_initial_weights=True, inside_step=None)
+        assert chain == (CHAIN if step else 0)
+        return step
+
+    def failures(self) -> list[str]:
+        return [event.reason for event in self.events if isinstance(event, CheckpointFailed)]
+
+
+class Ring:
+    """Workers that share a node's memory, and of which the job needs two. A step takes 1 s."""
+
+    def __init__(self, root: Path, cleanup: ExitStack) -> None:
+        self.root = root
+        self.cleanup = cleanup
+        self.settings = {
+            "endpoint": Endpoint(url=""),
+            "job": JOB,
+            "run": RUN,
+            "node": "n",
+            "mode": "ring",
+            "grace": 30.0,
+            "checkpoint_dir": str(root),
+        }
+        self.agent = AgentContext(nproc=1, script="", **self.settings)
+        self.store = SnapshotStore(self.agent)
+        RunRecords(root, JOB).mark(RUN, has_term=False)
+        self.workers: dict[str, Worker] = {}
+        self.step = 0
+        self.now = time.monotonic()
+        self.generation = 1
+        self.leaving: tuple[str, ...] = ()
+        self.digests: dict[int, int] = {}
+
+    def new_worker(self, name: str = "new", slots: int = 4, **settings: Any) -> Worker:
+        settings = self.settings | {"memory": self.store.ensure_shared_files()} | settings
+        worker = Worker(WorkerContext(worker=name, incarnation=1, **settings), slots)
+        self.cleanup.callback(worker.ledger.close)
+        self.cleanup.callback(worker.saving.close)
+        return worker
+
+    def start(self, names: str, every: int = 0, **settings: Any) -> list[Worker]:
+        for name in names:
+            self.workers[name] = self.new_worker(name, checkpoint_every_steps=every, **settings)
+        return list(self.workers.values())
+
+    def begin_step(self) -> None:
+        for worker in self.workers.values():
+            worker.saving.begin_step(self.step)
+
+    def run(self, steps: int, activity: SaveActivity | None = None) -> list[int]:
+        """Return the checkpoints that were taken. An `activity` replaces the real writes."""
+        taken = []
+        for _ in range(steps):
+            if activity is None:
+                self.begin_step()
+            self.now += 1
+            self.last = self.decide(activity or SaveActivity.IDLE)
+            self.step += 1
+            for worker in self.workers.values():
+                worker.saving.commit(self.last)
+                if activity is None:
+                    worker.ledger.add(self.last, 0.0)
+                    worker.train(self.step)
+                    self.digests.setdefault(self.step, worker.replica.state_digest())
+            if self.last.checkpoint:
+                taken.append(self.step)
+        return taken
+
+    def decide(self, activity: SaveActivity) -> Commit:
+        statuses = [worker.saving.status(self.step) for worker in self.workers.values()]
+        status = functools.reduce(SaveStatus.merge, statuses, SaveStatus(activity=activity))
+        commit = decide(
+            Proposal(leaving=self.leaving, saving=status),
+            Position(1000, self.step, owners=split(4, list(self.workers))),
+            (),
+            [SimpleNamespace(worker=name, node=name) for name in self.workers],
+            generation=self.generation,
+            min_nodes=2,
+        )
+        return replace(commit, chain=CHAIN)
+
+    def finish(self) -> list[str | None]:
+        def save(worker: Worker) -> str | None:
+            names = list(self.workers)
+            return worker.saving.save_final(self.step, CHAIN, self.generation, names, lambda: None)
+
+        with ThreadPoolExecutor() as pool:
+            return list(pool.map(save, self.workers.values()))
+
+    def run_saver(self) -> list[int]:
+        attached = agent_channel.Attached(1, self.store.paths(), "", 0, 0.0)
+        request = GroupSave(self.agent, SaverGroup(("n",), "", False), attached, None, claim="c")
+        ours, theirs = agent_channel.pair()
+        with ours, theirs, mock.patch.dict(os.environ):
+            save_with_group(request, ours)
+        return [manifest.step for manifest in self.manifests()]
+
+    def manifests(self) -> list[Manifest]:
+        return [item.manifest for item in list_manifests(self.root, JOB)]
+
+    def assert_resumes(self, step: int, **settings: Any) -> Any:
+        worker = self.new_worker(**settings)
+        assert worker.restore() == step
+        assert worker.replica.state_digest() == self.digests[step]
+        worker.batches.restore.assert_called_once_with("position", step)
+        return worker.events[-1]
+
+
+@pytest.fixture
+def ring(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Ring]:
+    with ExitStack() as cleanup:
+        ring = Ring(tmp_path, cleanup)
+        ring.now = float(int(ring.now))
+        clock = SimpleNamespace(monotonic=lambda: ring.now, thread_time=float, sleep=time.sleep)
+        monkeypatch.setattr(saving, "time", clock)
+        monkeypatch.setattr(saving, "MIN_CHUNK_BYTES", 8192)
+        monkeypatch.setattr("reknit.worker.state.checkpoints.writer.MIN_CHUNK_BYTES", 8192)
+        yield ring
+
+
+# Checkpoints
+
+
+@pytest.mark.parametrize("names", ["a", "ab", "abc"])
+def test_writers_share_a_checkpoint_that_the_next_step_confirms(ring: Ring, names: str) -> None:
+    for number, worker in enumerate(ring.start(names, every=2)):
+        worker.notes.append(torch.ones(number + 1))  # The first writer's value is saved.
+    ring.run(2)
+    ring.begin_step()
+    until(lambda: list(ring.root.rglob("*.safetensors")), "the files")
+    assert not list(ring.root.rglob("*.json"))
+    ring.run(1)
+    (manifest,) = until(ring.manifests, "the commit")
+    assert {chunk.worker for chunk in manifest.chunks} == set(names)
+    restored = ring.assert_resumes(2)
+    assert (restored.checkpoint, restored.verified_steps) == (manifest.checkpoint, 2)
+
+
+def test_checkpoint_fails_when_a_writer_has_another_state(ring: Ring) -> None:
+    a, b = ring.start("ab", every=2)
+    ring.run(2)
+    b.optimizer.state[b.model[0].weight]["exp_avg"][3, 3] += 1
+    ring.run(1)
+    assert "on b differ" in until(a.failures, "the failure")[0]
+    assert not ring.manifests()
+
+
+@pytest.mark.parametrize("piece", [0, 1, -1])
+def test_corrupted_copy_is_not_committed(ring: Ring, monkeypatch, piece: int) -> None:
+    def corrupt(tensors, pieces, buffer, copy=memory.copy_pieces) -> None:
+        copy(tensors, pieces, buffer)
+        buffer[pieces[piece].offset] ^= 1
+
+    monkeypatch.setattr(memory, "copy_pieces", corrupt)
+    workers = ring.start("ab", every=2)
+    ring.run(3)
+    for worker in workers:
+        assert "does not match the digest" in until(worker.failures, "the failure")[0]
+    assert not ring.manifests()
+
+
+def test_copies_of_a_replaced_state_are_discarded(ring: Ring) -> None:
+    a, b = ring.start("ab", every=2)
+    ring.run(2)
+    ring.begin_step()
+    b.saving.discard()
+    assert ring.store.latest(), "a worker must not discard another worker's snapshots"
+    a.saving.discard()
+    ring.run(1)
+    assert a.failures() == ["the state of a differed from that of its peers"]
+    assert not ring.store.latest()
+    assert not ring.manifests()
+
+
+def test_checkpoint_fails_without_memory_and_the_next_one_succeeds(ring: Ring) -> None:
+    (a,) = ring.start("a", every=2, memory=())
+    with (
+        mock.patch.object(tempfile, "tempdir", str(ring.root / "missing")),
+        mock.patch.object(memory, "free_memory", int),
+    ):
+        ring.run(3)
+    assert "MB of memory are free" in a.failures()[0]
+    ring.run(2)
+    assert until(ring.manifests, "the commit")[0].step == 4
+
+
+@pytest.mark.parametrize(
+    ("name", "value", "finite"),
+    [
+        ("weight", 3e38, True),
+        ("weight", torch.nan, False),
+        ("weight", torch.inf, False),
+        ("running_var", torch.inf, True),
+        ("running_var", torch.nan, False),
+    ],
+)
+def test_parameters_must_be_finite_and_buffers_not_nan(
+    ring: Ring, name: str, value: float, finite: bool
+) -> None:
+    (a,) = ring.start("a")
+    ring.run(1)
+    getattr(a.model[1], name).data[:3] = value
+    assert ring.finish() == [None]
+    assert ring.manifests()[0].finite is finite
+
+
+def test_final_checkpoint_needs_no_broker(ring: Ring) -> None:
+    a, *_ = ring.start("abc", every=2)
+    ring.run(2)
+    ring.begin_step()  # The scripts leave their loops before this checkpoint is confirmed.
+    assert ring.finish() == [None] * 3
+    assert a.saving.saved_steps == 2
+    torch.testing.assert_close(
+        reknit.load(ring.root)["model"], a.model.state_dict(), rtol=0, atol=0
+    )
+    assert ring.assert_resumes(2).checkpoint.endswith("end")
+
+
+def test_survivor_writes_the_whole_final_checkpoint(ring: Ring) -> None:
+    (a,) = ring.start("a")
+    ring.run(2)
+    with pytest.raises(ConnectionError):
+        a.saving.save_final(2, CHAIN, 1, "ab", mock.Mock(side_effect=ConnectionError))
+    ring.generation += 1
+    assert ring.finish() == [None]
+    ring.assert_resumes(2)
+
+
+def test_final_checkpoint_is_given_up_if_the_directory_is_not_shared(ring: Ring) -> None:
+    ring.start("a")
+    a, b = ring.start("b", checkpoint_dir=str(ring.root / "elsewhere"))
+    ring.run(1)
+    b.job.post = mock.Mock(side_effect=a.saving.on_event)
+    ring.now += 3600
+    assert ring.finish() == [None, None]
+    assert b.job.post.call_args.args[0].unshared
+
+
+def test_resume_converts_the_step_to_another_batch_size(ring: Ring) -> None:
+    ring.start("a")
+    ring.run(4)
+    ring.finish()
+    worker = ring.new_worker(slots=8)
+    assert worker.restore() == 2
+    assert (worker.events[0].counted, worker.events[0].verified_steps) == (4, 0)
+
+
+def test_restore_waits_for_the_store_but_reports_damage(ring: Ring, monkeypatch) -> None:
+    attempts = [StoreUnreachable("no reply"), StoreUnreachable("full"), CheckpointError("damaged")]
+    monkeypatch.setattr(restore, "read_latest", mock.Mock(side_effect=attempts))
+    worker = ring.new_worker()
+    errors = []
+    clock = SimpleNamespace(sleep=lambda _: errors.append(worker.job.store_error))
+    monkeypatch.setattr(restore, "time", clock)
+    with pytest.raises(CheckpointError, match="damaged"):
+        worker.restore()
+    assert (errors, worker.job.store_error) == (["no reply", "full"], None)
+
+
+# The schedule
+
+
+@pytest.mark.parametrize(("every", "taken"), [(0, [300, 600]), (350, [350, 700])])
+def test_default_interval_applies_unless_another_is_set(ring: Ring, every: int, taken) -> None:
+    ring.start("ab", every)
+    assert ring.run(700, SaveActivity.IDLE) == taken
+
+
+@pytest.mark.parametrize("activity", [SaveActivity.WRITING, SaveActivity.COMMITTING])
+def test_checkpoint_is_postponed_while_another_is_in_progress(ring: Ring, activity) -> None:
+    ring.start("ab", every=10)
+    assert ring.run(10, SaveActivity.IDLE) == [10]
+    assert (ring.run(14, activity), ring.run(6, SaveActivity.IDLE)) == ([], [25, 30])
+
+
+def test_request_causes_one_checkpoint_even_if_a_worker_receives_it_late(ring: Ring) -> None:
+    for worker, taken in zip(ring.start("ab"), ([3], []), strict=True):
+        worker.saving.on_event(CheckpointRequested(at_step=3))
+        assert ring.run(9, SaveActivity.IDLE) == taken
+
+
+@pytest.mark.parametrize(("saved", "taken"), [(10, [20]), (0, [13, 20])])
+def test_checkpoint_is_repeated_only_if_it_has_lost_a_writer(ring: Ring, saved: int, taken) -> None:
+    a, _ = ring.start("ab", every=10)
+    ring.run(10, SaveActivity.IDLE)
+    ring.run(1, SaveActivity.WRITING)
+    a.saving.saved_steps = saved
+    ring.start("b", every=10)
+    ring.generation += 1
+    assert ring.run(9, SaveActivity.IDLE) == taken
+
+
+@pytest.mark.parametrize(
+    ("saved", "steps", "activity"),
+    [(8, 2, SaveActivity.IDLE), (0, 2, SaveActivity.IDLE), (0, 22, SaveActivity.WRITING)],
+    ids=["committed", "failed", "blocked"],
+)
+def test_leaving_worker_stays_until_its_checkpoint_ends(ring: Ring, saved, steps, activity) -> None:
+    a, b = ring.start("ab")
+    ring.run(7, SaveActivity.IDLE)
+    ring.leaving = ("b",)
+    b.saving.request_leave(7)
+    assert ring.run(1, SaveActivity.IDLE) == [8]
+    assert (ring.run(5, SaveActivity.WRITING), ring.last.released) == ([], ())
+    a.saving.saved_steps = saved
+    assert (ring.run(steps, activity), ring.last.released) == ([], ("b",))
+
+
+def test_worker_waits_for_a_ring_during_half_of_its_grace_period(ring: Ring) -> None:
+    enabled, disabled = ring.new_worker().saving, ring.new_worker(checkpoint_dir="").saving
+    assert not enabled.waits_for_ring(7)
+    enabled.request_leave(7)
+    disabled.request_leave(7)
+    enabled.saved_steps = 7
+    assert (enabled.waits_for_ring(7), enabled.waits_for_ring(8)) == (False, True)
+    assert not disabled.waits_for_ring(8)
+    ring.now += 16
+    assert not enabled.waits_for_ring(8)
+
+
+def test_checkpoint_of_discarded_steps_does_not_count_as_saved(ring: Ring) -> None:
+    a, b = ring.start("ab")
+    b.saving.saved_steps = 50
+    ring.run(1)
+    assert a.saving.saved_steps == b.saving.saved_steps == 0
+
+
+# Snapshots
+
+
+def test_new_worker_restores_the_latest_confirmed_snapshot(ring: Ring) -> None:
+    ring.start("ab")
+    ring.run(5)
+    assert {part.step for part in ring.store.parts().values()} == {3, 4}
+    ring.begin_step()
+    assert ring.store.heartbeat_fields()["copied"] == 4
+    assert ring.assert_resumes(4).memory
+
+
+def test_slowest_node_sets_the_interval_of_all_snapshots(ring: Ring, monkeypatch) -> None:
+    intervals = itertools.cycle([2.0, 5.0])
+    monkeypatch.setattr(saving, "snapshot_interval", lambda _: next(intervals))
+    other = SnapshotStore(ring.agent)
+    ring.start("a")
+    ring.start("b", memory=other.ensure_shared_files())
+    ring.run(14)
+    for store in (ring.store, other):
+        assert {part.step for part in store.parts().values()} == {6, 11}
+
+
+@pytest.mark.parametrize("in_description", [False, True])
+def test_previous_snapshot_replaces_a_damaged_one(ring: Ring, in_description: bool) -> None:
+    ring.start("a")
+    ring.run(3)
+    name, latest = max(ring.store.parts().items(), key=lambda item: item[1].step)
+    with Path(ring.store.paths()[name]).open("r+b") as file:
+        file.seek(DATA_OFFSET + in_description * latest.description_offset)
+        file.write(b"damaged")
+    assert ring.run_saver() == [1]
+    assert "damaged" in ring.assert_resumes(1).skipped[0]
+    assert ring.store.latest().step == 1
+
+
+def test_snapshot_with_nan_is_skipped(ring: Ring) -> None:
+    (a,) = ring.start("a")
+    ring.run(2)
+    a.model[0].weight.data[0, 0] = torch.nan
+    ring.run(1)
+    assert "NaN" in ring.assert_resumes(1).skipped[0]
+
+
+def test_snapshot_remains_when_the_state_becomes_unserializable(ring: Ring) -> None:
+    (a,) = ring.start("a")
+    ring.run(2)
+    a.optimizer.param_groups[0]["rates"] = (rate for rate in (0.1, 0.2))
+    ring.run(2)
+    assert ring.finish() == [None]
+    ring.assert_resumes(1)
+
+
+def test_snapshots_are_freed_when_the_state_outgrows_the_budget(ring: Ring) -> None:
+    (a,) = ring.start("a", snapshot_memory=1)
+    ring.run(3)
+    size = ring.store.latest().size
+    a.notes.append(torch.zeros(100_000))
+    ring.run(2)
+    assert ring.store.latest() is None
+    assert ring.store.heartbeat_fields()["copied_bytes"] < size
+
+
+@pytest.mark.parametrize(("workers", "fits"), [(1, True), (8, False)])
+def test_default_budget_reserves_a_copy_for_each_worker(ring: Ring, workers: int, fits) -> None:
+    ring.start("a", local_workers=workers)
+    with mock.patch.object(memory, "memory_budget", return_value=300_000):
+        ring.run(2)
+    assert bool(ring.store.latest()) is fits
+
+
+def test_training_continues_without_the_files_of_an_agent(ring: Ring) -> None:
+    (a,) = ring.start("a", memory=("/proc/1/fd/99999",) * 2)
+    ring.run(2)
+    assert a.saving.restorable_step() == -1
+
+
+# The saver
+
+
+@pytest.mark.parametrize("owners", [[], ["n"], ["killed"], [""], ["killed", "also killed"]])
+def test_saver_takes_over_old_claims_and_saves_once(ring: Ring, monkeypatch, owners) -> None:
+    monkeypatch.setattr(claim, "_POLL_INTERVAL", 0.0)
+    ring.start("a")
+    ring.run(3)
+    for takeovers, owner in enumerate(owners):
+        name = f"{RUN}.saving-c{'t' * takeovers}"
+        (ring.root / JOB / "run-records/marks" / name).write_text(f"{owner}\n")
+    assert ring.run_saver() == ring.run_saver() == [2]
+    assert ring.assert_resumes(2, memory=()).verified_steps == 2
+
+
+@pytest.mark.parametrize("succeeds", [False, True])
+def test_saver_waits_while_another_renews_its_claim(ring: Ring, monkeypatch, succeeds) -> None:
+    ring.start("a")
+    ring.run(3)
+    polls = itertools.count()
+
+    def wait_for_renewal(_seconds: float) -> None:
+        (file,) = ring.root.rglob("*.saving-*")
+        previous = file.read_bytes()
+        until(lambda: file.read_bytes() not in (previous, b""), "a renewal")
+        if next(polls) > claim._POLLS_UNTIL_EXPIRY:
+            if succeeds:
+                ring.finish()
+            writer.close()
+
+    monkeypatch.setattr(claim, "_RENEWAL_INTERVAL", 0.01)
+    monkeypatch.setattr(claim, "time", SimpleNamespace(sleep=wait_for_renewal))
+    with ExitStack() as writer:
+        assert writer.enter_context(claim.claim_save(replace(ring.agent, node="other"), "c"))
+        assert ring.run_saver() == [3 if succeeds else 2]
+        assert not list(ring.root.rglob("*.saving-*"))
