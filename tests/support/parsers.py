@@ -11,6 +11,7 @@ from __future__ import annotations
 import atexit
 import collections
 import contextlib
+import functools
 import datetime
 import io
 import json
@@ -19,6 +20,7 @@ import socket
 import struct
 import sys
 import tempfile
+import types
 import time
 import traceback
 import zlib
@@ -46,7 +48,7 @@ with (
     from reknit.bus import jetstream
     from reknit.bus.envelope import decode_event
     from reknit.checkpoint import chunks, export, manifest
-    from reknit.checkpoint.ring_format import Index
+    from reknit.checkpoint.description import Description
     from reknit.config import address, home, host_list, labels, resolve, scaling_goal
     from reknit.events import AREAS
     from reknit.launcher import preemption
@@ -59,8 +61,8 @@ with (
     from reknit.worker.reduction import flat_layout
     from reknit.worker.ring.collective import recovery_collectives, step_agreement
     from reknit.worker.ring.protocol import recovery_plan
-    from reknit.worker.ring.replica import serialization
-    from reknit.worker.ring.replica.tracked import Tracked
+    from reknit.worker.ring.replica import Replica
+    from reknit.worker.ring.tracked import Tracked
     from support.samples import SAMPLES
 
 # Each target returns True if the parser accepted the input.
@@ -269,45 +271,53 @@ for url, response in {
 
 # Input from disk
 
-TRACKED = Tracked(model=torch.nn.BatchNorm1d(2))
-LAYOUT = serialization.capture(TRACKED).layout
-INDEX = Index(layout=LAYOUT).encode()
+
+def new_replica() -> Replica:
+    return Replica(Tracked(model=torch.nn.BatchNorm1d(2)), None, None, print)
+
+
+DESCRIPTION = codec.encode(new_replica().capture().description)
 CHUNK = DIRECTORY / "step-00000001-c" / manifest.chunk_file(0, "w")
 CHUNK.parent.mkdir()
-DESCRIPTION = msgspec.msgpack.encode({"tensors": [["w", "uint8", [1], "cpu", 1]], "items": {}})
-DATA = memoryview(DESCRIPTION.ljust(LAYOUT.total))
-CHUNK_HASH = chunks.write_chunk(CHUNK, DATA, [], lambda _size: None, direct=False)
-PART = {
-    "slices": [[0, 0, len(DATA), 0]],
-    "size": len(DATA),
-    "description_size": len(DESCRIPTION),
-    "description_digest": xxhash.xxh3_64_intdigest(DESCRIPTION),
-}
 
 
-def checkpoint(index: bytes = INDEX, *, has_parts: bool = False) -> export.LoadedCheckpoint:
+def index_of(description: bytes) -> bytes:
+    """Describe a part whose only bytes are its description, which the tensors overlap."""
+    size = len(description)
+    part = {
+        "slices": [[0, 0, size, 0]],
+        "size": size,
+        "description_size": size,
+        "description_digest": xxhash.xxh3_64_intdigest(description),
+    }
+    return msgspec.msgpack.encode([part])
+
+
+@functools.lru_cache(1)
+def write_chunk(data: bytes) -> manifest.StoredFile:
+    digest = chunks.write_chunk(CHUNK, memoryview(data), [], lambda _size: None, direct=False)
+    return manifest.StoredFile(0, chunks.file_size(len(data)), digest, "w")
+
+
+def checkpoint(index: bytes, description: bytes = DESCRIPTION) -> export.LoadedCheckpoint:
     stored = manifest.StoredFile(
         manifest.INDEX_NUMBER, len(index), xxhash.xxh3_128_hexdigest(index), "w"
     )
     file(f"step-00000001-c/{stored.file}", index)
-    chunk = manifest.StoredFile(0, chunks.file_size(len(DATA)), CHUNK_HASH, "w")
-    about = manifest.Manifest("c", 1, "j", "r", 1, stored, (chunk,), has_parts=has_parts)
+    about = manifest.Manifest("c", 1, "j", "r", 1, stored, (write_chunk(description),))
     return export.read(
         file("step-00000001-c/manifest.json", manifest.encode_manifest(about)).parent, export.ALL
     )
 
 
-RESTORED = checkpoint()
-
-
-def skeleton(data: bytes) -> None:
-    layout = msgspec.structs.replace(LAYOUT, skeleton=data)
-    checkpoint(Index(layout=layout).encode())
+INDEX = index_of(DESCRIPTION)
+RESTORED = checkpoint(INDEX)
 
 
 def state(data: bytes) -> None:
-    layout = msgspec.structs.replace(LAYOUT, skeleton=data)
-    serialization.load(Tracked(model=torch.nn.BatchNorm1d(2)), layout, DATA)
+    description = codec.decode(data, Description)
+    saved = types.SimpleNamespace(description=description, resized=False, read_into=lambda *_: None)
+    new_replica().load(saved)
 
 
 def hashed_manifest(data: bytes) -> None:
@@ -325,10 +335,9 @@ def key(data: bytes) -> None:
 
 add("manifest", hashed_manifest, msgspec.json.encode(RESTORED.manifest))
 add("index", checkpoint, INDEX)
-add("parts", lambda data: checkpoint(data, has_parts=True), msgspec.msgpack.encode([PART]))
-add("skeleton", skeleton, LAYOUT.skeleton)
+add("description", lambda data: checkpoint(index_of(data), data), DESCRIPTION)
 # A script's own load_state_dict may raise these errors too.
-add("state", state, LAYOUT.skeleton, raises=MALFORMED)
+add("state", state, DESCRIPTION, raises=MALFORMED)
 add("key", key, KEY.read_bytes())
 add(
     "endpoint",
