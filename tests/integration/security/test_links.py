@@ -7,15 +7,10 @@ import errno
 import os
 import shutil
 import socket
-import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from reknit.network.links.connect_neighbors import accept_previous, connect_next
-from reknit.network.links.frames import Kind
-from reknit.network.links.link import Link, LinkBroken
-from reknit.network.links.peer_authentication import Hello
 
 from reknit._utils import msgpack_codec
 from reknit.config.address import split
@@ -23,75 +18,41 @@ from reknit.network.gossip.codec import InvalidDatagramError
 from reknit.network.gossip.messages import Packet
 from reknit.network.links import listener, peer_connection
 from reknit.network.links.mutual_tls import MAX_SEND, MutualTls
+from reknit.network.links.ring_links import LinkBroken, RingLinks
 from reknit.security import authority
 from reknit.worker.agent.gossip_transport import GossipTransport
 from support.keys import JOB, Keys, Tap
 from support.parsers import SEEDS
+from support.ring.links import LocalRing
 
 PLAINTEXT = b"the weights of the model "
 
 
 @contextlib.contextmanager
 def linked(
-    a: MutualTls, b: MutualTls, *, share_memory: bool = False, idle_connections: int = 0
-) -> Iterator[tuple[Link, Link, Tap]]:
-    with contextlib.ExitStack() as stack:
-
-        def closed(thing):
-            return stack.enter_context(contextlib.closing(thing))
-
-        arrived = threading.Event()
-        server = closed(listener.Listener(JOB, "b", "s", "127.0.0.1", arrived.set, tls=b))
+    a: MutualTls, b: MutualTls, *, idle_connections: int = 0
+) -> Iterator[tuple[RingLinks, RingLinks, Tap]]:
+    with LocalRing(2, tls=(a, b)) as ring:
         for _ in range(idle_connections):
-            closed(socket.create_connection(split(server.address)))
-        tap, hello = closed(Tap(server.address)), Hello(JOB, "ring", 1, "a", 1, "b")
-        left = closed(
-            connect_next(
-                tap.address,
-                hello,
-                "s",
-                lambda: None,
-                lambda: False,
-                share_memory=share_memory,
-                tls=a,
-            )
-        )
-        yield (
-            left,
-            closed(
-                accept_previous(
-                    server,
-                    1,
-                    "a",
-                    on_error=lambda: None,
-                    wait=arrived.wait,
-                    membership_changed=lambda: False,
-                )
-            ),
-            tap,
-        )
+            ring.closing(socket.create_connection(split(ring.addresses[1])))
+        tap = ring.closing(Tap(ring.addresses[1]))
+        ring.addresses[1] = tap.address
+        yield *ring.connect(), tap
 
 
-@pytest.mark.parametrize(
-    ("a", "b", "share_memory"), [(1, 1, 0), (1, 1, 1), (1, 0, 0), (0, 1, 0), (0, 0, 0)]
-)
-def test_frames_are_encrypted_unless_both_sides_opt_out(keys: Keys, a, b, share_memory) -> None:
+@pytest.mark.parametrize(("a", "b"), [(1, 1), (1, 0), (0, 1), (0, 0)])
+def test_frames_are_encrypted_unless_both_sides_opt_out(keys: Keys, a, b) -> None:
     # Send all frames before reading any. This overflows the socket buffer and forces partial writes
     # of TLS records.
     sizes = (MAX_SEND - 40, MAX_SEND + 1, 40 * MAX_SEND, 1)
     payloads = [b"", PLAINTEXT, PLAINTEXT * 4000, *map(os.urandom, sizes)]
-    with linked(
-        MutualTls(keys["node"], JOB, a), MutualTls(keys["any"], JOB, b), share_memory=share_memory
-    ) as (
-        left,
-        right,
-        tap,
-    ):
+    ends = MutualTls(keys["node"], JOB, a), MutualTls(keys["any"], JOB, b)
+    with ThreadPoolExecutor(1) as pool, linked(*ends) as (left, right, tap):
         for payload in payloads:
-            left.send(Kind.TOKEN, 0, 0, 0, payload)
-        assert all(right.receive_payload(right.receive_header()) == payload for payload in payloads)
+            left.send(payload)
+        pool.submit(left.flush)
+        assert all(right.receive() == payload for payload in payloads)
         assert (PLAINTEXT in tap.sent) == (not a and not b)
-        assert (right._incoming is not None) == share_memory
 
 
 @contextlib.contextmanager
@@ -101,7 +62,7 @@ def tls_pair(keys: Keys) -> Iterator[tuple[socket.socket, socket.socket]]:
     near, far = socket.socketpair()
     with ThreadPoolExecutor(1) as pool:
         accepted = pool.submit(tls.accept, far)
-        with tls.connect(near, near) as client, accepted.result() as server:
+        with tls.connect(near) as client, accepted.result() as server:
             yield client, server
 
 
@@ -166,28 +127,23 @@ def test_file_is_encrypted_and_may_arrive_byte_by_byte(keys: Keys, tmp_path) -> 
         assert server.recv(3) + server.recv(99) == PLAINTEXT
 
 
-def test_pending_reports_input_that_tls_has_buffered(keys: Keys) -> None:
+def test_socket_reports_input_that_tls_has_buffered(keys: Keys) -> None:
     with tls_pair(keys) as (client, server):
         client.sendall(b"ab")
         client.sendall(b"c")
-        # In the kernel, in a decrypted record, and in an undecrypted record.
-        for expected in (b"a", b"b", b"c"):
-            assert peer_connection.pending(server)
+        assert server.recv(1) == b"a"
+        for expected in (b"b", b"c"):  # In a decrypted record, and in an undecrypted record.
+            assert server.has_buffered_input
             assert server.recv(1) == expected
-        assert not peer_connection.pending(server)
+        assert not server.has_buffered_input
 
 
-def test_link_reports_a_frame_that_tls_has_buffered(keys: Keys) -> None:
+def test_link_receives_messages_that_tls_has_buffered(keys: Keys) -> None:
     with linked(MutualTls(keys["node"], JOB), MutualTls(keys["node"], JOB)) as (left, right, _):
-        left.send_with_next(Kind.TOKEN, 0, 0, 0, memoryview(PLAINTEXT))
-        # Both frames are in one TLS record.
-        left.send_with_next(Kind.TOKEN, 0, 1, 0, memoryview(PLAINTEXT))
-        left.send(Kind.TOKEN, 0, 2, 0)
-        right.receive_payload(right.receive_header())
-        assert right.has_buffered_input
-        for _ in range(2):
-            right.receive_payload(right.receive_header())
-        assert not right.has_buffered_input
+        for _ in range(20):
+            left.send(PLAINTEXT * 100)
+        left.flush()
+        assert [right.receive() for _ in range(20)] == [PLAINTEXT * 100] * 20
 
 
 def test_both_ends_can_send_and_receive_concurrently(keys: Keys) -> None:
@@ -227,7 +183,8 @@ def test_forked_child_cannot_send_and_its_close_does_not_affect_the_parent(keys:
             finally:
                 os._exit(status)
         assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == errno.EBADF
-        assert not peer_connection.pending(server)
+        with pytest.raises(BlockingIOError):
+            server.recv(1, socket.MSG_DONTWAIT)
         client.sendall(PLAINTEXT)
         assert server.recv(99) == PLAINTEXT
 
@@ -242,7 +199,7 @@ def test_nothing_is_sent_to_a_listener_with_a_bad_key(keys: Keys, key: str) -> N
 
 
 def test_idle_connections_do_not_block_peers(keys: Keys, monkeypatch) -> None:
-    monkeypatch.setattr(listener, "HELLO_SECONDS", 1000)
+    monkeypatch.setattr(listener, "IDLE_TIMEOUT", 1000)
     with linked(MutualTls(keys["node"], JOB), MutualTls(keys["node"], JOB), idle_connections=100):
         pass
 

@@ -18,7 +18,6 @@ from pathlib import Path
 
 import httpx
 import pytest
-from reknit.network.links.peer_authentication import Hello, Refused
 
 from harness.sandbox import Command, Sandbox
 from harness.state_directory import permission_violations
@@ -29,8 +28,9 @@ from reknit.config.address import split
 from reknit.config.child_process_env import Endpoint
 from reknit.config.home import Home
 from reknit.events import Event, RingBroken, WorldChanged
-from reknit.network.links import peer_authentication
+from reknit.network.links.listener import Identity, connect
 from reknit.network.links.mutual_tls import MutualTls
+from reknit.network.links.peer_connection import Refused
 from reknit.security.dashboard_token import view_token
 from reknit.security.key_file import Key, read_key
 from support.buses import joined
@@ -51,11 +51,8 @@ def read_events(url: str, key: str) -> list[Event]:
 
 
 def connect_to_worker(address: str, key: str, secret: str) -> None:
-    with (
-        socket.create_connection(split(address), TIMEOUT) as plain,
-        MutualTls(key, JOB).connect(plain, plain) if key else plain as connection,
-    ):
-        peer_authentication.initiate(connection, Hello(JOB, "file", 1 << 62, "x", 1, "n-0"), secret)
+    identity = Identity(JOB, "x", secret, tls=MutualTls(key, JOB) if key else None)
+    connect(identity, "n-0", address, "file").close()
 
 
 def replay(address: str, recorded: bytes) -> None:

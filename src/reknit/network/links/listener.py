@@ -226,7 +226,8 @@ class Listener:
     def _dispatch(self, hello: Hello, sock: socket.socket) -> None:
         handler, limit = self._handlers.get(hello.purpose, (None, 0))
         with self._changed:
-            if hello.purpose == RING and not self._is_closed:
+            is_current = hello.generation >= self._generation
+            if hello.purpose == RING and is_current and not self._is_closed:
                 if hello in self._ring_links:  # The client has abandoned its earlier attempt.
                     self._ring_links[hello].close()
                 self._ring_links[hello] = sock

@@ -11,6 +11,7 @@ during that time, which distinguishes it from a lost network path.
 from __future__ import annotations
 
 import collections
+import errno
 import itertools
 import os
 import select
@@ -337,7 +338,7 @@ class RingLinks:
         if self.is_aborted:
             return LinkBroken(side, "aborted")
         if isinstance(cause, OSError):
-            cause = f"{cause.strerror} (errno {cause.errno})"
+            cause = f"{errno.errorcode.get(cause.errno or 0, cause.strerror)} (errno {cause.errno})"
         return LinkBroken(side, str(cause), unmade=unmade)
 
 

@@ -13,14 +13,14 @@ from harness.waiting import TIMEOUT
 from reknit._utils.errors import CheckpointError
 from reknit.config.child_process_env import Endpoint, RunContext
 from reknit.network.links import peer_connection
-from reknit.network.links.listener import Listener
+from reknit.network.links.listener import Identity, Listener
 from reknit.worker.state.snapshots import protocol, saved
 from reknit.worker.state.snapshots.parts import Part, PartCopy
 
 
 @pytest.fixture(autouse=True)
 def short_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(peer_connection, "IDLE_TIMEOUT", 0.2)
+    monkeypatch.setattr("reknit.network.links.listener.IDLE_TIMEOUT", 0.2)
     monkeypatch.setattr(saved, "_RETRY_PAUSES", (0.0,) * 4)
     monkeypatch.setattr(protocol, "_UNRESPONSIVE_PAUSE", 0.0)
 
@@ -63,12 +63,9 @@ def test_read_outlasts_more_timeouts_than_it_has_retries() -> None:
             connection.sendall(b"data")
         connection.recv(1)
 
-    with contextlib.closing(peer_connection.SideServer(protocol.PURPOSE, serve)) as server:
-        listener = Listener(
-            "j", "b", "s", "127.0.0.1", lambda: server.arrived(listener), share_memory=False
-        )
-        with contextlib.closing(listener):
-            assert read(listener.address, TIMEOUT) == b"data"
+    with contextlib.closing(Listener(Identity("j", "b", "s"))) as listener:
+        listener.serve(protocol.PURPOSE, serve)
+        assert read(listener.address, TIMEOUT) == b"data"
 
 
 def test_read_does_not_wait_for_a_node_that_refuses_connections() -> None:

@@ -12,8 +12,7 @@ import torch
 
 from reknit._utils import memfd
 from reknit.config.child_process_env import Endpoint, RunContext
-from reknit.network.links import peer_connection
-from reknit.network.links.listener import Listener
+from reknit.network.links.listener import Identity, Listener
 from reknit.worker.process.agent_channel import Attached
 from reknit.worker.state.group import Group
 from reknit.worker.state.items.capture import capture
@@ -49,20 +48,17 @@ def test_digests_are_read_from_another_node_while_it_is_available(
     def serve(connection: socket.socket) -> None:
         protocol.serve(connection, print, lambda _: os.dup(file.descriptor), bytes, dict)
 
-    with contextlib.closing(peer_connection.SideServer(protocol.PURPOSE, serve)) as server:
-        listener = Listener(
-            "j", "b", "s", "127.0.0.1", lambda: server.arrived(listener), share_memory=False
+    with contextlib.closing(Listener(Identity("j", "b", "s"))) as listener:
+        listener.serve(protocol.PURPOSE, serve)
+        copy = PartCopy(
+            part=part,
+            name="f",
+            node="b",
+            address=listener.address,
+            last_step=2,
+            has_digests=True,
         )
-        with contextlib.closing(listener):
-            copy = PartCopy(
-                part=part,
-                name="f",
-                node="b",
-                address=listener.address,
-                last_step=2,
-                has_digests=True,
-            )
-            assert memory.inherited.read_digests(copy) == {2: digests}
+        assert memory.inherited.read_digests(copy) == {2: digests}
     assert memory.inherited.read_digests(copy) == {}
 
 

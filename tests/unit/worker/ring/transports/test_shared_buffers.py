@@ -6,10 +6,9 @@ import os
 import subprocess
 import sys
 
-import msgspec
 import pytest
 
-from reknit.worker.ring.collective.shared_buffers import SharedBuffers, map_peer
+from reknit.worker.ring.transports.shared import SharedBuffers, map_peer
 
 MIB = 1 << 20
 
@@ -23,7 +22,7 @@ def test_another_process_reads_a_buffer_but_cannot_write_it() -> None:
     first, second = buffers.allocate(10), buffers.allocate(10)
     first[:], second[:] = 1, 7
     code = (
-        "from reknit.worker.ring.collective.shared_buffers import Address, map_peer\n"
+        "from reknit.worker.ring.transports.shared import Address, map_peer\n"
         f"memory = map_peer({buffers.address!r})\n"
         f"print(memory[{buffers.offset_of(second)}], memory.flags.writeable)"
     )
@@ -35,10 +34,12 @@ def test_another_process_reads_a_buffer_but_cannot_write_it() -> None:
 
 def test_address_from_another_pid_namespace_is_unreachable() -> None:
     own, other = SharedBuffers(), SharedBuffers()
-    assert (
-        map_peer(msgspec.structs.replace(other.address, descriptor=own.address.descriptor)) is None
-    )
-    assert map_peer(msgspec.structs.replace(own.address, pid=1 << 30)) is None
+    for address in (
+        other.address._replace(descriptor=own.address.descriptor),
+        own.address._replace(pid=1 << 30),
+    ):
+        with pytest.raises(FileNotFoundError):
+            map_peer(address)
 
 
 def test_memory_is_freed_with_the_last_view_and_its_place_is_reused() -> None:
