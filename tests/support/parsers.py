@@ -43,6 +43,9 @@ with (
     if __name__ == "__main__"
     else contextlib.nullcontext()
 ):
+    from reknit.checkpoint.ring_format import Index
+    from reknit.worker.ring.replica.tracked import Tracked
+
     from reknit._utils import msgpack_codec as codec
     from reknit._utils.errors import MALFORMED, ReknitError
     from reknit.bus import jetstream
@@ -54,7 +57,7 @@ with (
     from reknit.launcher import preemption
     from reknit.network.gossip.codec import PacketCodec
     from reknit.network.gossip.messages import Packet
-    from reknit.network.links import frames, mutual_tls, peer_authentication, peer_connection
+    from reknit.network.links import listener, mutual_tls, peer_connection, ring_links
     from reknit.security import authority, key_file
     from reknit.services.monitor.dashboard import actions
     from reknit.worker.leases import value_bytes
@@ -101,7 +104,8 @@ def text(data: bytes) -> str:
 def peer(data: bytes) -> SimpleNamespace:
     """Return a fake socket that repeatedly delivers `data` as a length-prefixed message."""
     stream = io.BytesIO(3 * (struct.pack("<I", len(data)) + data))
-    return SimpleNamespace(recv=stream.read, recv_into=stream.readinto, sendall=len)
+    ignored = ("sendall", "settimeout", "setsockopt", "getsockopt", "close")
+    return SimpleNamespace(recv_into=stream.readinto, **dict.fromkeys(ignored, lambda *_: b""))
 
 
 def example(kind: object) -> object:
@@ -178,8 +182,9 @@ authority.create(DIRECTORY)
 KEY = key_file.key_path(DIRECTORY)
 TLS = mutual_tls.MutualTls(str(KEY), "j")
 ((AUTHORITY, OWN_CREDENTIALS),) = TLS._credentials().items()
-OFFER = mutual_tls._Handshake(OWN_CREDENTIALS, server=False).step(b"")
-HELLO = peer_authentication.Hello("j", "ring", 1, "a", 1, "b")
+OFFER = mutual_tls._Session(OWN_CREDENTIALS, server=False).step(b"")
+IDENTITY = listener.Identity("j", "b", "s")
+HELLO = peer_connection.Hello("j", "ring", 1, "a", 1, "b")
 SHAPE = flat_layout.Shape((flat_layout.Section("f4", 0, 8, gradients=True),), b"a").encode()
 
 
@@ -187,9 +192,9 @@ def records(data: bytes) -> None:
     theirs, ours = socket.socketpair()
     with theirs:
         theirs.sendall(data[:60_000])
-    client, server = (mutual_tls._Handshake(OWN_CREDENTIALS, server=side) for side in (False, True))
+    client, server = (mutual_tls._Session(OWN_CREDENTIALS, server=side) for side in (False, True))
     server.step(client.step(server.step(client.step(b""))))
-    with server.wrap(ours) as sock:
+    with mutual_tls.TlsSocket(ours, server) as sock:
         assert not sock.recv(9), "a record was forged without the key"
 
 
@@ -204,33 +209,36 @@ def gossip(data: bytes) -> None:
             seal.decode(datagram)
 
 
-add("tls offer", lambda data: TLS.accept(peer(data)), codec.pack({"tls": {AUTHORITY: OFFER}}))
+add("tls offer", lambda data: TLS.accept(peer(data)), codec.pack({"offers": {AUTHORITY: OFFER}}))
 add(
     "tls answer",
-    lambda data: TLS.connect(None, peer(data)),
+    lambda data: TLS.connect(peer(data)),
     codec.pack(
         {
             "authority": AUTHORITY,
-            "tls": mutual_tls._Handshake(OWN_CREDENTIALS, server=True).step(OFFER),
+            "tls": mutual_tls._Session(OWN_CREDENTIALS, server=True).step(OFFER),
         }
     ),
 )
 add(
     "hello",
-    lambda data: peer_authentication.accept(peer(data), "j", "b", "s", 0),
-    codec.pack({"hello": codec.unpack(HELLO.bytes()), "nonce": b"n", "proof": b"p"}),
+    lambda data: listener.verify(peer(data), IDENTITY, 0),
+    codec.pack({"hello": HELLO, "nonce": b"n", "proof": b"p"}),
 )
 add(
     "hello answer",
-    lambda data: peer_authentication.initiate(peer(data), HELLO, "s"),
-    codec.pack({"nonce": b"n", "proof": b"p", "handoff": "d"}),
+    lambda data: listener.authenticate(peer(data), IDENTITY, HELLO, 1),
+    codec.pack({"nonce": b"n", "proof": b"p"}),
     codec.pack({"refused": "no"}),
 )
 add("records", records, b"\x17\x03\x03\x00\x21" + bytes(33), raises=(OSError,))
 add(
     "frame",
-    lambda data: frames.unpack(frames.seal(data.ljust(frames.HEADER.size)[: frames.HEADER.size])),
-    frames.Header(frames.Kind.FINAL, 1, 1, 1, 1, 1).pack(),
+    lambda data: ring_links.RingLinks.receive(
+        SimpleNamespace(read=io.BytesIO(data).readinto, _received=iter([0]))
+    ),
+    ring_links.HEADER.pack(1, zlib.crc32(ring_links.MAGIC, 1), xxhash.xxh3_64_intdigest(b"a"))
+    + b"a",
 )
 add("side message", lambda data: peer_connection.receive(peer(data)), codec.pack({"at_least": 1}))
 add("shape", flat_layout.Shape.decode, SHAPE)

@@ -127,17 +127,6 @@ def test_file_is_encrypted_and_may_arrive_byte_by_byte(keys: Keys, tmp_path) -> 
         assert server.recv(3) + server.recv(99) == PLAINTEXT
 
 
-def test_socket_reports_input_that_tls_has_buffered(keys: Keys) -> None:
-    with tls_pair(keys) as (client, server):
-        client.sendall(b"ab")
-        client.sendall(b"c")
-        assert server.recv(1) == b"a"
-        for expected in (b"b", b"c"):  # In a decrypted record, and in an undecrypted record.
-            assert server.has_buffered_input
-            assert server.recv(1) == expected
-        assert not server.has_buffered_input
-
-
 def test_link_receives_messages_that_tls_has_buffered(keys: Keys) -> None:
     with linked(MutualTls(keys["node"], JOB), MutualTls(keys["node"], JOB)) as (left, right, _):
         for _ in range(20):

@@ -64,7 +64,7 @@ class Identity(NamedTuple):
 
 
 def connect(identity: Identity, to: str, address: str, purpose: str) -> socket.socket:
-    """Connect to the listener of `to`, and authenticate. Raises `OSError` or `Broken`."""
+    """Connect to the listener of `to`, and authenticate. Raises `OSError` or `Refused`."""
     sock = socket.create_connection(split(address), IDLE_TIMEOUT)
     hello = Hello(identity.job, purpose, 0, identity.name, 0, to)
     return authenticate(sock, identity, hello, IDLE_TIMEOUT)
@@ -87,6 +87,30 @@ def authenticate(
         sock.close()
         raise
     return sock
+
+
+def verify(sock: socket.socket, identity: Identity, generation: int) -> Hello:
+    """Perform the server's side of `authenticate`, and return the client's proven claim."""
+    job, name, secret, *_ = identity
+    greeting = receive_greeting(sock)
+    hello = greeting.hello
+    if hello is None:
+        raise Refused("invalid hello: the client did not identify itself")
+    if hello.job != job:
+        raise Refused(f"this worker belongs to job {job!r}, not {hello.job!r}")
+    if hello.to != name:
+        raise Refused(f"the connection was meant for {hello.to!r}, but reached {name!r}")
+    if hello.purpose == RING and hello.generation < generation:
+        raise Refused(
+            f"generation {hello.generation} is stale; the current generation is {generation}"
+        )
+    nonce = secrets.token_bytes()
+    send(sock, {"nonce": nonce, "proof": _proof(secret, "server", hello, greeting.nonce)})
+    proof = receive_greeting(sock).proof
+    if not hmac.compare_digest(proof, _proof(secret, "client", hello, nonce)):
+        raise Refused(f"{hello.worker!r} does not know the secret of job {job!r}")
+    send(sock, {})
+    return hello
 
 
 def _proof(secret: str, side: str, hello: Hello, nonce: bytes) -> bytes:
@@ -185,8 +209,8 @@ class Listener:
             if self.identity.tls is not None:
                 sock = self.identity.tls.accept(sock)
                 has_credentials = True
-            hello = self._verify(sock)
-        except (Broken, OSError) as error:
+            hello = verify(sock, self.identity, self._generation)
+        except (Refused, OSError) as error:
             is_refused = isinstance(error, Refused)
             if self._log_all or (is_refused and not has_credentials):
                 self._log_rejection(host, error)
@@ -199,29 +223,6 @@ class Listener:
             with self._changed:
                 self._pending.pop(accepted, None)
         self._dispatch(hello, sock)
-
-    def _verify(self, sock: socket.socket) -> Hello:
-        job, name, secret, *_ = self.identity
-        greeting = receive_greeting(sock)
-        hello = greeting.hello
-        if hello is None:
-            raise Refused("invalid hello: the client did not identify itself")
-        if hello.job != job:
-            raise Refused(f"this worker belongs to job {job!r}, not {hello.job!r}")
-        if hello.to != name:
-            raise Refused(f"the connection was meant for {hello.to!r}, but reached {name!r}")
-        if hello.purpose == RING and hello.generation < self._generation:
-            raise Refused(
-                f"generation {hello.generation} is stale; "
-                f"the current generation is {self._generation}"
-            )
-        nonce = secrets.token_bytes()
-        send(sock, {"nonce": nonce, "proof": _proof(secret, "server", hello, greeting.nonce)})
-        proof = receive_greeting(sock).proof
-        if not hmac.compare_digest(proof, _proof(secret, "client", hello, nonce)):
-            raise Refused(f"{hello.worker!r} does not know the secret of job {job!r}")
-        send(sock, {})
-        return hello
 
     def _dispatch(self, hello: Hello, sock: socket.socket) -> None:
         handler, limit = self._handlers.get(hello.purpose, (None, 0))

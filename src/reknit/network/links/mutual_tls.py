@@ -159,8 +159,8 @@ class TlsSocket(socket.socket):
     it waits for the network.
 
     - A send that raises `BlockingIOError` or `TimeoutError` must be repeated with the same data.
-    - `poll` does not see data that this object has already read from the kernel. Check
-      `has_buffered_input` first.
+    - `poll` does not see data that this object has already read from the kernel, so call it only
+      after a receive has raised `BlockingIOError`.
     - Closing sends no `close_notify`, so a forked child can close its copy without affecting the
       parent. All protocols on top of this class detect truncation, because their messages have
       known lengths.
@@ -179,12 +179,6 @@ class TlsSocket(socket.socket):
         self._plaintext_size = 0  # The number of plaintext bytes in the send that is in progress.
         self._receive_buffer = memoryview(bytearray(_RECEIVE_BUFFER))
         self._failure: ssl.SSLError | None = None
-
-    @property
-    def has_buffered_input(self) -> bool:
-        """Whether there is buffered data or a pending error, which `poll` would not report."""
-        with self._lock:
-            return bool(self._failure or self._incoming.pending or self._session.pending())
 
     def sendmsg(
         self, buffers: Iterable[Any], _ancillary: Any = (), flags: int = 0, _address: Any = None, /

@@ -107,6 +107,8 @@ def receive_greeting(sock: socket.socket) -> Greeting:
         return msgpack_codec.typed(receive(sock, _MAX_GREETING), Greeting)
     except (Refused, WireError) as error:
         raise Refused("received a message that is not a reknit handshake") from error
+    except Broken as error:  # The peer is overloaded or has died, so a client may try again.
+        raise ConnectionResetError("the connection was closed during the handshake") from error
 
 
 def greet(sock: socket.socket, **fields: object) -> Greeting:

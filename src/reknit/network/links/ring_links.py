@@ -34,7 +34,7 @@ from reknit.config.settings import usable_cores
 from reknit.events import WorldChanged
 
 from .listener import RING, Identity, Listener, authenticate
-from .peer_connection import Broken, Hello, Refused, shutdown
+from .peer_connection import Broken, Hello, shutdown
 
 T = TypeVar("T")
 
@@ -56,7 +56,8 @@ _SPIN_SECONDS = 0.002
 
 # The receiver detects within 4 s that the network path is lost, even in one direction only. The
 # sender does not probe, because a successor that has finished would answer with a reset.
-_KEEPALIVE = {socket.TCP_KEEPIDLE: 1, socket.TCP_KEEPINTVL: 1, socket.TCP_KEEPCNT: 3}
+# Unlike a number of probes, the timeout also covers an unacknowledged end of the authentication.
+_KEEPALIVE = {socket.TCP_KEEPIDLE: 1, socket.TCP_KEEPINTVL: 1, socket.TCP_USER_TIMEOUT: 4000}
 # The sender's kernel would retransmit for 15 minutes. TCP_USER_TIMEOUT cannot limit that, because
 # it also expires while a healthy peer does not read. The sender therefore checks these fields of
 # tcp_info: the unanswered retransmissions and window probes, and the age of the last ACK.
@@ -155,9 +156,7 @@ class RingLinks:
                 try:
                     # TLS takes over the descriptor, and `abort` needs one in the meantime.
                     return authenticate(sock.dup(), identity, hello, HELLO_TIMEOUT)
-                except Refused:
-                    raise
-                except (OSError, Broken):
+                except OSError:
                     # The peer is overloaded, or it has died and the next attempt is refused.
                     time.sleep(_RETRY_DELAY)
             except TimeoutError:
