@@ -387,7 +387,7 @@ class NodeSettings:
     )
     shared_memory: bool = _setting(
         True,
-        "Exchange gradients between workers on the same host through shared memory instead of TCP.",
+        "Add the gradients in shared memory instead of over TCP if all workers are on one host.",
         modes=RING,
     )
     encrypt_links: bool = _setting(

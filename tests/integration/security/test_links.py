@@ -12,7 +12,6 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from reknit._utils import msgpack_codec
 from reknit.config.address import split
 from reknit.network.gossip.codec import InvalidDatagramError
 from reknit.network.gossip.messages import Packet
@@ -22,7 +21,6 @@ from reknit.network.links.ring_links import LinkBroken, RingLinks
 from reknit.security import authority
 from reknit.worker.agent.gossip_transport import GossipTransport
 from support.keys import JOB, Keys, Tap
-from support.parsers import SEEDS
 from support.ring.links import LocalRing
 
 PLAINTEXT = b"the weights of the model "
@@ -199,7 +197,7 @@ def test_nodes_interoperate_only_within_one_rotation_phase(keys: Keys, tmp_path)
         with authority.editing(keys.directory) as changed:
             phase(changed)
         files.append(str(shutil.copy(keys["any"], tmp_path / str(len(files)))))
-    packet = msgpack_codec.decode(SEEDS["gossip"][0], Packet)
+    packet = Packet(sender="a", epoch=1, to="b")
     for i, a in enumerate(files):
         for j, b in enumerate(files):
             expected = pytest.raises if abs(i - j) == 2 else contextlib.nullcontext

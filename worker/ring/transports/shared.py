@@ -29,6 +29,7 @@ from reknit.worker.ring.gradients.layout import Sum
 from .tcp import CHUNK_BYTES, adder, chunks, start_digest
 
 _HUGE_PAGE = 2 << 20
+_SMALL_CHUNK = 128 << 10  # A slice consists of whole chunks, so this divides a small model evenly.
 
 
 class Address(NamedTuple):
@@ -133,9 +134,12 @@ def ordered_sum(links: RingLinks, work: Sum, own: SharedBuffers, memories: list[
         for rank in owners
         for first, end, offset in offsets[rank].terms
     ]
+    chunk_bytes = (
+        CHUNK_BYTES if work.shape.nbytes >= 2 * len(owners) * CHUNK_BYTES else _SMALL_CHUNK
+    )
     slices = [
         (owners[chunk.start * len(owners) // work.shape.nbytes], chunk)
-        for chunk in chunks(work.shape, CHUNK_BYTES)
+        for chunk in chunks(work.shape, chunk_bytes)
     ]
     scratch = np.empty(CHUNK_BYTES, np.uint8)
     for rank, (dtype, start, end, _) in slices:

@@ -27,7 +27,7 @@ from reknit.network.reduction.block_sum import Dtype, Target, add
 from reknit.worker.ring.gradients.layout import Section, Shape, Sum
 
 # A chunk amortizes the system calls, and stays in the CPU cache while it is added and hashed.
-CHUNK_BYTES = 256 << 10
+CHUNK_BYTES = 512 << 10
 
 
 @functools.lru_cache(maxsize=8)
@@ -94,6 +94,9 @@ def _add_terms(
     slots_before = sum(map(len, work.ranges[: links.rank]))
     continues_block = work.blocks.is_open(slots_before)
     total = work.total.buffer
+    # To keep all links busy, there should be two chunks for each link that a chunk crosses.
+    has_enough = work.shape.nbytes >= 4 * (links.size - 1) * CHUNK_BYTES
+    chunk_bytes = CHUNK_BYTES if has_enough else CHUNK_BYTES // 2
     scratch = np.empty(CHUNK_BYTES, np.uint8)
     incoming = xxhash.xxh3_64()
     outgoing = digest if is_last else xxhash.xxh3_64()
@@ -103,7 +106,7 @@ def _add_terms(
         incoming.update(buffer.data)
         return buffer
 
-    for dtype, start, end, _ in chunks(work.shape, CHUNK_BYTES, offset):
+    for dtype, start, end, _ in chunks(work.shape, chunk_bytes, offset):
         # `scratch` must be sent before it is reused. The last owner does not send it, and never
         # waits for its output here, so the workers cannot all wait for each other.
         if not is_last and slots_before:
