@@ -1,23 +1,24 @@
 """Measures reduction servers and bf16 gradients: `python bench/reduction.py --json`.
 
 In the first two sections, four workers with one slot each and four servers run on separate hosts
-(network namespaces). Both directions of every host are limited to the same rate, which is low
-enough that two cores are not the bottleneck. Workers cannot share memory across namespaces, so all
-gradients cross these links.
+(network namespaces). Both directions of every host are limited to the same rate. Workers cannot
+share memory across namespaces, so all gradients cross these links.
 
 allreduce   The ring, gloo, four servers, and four servers with bf16. The systems alternate, and
             each ratio is the median over the rounds.
 training    Steps per second of a small transformer in real jobs, and with DDP over gloo. Each
             worker computes a single sequence per step, so the links dominate the step time. A job
             that computes more per step gains less. Each round runs DDP and all `--jobs`, and
-            `ratios_vs_ddp` has each job's median ratio to the DDP of the same round.
+            `ratios_vs_ddp` has each job's median ratio to the DDP of the same round. The job with
+            bf16 is compared with DDP's `fp16_compress_hook`, because its bf16 hook needs NCCL.
 recovery    The delay of the next step after a server or a worker is killed, alternately in one job
             over loopback.
 
     ratio_vs_ring, ratio_vs_gloo   The speedup of the all-reduce with four servers. The targets are
                                    1.6 and 1.3.
     ratio_bf16                     The further speedup with bf16 gradients. The target is 1.7.
-    training.ratios_vs_ddp         The speedup of a training step. The target for `servers` is 1.2.
+    training.ratios_vs_ddp         The speedup of a training step. The target for `servers` is 1.3
+                                   at up to 50 Mbit/s, and otherwise 1.2.
     identical                      Whether all sums of reknit are bitwise identical to a
                                    left-to-right sum in torch.
 
@@ -58,8 +59,11 @@ from reknit.events import JobFinished, ReductionSelected
 from workloads.reduce_peer import filled
 
 TARGETS = {"ratio_vs_ring": 1.6, "ratio_vs_gloo": 1.3, "ratio_bf16": 1.7}
+# The minimum speed of a training step with four servers, relative to DDP. Up to `SLOW_MBIT`, the
+# links are the limit even on two cores, and allow a ratio of 1.5.
 MIN_TRAINING_RATIO = 1.2
-"""The minimum speed of a training step with four servers, relative to DDP."""
+MIN_SLOW_TRAINING_RATIO = 1.3
+SLOW_MBIT = 50
 WORKERS = SERVERS = 4
 TRAILER = 16
 """The number of fp32 elements after the gradients, which stand for the loss and the sample
@@ -74,6 +78,7 @@ TRAINING_FLAGS = {
     "servers": (),
     "servers_bf16": ("--gradient-dtype", "bf16"),
 }
+BASELINES = {"ring": "ddp", "servers": "ddp", "servers_bf16": "ddp_fp16"}
 RECOVERY_SIZE = 3
 """The number of workers and of servers in the recovery section."""
 CALM = (1.0, 1.5)
@@ -287,7 +292,7 @@ def train_reknit(system: str, args: argparse.Namespace) -> tuple[float, str]:
     return seconds, finished.state_hash
 
 
-def train_ddp(args: argparse.Namespace) -> float:
+def train_ddp(system: str, args: argparse.Namespace) -> float:
     """Train the same model with DDP over gloo, and return the median seconds per step."""
     with _limited_network(args.mbit) as (sandbox, directory, network):
         command = [
@@ -297,6 +302,8 @@ def train_ddp(args: argparse.Namespace) -> float:
             f"--model={MODEL}",
         ]
         command += [f"--slots={WORKERS}", f"--workers={WORKERS}", f"--batch={WORKERS}"]
+        if system == "ddp_fp16":
+            command.append("--fp16-hook")
         env = {"OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "eth0"}
         for rank, host in enumerate([network.add() for _ in range(WORKERS)]):
             on_host = [*host.wrap, *command, f"--rank={rank}"]
@@ -310,16 +317,15 @@ def train_ddp(args: argparse.Namespace) -> float:
 
 def measure_training(args: argparse.Namespace) -> dict[str, Any]:
     """Train a small transformer with each system, and return that section of the report."""
-    systems = list(args.jobs)
-    # The machine's speed drifts, so DDP runs close to all jobs.
-    systems.insert(len(systems) // 2, "ddp")
+    # The machine's speed drifts, so each job runs next to its baseline.
+    systems = list(dict.fromkeys(name for job in args.jobs for name in (job, BASELINES[job])))
     seconds: dict[str, list[float]] = {system: [] for system in systems}
     hashes: dict[str, list[str]] = {job: [] for job in args.jobs}
     for number in range(args.rounds):
         for system in reversed(systems) if number % 2 else systems:
             machine.wait_until_quiet(IDLE_TIMEOUT)
-            if system == "ddp":
-                step_seconds = train_ddp(args)
+            if system in BASELINES.values():
+                step_seconds = train_ddp(system, args)
             else:
                 step_seconds, state_hash = train_reknit(system, args)
                 hashes[system].append(state_hash)
@@ -337,7 +343,10 @@ def summarize_training(
 ) -> dict[str, Any]:
     """Return the training section, given the step times and the final hashes of each round."""
     ratios = {
-        job: [round(ddp / own, 3) for ddp, own in zip(seconds["ddp"], seconds[job], strict=True)]
+        job: [
+            round(ddp / own, 3)
+            for ddp, own in zip(seconds[BASELINES[job]], seconds[job], strict=True)
+        ]
         for job in hashes
     }
     fp32_hashes = {
@@ -351,6 +360,7 @@ def summarize_training(
             job: round(statistics.median(values), 3) for job, values in ratios.items()
         },
         "ratios_by_round": ratios,
+        "baselines": {job: BASELINES[job] for job in ratios},
         "steps_per_s": {
             system: round(1 / statistics.median(times), 2) for system, times in seconds.items()
         },
@@ -500,10 +510,9 @@ def misses(report: dict[str, Any]) -> list[str]:
                 f"the jobs with fp32 gradients ended with different hashes: {section['hashes']}"
             )
         ratio = section["ratios_vs_ddp"].get("servers")
-        if ratio is not None and ratio < MIN_TRAINING_RATIO:
-            found.append(
-                f"a step with servers is {ratio} x DDP, below the target of {MIN_TRAINING_RATIO}"
-            )
+        target = MIN_SLOW_TRAINING_RATIO if report["mbit"] <= SLOW_MBIT else MIN_TRAINING_RATIO
+        if ratio is not None and ratio < target:
+            found.append(f"a step with servers is {ratio} x DDP, below the target of {target}")
     if section := report.get("recovery"):
         server, worker = section["server_delay_s"]["median"], section["worker_delay_s"]["median"]
         if server > worker:

@@ -58,6 +58,10 @@ BENCHMARKS = {
     "join": Benchmark("join.py --joins 3", tables.join),
     "throughput": Benchmark("throughput.py --quick", tables.throughput),
     "throughput_tcp": Benchmark("throughput.py --quick --tcp", tables.throughput),
+    "reduction_slow": Benchmark(
+        "reduction.py --only training --jobs servers servers_bf16 --mbit 50 --steps 45",
+        tables.reduction,
+    ),
     "reduction": Benchmark("reduction.py --only training --jobs servers", tables.reduction),
     "heartbeats": Benchmark("heartbeats.py --events 10 --seconds 5", tables.heartbeats),
     "scale": Benchmark("scale.py --only checkpoints restarts", tables.scale),

@@ -29,6 +29,7 @@ _NAMES = {
     "lightning_automatic": "Lightning",
     "trainer_ddp": "`Trainer` with DDP",
     "servers": "Ring mode with servers",
+    "servers_bf16": "The same with bf16, and DDP with its fp16 hook",
 }
 
 
@@ -184,10 +185,11 @@ def throughput(report: Report) -> Rows:
 def reduction(report: Report) -> Rows:
     training = report["training"]
     for job, ratios in training["ratios_by_round"].items():
+        baseline = training.get("baselines", {}).get(job, "ddp")
         yield {
             f"At {report['mbit']:g} Mbit/s": _name(job),
             "Median steps per second": f"{training['steps_per_s'][job]:.2f}",
-            "The same for DDP": f"{training['steps_per_s']['ddp']:.2f}",
+            "The same for DDP": f"{training['steps_per_s'][baseline]:.2f}",
             "reknit / DDP": spread(ratios),
         }
 

@@ -1,7 +1,7 @@
 """One process of the all-reduce benchmarks: a ring peer, a gloo peer or a reduction server.
 
-The process takes commands over a socket. The ring peer uses the workers' own code: a `Reduction`
-over two authenticated `Link`s, and a `ServerTransport` if it is given servers. The gloo peer adds
+The process takes commands over a socket. The ring peer uses the workers' own code: a `Transport`
+over authenticated `RingLinks`, or a `ServerTransport` if it is given servers. The gloo peer adds
 its micro-batch buffers and all-reduces the sum. Both write the result to a separate buffer, and
 both are verified.
 """
@@ -9,34 +9,22 @@ both are verified.
 from __future__ import annotations
 
 import argparse
-import dataclasses
 import hashlib
 import os
 import sys
-import threading
 import time
 from multiprocessing.connection import Client, Connection
 from typing import Any, Protocol
 
 import numpy as np
-from reknit.network.links.connect_neighbors import accept_previous, connect_next
-from reknit.network.links.link import Link
-from reknit.network.links.peer_authentication import Hello
 
-from reknit._utils.large_buffers import Buffer
 from reknit.config.child_process_env import Endpoint, WorkerContext
-from reknit.events import Range, ReductionSelected, ReductionServerJoined
-from reknit.network.links.listener import Listener
-from reknit.network.reduction.block_sum import SlotSum
+from reknit.events import Member, ReductionSelected, ReductionServerJoined, WorldChanged
+from reknit.network.links.listener import Identity, Listener
+from reknit.network.links.ring_links import RingLinks
+from reknit.network.reduction.block_sum import Blocks, Buffer
 from reknit.services.reduction.server import ReductionServer
-from reknit.worker.reduction.exchange import ServerExchange
-from reknit.worker.reduction.flat_layout import Section, Shape
-from reknit.worker.reduction.pool import ServerPool
-from reknit.worker.ring.collective import all_reduce
-from reknit.worker.ring.collective.all_reduce import route
-from reknit.worker.ring.collective.local_gradients import LocalGradients
-from reknit.worker.ring.collective.server_transport import ServerTransport
-from reknit.worker.ring.collective.step_agreement import StepDecision, StepRequests
+from reknit.worker.ring.gradients.layout import Section, Shape, SlotSum, Sum
 
 TILE = 997
 """Period, in elements, with which the test data repeats, so that the expected sum is cheap to
@@ -78,49 +66,10 @@ class RingPeer:
     """A peer of reknit's ordered all-reduce, at position `args.rank` in the ring."""
 
     def __init__(self, args: argparse.Namespace, control: Connection) -> None:
-        rank, size, each = args.rank, args.size, args.slots_each
-        arrived = threading.Event()
-        listener = Listener("bench", f"w{rank}", "secret", args.host, arrived.set)
-        control.send(listener.address)
-        addresses = control.recv()
-        following = (rank + 1) % size
-        greeting = Hello("bench", "ring", 1, f"w{rank}", 1, f"w{following}")
-        self._following = connect_next(
-            addresses[following],
-            greeting,
-            "secret",
-            _fail,
-            lambda: False,
-            share_memory=args.shared_memory,
-        )
-        self._previous: Link = accept_previous(
-            listener,
-            1,
-            f"w{(rank - 1) % size}",
-            on_error=_fail,
-            wait=lambda *_: bool(arrived.wait(0.01)),
-            membership_changed=lambda: False,
-        )
-        listener.close()
-        self._owners = tuple(
-            Range(worker=f"w{i}", first=each * i, end=each * (i + 1)) for i in range(size)
-        )
-        self._slots = each * size
-        self._where = route([f"w{i}" for i in range(size)], self._owners, f"w{rank}")
-        self._mine = range(each * rank, each * (rank + 1))
-        self._step = self._chain = 0
-        self._floats = 0
-        self._own: list[Buffer] = []
-        self._results: list[Buffer] = []
-        self._bf16, self._trailer = args.bf16, args.trailer
-        self._selected: ReductionSelected | None = None
-        self._transport = self._connect_servers(args) if args.server else None
+        # These import torch, which the process of a server does not need.
+        from reknit.worker.ring.transports import Transport
+        from reknit.worker.ring.transports.servers import ServerTransport
 
-    def _connect_servers(self, args: argparse.Namespace) -> ServerTransport:
-        """Return a worker's transport once it is connected to all servers.
-
-        The peer is a node of its own.
-        """
         context = WorkerContext(
             endpoint=Endpoint(url=""),
             job="bench",
@@ -130,61 +79,81 @@ class RingPeer:
             host=args.host,
             worker=f"w{args.rank}",
             incarnation=1,
+            shared_memory=args.shared_memory and args.host == "127.0.0.1",
         )
-        pool = ServerPool(context)
+        listener = Listener(context)
+        control.send(listener.address)
+        members = tuple(
+            Member(worker=f"w{rank}", incarnation=1, node=f"n{rank}", pid=0, address=address)
+            for rank, address in enumerate(control.recv())
+        )
+        world = WorldChanged(generation=1, run="run", status="running", members=members)
+        self._links = RingLinks(context, listener, world, 1)
+        self._links.connect()
+        listener.close()
+        each = args.slots_each
+        self._ranges = [range(each * rank, each * (rank + 1)) for rank in range(args.size)]
+        self._slots = each * args.size
+        self._floats = 0
+        self._bf16, self._trailer = args.bf16, args.trailer
+        self._transport = Transport(context, [], None)
+        self._is_first_sum = True
+
+        self._selected: list[ReductionSelected] = []
+        self._servers = ServerTransport(context, self._selected.append)
         for number, address in enumerate(args.server):
-            pool.on_event(
+            self._servers.on_event(
                 ReductionServerJoined(run=context.run, server=f"rs{number}", address=address)
             )
-        while len(pool.usable()) < len(args.server):  # The benchmark ends this wait with a timeout.
+        while len(self._servers.connections) < len(args.server):  # The benchmark has a timeout.
             time.sleep(0.01)
-        return ServerTransport(ServerExchange(context, pool, self._on_selected), lambda: False)
-
-    def _on_selected(self, event: ReductionSelected) -> None:
-        self._selected = event
+        self._servers.negotiate(self._links)
 
     def reduce(self, floats: int, times: int) -> float:
         """Run `times` ordered all-reduces of `floats` elements, and return the elapsed seconds."""
-        end = (2 if self._bf16 else 4) * floats
-        gradients = Section("bf16" if self._bf16 else "f4", 0, end, gradients=True)
-        shape = Shape(
-            (gradients, Section("f4", end, end + 4 * self._trailer))
-            if self._trailer
-            else (gradients,)
-        )
         if floats != self._floats:
             self._floats = floats
-            self._own = [self._buffer(slot, floats) for slot in self._mine]
-            self._results = [np.zeros(shape.nbytes, np.uint8) for _ in range(2)]
-        free = [0, 0]
+            self._work = self._prepare(floats)
         start_time = time.perf_counter()
-        for number in range(times):
-            turn = number % 2
-            while self._following.done < free[turn]:
-                self._following.drain(60.0)
-            result = self._results[turn]
-            self._reduce(shape, result)
-            free[turn] = self._following.issued
-        seconds = time.perf_counter() - start_time
-        self._last = result
-        return seconds
+        for _ in range(times):
+            if self._servers.selected:
+                self._servers.ordered_sum(self._links, self._work)
+            else:
+                self._transport.ordered_sum(self._links, self._work, negotiate=self._is_first_sum)
+                self._is_first_sum = False
+            self._links.fold(bool, bool)  # Like a vote, this permits the reuse of the buffers.
+        return time.perf_counter() - start_time
 
     def check(self) -> None:
         """Verify that the last result, in fp32 without a trailer, is bitwise the ordered sum."""
-        self._drain()
-        _check(self._last, self._slots, tolerance=0.0)
+        _check(self._work.total.buffer, self._slots, tolerance=0.0)
 
     def report(self) -> dict[str, Any]:
         """Return the hash of the last result and, on the first peer, the choice of servers.
 
-        This also clears the results, so that an all-reduce that skips a chunk cannot pass with an
+        This also clears the result, so that an all-reduce that skips a chunk cannot pass with an
         earlier sum.
         """
-        self._drain()
-        digest = hashlib.sha256(self._last.data).hexdigest()
-        for result in self._results:
-            result.fill(0)
-        return {"sha256": digest, "selected": self._selected}
+        digest = hashlib.sha256(self._work.total.buffer.data).hexdigest()
+        self._work.total.buffer.fill(0)
+        return {"sha256": digest, "selected": self._selected[-1] if self._selected else None}
+
+    def _prepare(self, floats: int) -> Sum:
+        end = (2 if self._bf16 else 4) * floats
+        sections = [Section("bf16" if self._bf16 else "f4", 0, end, gradients=True)]
+        if self._trailer:
+            sections.append(Section("f4", end, end + 4 * self._trailer))
+        shape = Shape(sections)
+
+        def allocate(slots: range, values: Buffer | int) -> SlotSum:
+            buffer = self._transport.allocate(shape.nbytes)[: shape.nbytes]
+            buffer[:] = values
+            return SlotSum(slots, buffer)
+
+        own = self._ranges[self._links.rank]
+        terms = [allocate(range(slot, slot + 1), self._buffer(slot, floats)) for slot in own]
+        total = allocate(range(self._slots), 0)
+        return Sum(0, 0, shape, Blocks(1, self._slots), self._ranges, terms, total)
 
     def _buffer(self, slot: int, floats: int) -> Buffer:
         gradients = filled(slot, floats)
@@ -197,37 +166,6 @@ class RingPeer:
         return (
             np.concatenate([gradients, filled(slot, self._trailer)]) if self._trailer else gradients
         )
-
-    def _drain(self) -> None:
-        while self._following.done < self._following.issued:
-            self._following.drain(60.0)
-
-    def _reduce(self, shape: Shape, result: Buffer) -> None:
-        work = all_reduce.Reduction(
-            step=self._step,
-            slots=self._slots,
-            route=self._where,
-            previous=self._previous,
-            following=self._following,
-            chain=self._chain,
-            gradients=LocalGradients(
-                wait_for_sums=lambda: [
-                    SlotSum(n, n + 1, buffer)
-                    for n, buffer in enumerate(self._own, self._where.slots_before)
-                ]
-            ),
-            control=all_reduce.ControlCallbacks(
-                requests=lambda: StepRequests(chain=self._chain),
-                decide=lambda requests: StepDecision(
-                    self._owners, chain=requests.chain, servers_changed=requests.servers_changed
-                ),
-            ),
-            buffers=all_reduce.ReductionBuffers(
-                shape, self._where.size, allocate=lambda _shape: result
-            ),
-        )
-        _, self._chain = work.run() if self._transport is None else self._transport.reduce(work)
-        self._step += 1
 
 
 class GlooPeer:
@@ -289,16 +227,13 @@ def _check(result: Buffer, slots: int, *, tolerance: float) -> None:
             raise AssertionError("the sum is wrong")
 
 
-def _fail() -> None:
-    os._exit(1)
-
-
 def _run_server(args: argparse.Namespace, control: Connection) -> None:
     """Run a reduction server, and reply to each command with its address and counters."""
-    server = ReductionServer("bench", f"rs{args.rank}", "secret", args.host)
+    server = ReductionServer(Identity("bench", f"rs{args.rank}", "secret", args.host))
     control.send("ready")
     while control.recv() is not None:
-        control.send({"address": server.address, **dataclasses.asdict(server.counters)})
+        counters = {name: server.counters[name] for name in ("chunks", "failed_rounds")}
+        control.send({"address": server.address, **counters})
     server.close()
 
 

@@ -17,6 +17,7 @@ import torch.multiprocessing as mp
 from meter import Meter
 from models import WORKLOADS
 from torch import Tensor
+from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compress_hook
 from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import DataLoader, Dataset, DistributedSampler
 
@@ -44,6 +45,8 @@ def work(rank: int, args: argparse.Namespace) -> None:
     bare = workload.model()
     optimizer = torch.optim.SGD(bare.parameters(), lr=0.01, momentum=0.9)
     model = DistributedDataParallel(bare)
+    if args.fp16_hook:
+        model.register_comm_hook(None, fp16_compress_hook)
     batch = args.batch or workload.batch
     batches = endless(workload.data(), batch // args.slots, rank, args.workers)
     meter = Meter(args.directory, f"rank{rank}", args.warm, args.seconds)
@@ -67,6 +70,7 @@ def main() -> None:
     parser.add_argument("--workers", type=int, required=True)
     parser.add_argument("--rank", type=int, help="run only this rank, instead of all ranks")
     parser.add_argument("--batch", type=int, help="global batch size (default: that of the model)")
+    parser.add_argument("--fp16-hook", action="store_true", help="send the gradients in fp16")
     parser.add_argument("--warm", type=float, default=2.0)
     parser.add_argument("--seconds", type=float, default=5.0)
     args = parser.parse_args()

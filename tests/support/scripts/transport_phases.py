@@ -7,9 +7,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from reknit.network.links.frames import PIECE
-from reknit.worker.ring.collective import group_transport, ordered_reduce
-from reknit.worker.ring.collective.all_reduce import Reduction, RingRoute, _ControlExchange
+from reknit.network.links.ring_links import RingLinks
+from reknit.worker.ring.gradients.layout import Sum
+from reknit.worker.ring.transports import group, tcp
 from support.scripts import on_device
 from support.worker_group import Gate
 
@@ -44,45 +44,40 @@ def train(ring: Any, gate: Gate, *, hold_step: int, **options: Any) -> dict[str,
 
     The points are:
 
-    * ``assemble``: the worker has its gradients, but has not notified the other workers.
+    * ``start``: all workers have their gradients, but this one has not started the sum.
     * ``rendezvous``: the worker is creating the process group, but has not shared its address.
     * ``connect``: the workers have shared their addresses, but this worker has not connected.
     * ``partial_sums``: the first worker has sent one bucket, and no fully reduced bucket exists.
     * ``reduced_buckets``: all partial sums have arrived, and only the last worker has all reduced
       buckets.
     * ``trailer``: the worker has all reduced buckets.
-    * ``control_message``: the worker has received the decision for the step, but has not forwarded
-      it.
+    * ``vote``: the worker has the whole total, but has not voted.
     """
     reducing = -1
 
-    def reach(point: str, step: int) -> None:
-        if step == hold_step and gate.wanted(point):
+    def reach(point: str) -> None:
+        if reducing == hold_step and gate.wanted(point):
             gate.hold(point)
 
-    def before_assemble(work: Reduction) -> None:
+    def before_sum(_transport: object, _links: RingLinks, work: Sum) -> None:
         nonlocal reducing
         reducing = work.step
-        work.gradients.complete_sums()
-        reach("assemble", reducing)
+        reach("start")
 
-    def before_transfers(tick: int, _place: int, route: RingRoute, buckets: int) -> None:
+    def before_transfers(pipeline: group.Pipeline, tick: int, *_: object) -> None:
         if tick == 1:
-            reach("partial_sums", reducing)
-        if tick == buckets + route.last_position - 1:
-            reach("reduced_buckets", reducing)
+            reach("partial_sums")
+        if tick == len(pipeline._buckets) + pipeline._last - 1:
+            reach("reduced_buckets")
 
-    ordered_reduce.BUCKET_BYTES = PIECE
-    _wrap(Reduction, "assemble", before=before_assemble)
+    group.BUCKET_BYTES = 256 << 10
+    _wrap(group.GroupTransport, "ordered_sum", before=before_sum, after=lambda *_: reach("vote"))
     _wrap(
-        group_transport,
-        "all_gather",
-        before=lambda *_: reach("rendezvous", reducing),
-        after=lambda *_: reach("connect", reducing),
+        group._RendezvousStore,
+        "set",
+        before=lambda *_: reach("rendezvous"),
+        after=lambda *_: reach("connect"),
     )
-    _wrap(ordered_reduce, "outgoing_buckets", before=before_transfers)
-    _wrap(Reduction, "conclude", before=lambda *_: reach("trailer", reducing))
-    _wrap(
-        _ControlExchange, "receive_decision", before=lambda *_: reach("control_message", reducing)
-    )
+    _wrap(group.Pipeline, "_transfers", before=before_transfers)
+    _wrap(tcp, "ordered_sum", before=lambda *_: reach("trailer"))
     return on_device.train(ring, gate, **options)

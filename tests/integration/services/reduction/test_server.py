@@ -11,23 +11,19 @@ import subprocess
 import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from unittest.mock import patch
 
 import numpy as np
 import pytest
 from msgspec.structs import replace
-from reknit.network.links.frames import Header, Kind
-from reknit.network.links.peer_authentication import Hello, Refused
 
 from harness.waiting import until
 from reknit._utils import msgpack_codec
 from reknit.config.address import split
-from reknit.events import Member
-from reknit.network.links import peer_connection
+from reknit.network.links.listener import Identity, connect
 from reknit.network.links.mutual_tls import MutualTls
-from reknit.network.links.peer_connection import Broken
-from reknit.network.reduction import frame_io
-from reknit.network.reduction.rounds import MAX_CHUNK, MAX_ROUND, PURPOSE, Round, Term
+from reknit.network.links.peer_connection import Broken, Refused
+from reknit.network.reduction import protocol
+from reknit.network.reduction.protocol import MAX_CHUNK, MAX_ROUND, PURPOSE, Header, Round
 from reknit.services.reduction.server import ReductionServer
 from support.keys import JOB, Keys
 
@@ -39,23 +35,21 @@ class Client:
     def __init__(
         self, server: ReductionServer, secret: str = "secret", tls: MutualTls | None = None
     ) -> None:
-        peer = Member(worker="s", incarnation=0, node="s", pid=0, address=server.address)
-        hello = Hello(JOB, PURPOSE, 0, "w", 1, "s")
-        self.sock = peer_connection.connect(peer, hello, secret, cancelled=lambda: False, tls=tls)
+        self.sock = connect(Identity(JOB, "w", secret, tls=tls), "s", server.address, PURPOSE)
         self.sock.settimeout(60)
-        self.id = peer_connection.receive(self.sock)["connection"]
+        self.id = protocol.receive_header(self.sock).number
 
     def start(self, described: Round) -> None:
-        frame_io.send(self.sock, Kind.ROUND, described.number, 0, msgpack_codec.encode(described))
+        protocol.send(self.sock, protocol.ROUND, 0, msgpack_codec.encode(described))
 
-    def upload(self, values: np.ndarray, number: int = 1, piece: int = 0) -> None:
-        frame_io.send(self.sock, Kind.REDUCE, number, piece, values.tobytes())
+    def upload(self, values: np.ndarray, number: int = 0) -> None:
+        protocol.send(self.sock, protocol.TERM, number, values.tobytes())
 
     def download(self) -> list[float]:
-        while (header := frame_io.receive_header(self.sock)).kind is Kind.ALIVE:
+        while (header := protocol.receive_header(self.sock)).kind == protocol.ALIVE:
             pass
         total = np.empty(header.length, np.uint8)
-        frame_io.receive_payload(self.sock, header, (Kind.FINAL, 1, 0), total.data)
+        protocol.receive_payload(self.sock, header, protocol.SUM, 0, total.data)
         return total.view(np.float32).tolist()
 
     def assert_closed(self) -> None:
@@ -65,7 +59,7 @@ class Client:
 
 @pytest.fixture
 def server() -> Iterator[ReductionServer]:
-    with contextlib.closing(ReductionServer(JOB, "s", "secret", "127.0.0.1")) as made:
+    with contextlib.closing(ReductionServer(Identity(JOB, "s", "secret"))) as made:
         yield made
 
 
@@ -78,7 +72,7 @@ def connected(
         clients = [Client(server, tls=tls) for _ in VALUES]
         for client in clients:
             stack.enter_context(client.sock)
-        terms = tuple(Term(client.id, slot, slot + 1) for slot, client in enumerate(clients))
+        terms = [(client.id, 1) for client in clients]
         yield clients, Round(1, 1, terms, tuple(client.id for client in clients), (("f4", 16),))
 
 
@@ -94,21 +88,21 @@ def test_server_adds_in_slot_order_when_the_terms_arrive_in_reverse(
     server: ReductionServer,
 ) -> None:
     assert_adds(server)
-    until(lambda: server.counters.rounds, "the end of the round")
-    assert (server.counters.chunks, server.counters.received_bytes) == (1, 48)
+    until(lambda: server.counters["rounds"], "the end of the round")
+    assert (server.counters["chunks"], server.counters["received_bytes"]) == (1, 48)
 
 
 def test_server_stops_reading_from_a_worker_that_is_ahead(server: ReductionServer) -> None:
     with connected(server) as (clients, described):
         for client in clients:
-            client.start(replace(described, chunks=(("f4", MAX_CHUNK),) * 256))
+            client.start(replace(described, chunks=(("f4", MAX_CHUNK),) * 1024))
         clients[2].sock.settimeout(0.2)
         sent = 0
         with contextlib.suppress(TimeoutError):
-            while sent < 256 * MAX_CHUNK:
+            while sent < 1024 * MAX_CHUNK:
                 sent += clients[2].sock.send(bytes(MAX_CHUNK))
-        assert sent < 64 * MAX_CHUNK  # This is what the kernel's buffers can hold.
-        assert server.counters.rejected == 0
+        assert sent < 256 * MAX_CHUNK  # This is what the kernel's buffers can hold.
+        assert server.counters["rejected"] == 0
 
 
 def after_begin(then: Callable[[Client], object]) -> Callable[[Client, Round], object]:
@@ -118,22 +112,16 @@ def after_begin(then: Callable[[Client], object]) -> Callable[[Client, Round], o
 VIOLATIONS: dict[str, Callable[[Client, Round], object]] = {
     "garbage": lambda client, _: client.sock.sendall(os.urandom(40)),
     "oversized round": lambda client, _: client.sock.sendall(
-        Header(Kind.ROUND, 0, 1, 0, 0, MAX_ROUND + 1).pack()
+        Header(protocol.ROUND, 0, MAX_ROUND + 1, 0).pack()
     ),
-    "undecodable round": lambda client, _: frame_io.send(client.sock, Kind.ROUND, 1, 0, b"\xc1"),
-    "oversized chunk": lambda client, r: client.start(replace(r, chunks=(("f4", MAX_CHUNK + 4),))),
-    "partial element": lambda client, r: client.start(replace(r, chunks=(("f8", 12),))),
-    "missing slot": lambda client, r: client.start(replace(r, terms=r.terms[::2])),
-    "wrong order": lambda client, r: client.start(
-        replace(r, terms=(r.terms[0], Term(client.id, 1, 3)))
-    ),
+    "undecodable round": lambda client, _: protocol.send(client.sock, protocol.ROUND, 0, b"\xc1"),
     "stale connection": lambda client, r: client.start(replace(r, receivers=(*r.receivers, 7))),
-    "different round": lambda client, r: client.start(replace(r, number=2)),
+    "different round": lambda client, r: client.start(replace(r, step=2)),
     "term without a round": lambda client, _: client.upload(VALUES[0]),
-    "stale term": after_begin(lambda client: client.upload(VALUES[0], number=0)),
+    "stale term": after_begin(lambda client: client.upload(VALUES[0], number=1)),
     "oversized term": after_begin(lambda client: client.upload(np.zeros(5, np.float32))),
     "corrupted term": after_begin(
-        lambda c: c.sock.sendall(Header(Kind.REDUCE, 0, 1, 0, 0, 16).pack() + bytes(16))
+        lambda c: c.sock.sendall(Header(protocol.TERM, 0, 16, 0).pack() + bytes(16))
     ),
 }
 
@@ -148,9 +136,31 @@ def test_invalid_frame_is_logged_and_ends_only_its_round(
         VIOLATIONS[violation](clients[0], described)
         for client in clients:
             client.assert_closed()
-    until(lambda: not server.workers, "the end of the connections")
-    assert server.counters.rejected
+    until(lambda: not server.clients, "the end of the connections")
+    assert server.counters["rejected"]
     assert "rejected a frame" in capfd.readouterr().err
+    assert_adds(server)
+
+
+INVALID_ROUNDS: dict[str, Callable[[Round], Round]] = {
+    "oversized chunk": lambda r: replace(r, chunks=[("f4", MAX_CHUNK + 4)]),
+    "partial element": lambda r: replace(r, chunks=[("f8", 12)]),
+    "empty term": lambda r: replace(r, terms=[*r.terms, (r.receivers[0], 0)]),
+    "wrong order": lambda r: replace(r, terms=[*r.terms, (r.receivers[0], 2)]),
+    "no blocks": lambda r: replace(r, block_size=0),
+}
+
+
+@pytest.mark.parametrize("flaw", INVALID_ROUNDS)
+def test_invalid_round_is_rejected_although_all_workers_agree(
+    server: ReductionServer, flaw: str
+) -> None:
+    with connected(server) as (clients, described):
+        for client in clients:
+            client.start(INVALID_ROUNDS[flaw](described))
+        for client in clients:
+            client.assert_closed()
+    until(lambda: server.counters["rejected"], "the rejection")
     assert_adds(server)
 
 
@@ -163,14 +173,12 @@ def test_round_is_aborted_for_all_workers_when_one_disconnects(server: Reduction
             client.assert_closed()
 
 
-def test_round_is_aborted_if_its_thread_cannot_start(server: ReductionServer) -> None:
+def test_round_is_aborted_when_a_waiting_worker_disconnects(server: ReductionServer) -> None:
     with connected(server) as (clients, described):
-        with patch("threading.Thread.start", side_effect=RuntimeError("can't start new thread")):
-            for client in clients:
-                client.start(described)
-            until(lambda: server.counters.failed_rounds, "the failure of the round")
-        for client in clients:
-            client.assert_closed()
+        for client in clients[1:]:
+            client.start(described)
+        clients[1].sock.close()
+        clients[2].assert_closed()
     assert_adds(server)
 
 
@@ -182,14 +190,15 @@ def test_unauthenticated_clients_are_logged_and_do_not_affect_workers(
     with socket.create_connection(split(server.address)) as sock:
         sock.sendall(b"GET / HTTP/1.0\r\n\r\n")
         with contextlib.suppress(ConnectionError):
-            assert sock.recv(1) == b""
+            while sock.recv(1024):  # The server sends its reason, and closes the connection.
+                pass
     assert "not a reknit handshake" in capfd.readouterr().err
     assert_adds(server)
 
 
 def test_secured_server_requires_node_credentials(tmp_path: Path) -> None:
     tls = MutualTls(Keys(tmp_path)["node"], JOB)
-    with contextlib.closing(ReductionServer(JOB, "s", "secret", "127.0.0.1", tls=tls)) as server:
+    with contextlib.closing(ReductionServer(Identity(JOB, "s", "secret", tls=tls))) as server:
         with pytest.raises(Refused):
             Client(server)
         assert_adds(server, tls)

@@ -10,8 +10,7 @@ import torch.distributed as dist
 
 from reknit._utils.errors import UsageError
 from reknit.config.resolve import resolve
-from reknit.worker.reduction.flat_layout import Section, Shape
-from reknit.worker.ring.collective.transport import TcpTransport, TransportChoice
+from reknit.worker.ring.transports.group import GroupTransport
 
 CPU_TENSORS = [torch.zeros(1)]
 
@@ -26,14 +25,14 @@ def test_transport_setting_is_validated(tmp_path: Path) -> None:
 def test_unknown_transport_error_lists_valid_ones() -> None:
     """This is the error that a script gets when it runs without the launcher."""
     with pytest.raises(UsageError, match="unknown transport 'mpi'") as caught:
-        TransportChoice("mpi", CPU_TENSORS)
+        GroupTransport("mpi", CPU_TENSORS)
     assert "use tcp, or nccl for cuda tensors" in caught.value.hint
 
 
 @pytest.mark.skipif(torch.cuda.is_available(), reason="requires a machine without a GPU")
 def test_nccl_is_rejected_without_cuda() -> None:
     with pytest.raises(UsageError, match="needs CUDA"):
-        TransportChoice("nccl", CPU_TENSORS)
+        GroupTransport("nccl", CPU_TENSORS)
 
 
 @pytest.mark.parametrize(
@@ -53,17 +52,11 @@ def test_nccl_requires_parameters_on_one_gpu(
     with pytest.raises(
         UsageError, match=f"all parameters on one cuda device, but they are on {words}"
     ):
-        TransportChoice("nccl", tensors)
+        GroupTransport("nccl", tensors)
 
 
 def test_nccl_is_rejected_when_torch_lacks_it(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
     monkeypatch.setattr(dist, "is_nccl_available", lambda: False)
     with pytest.raises(UsageError, match="has no NCCL"):
-        TransportChoice("nccl", CPU_TENSORS)
-
-
-def test_tcp_transport_keeps_buffer_shape() -> None:
-    choice, shape = TransportChoice("tcp", CPU_TENSORS), Shape((Section("f4", 0, 40),))
-    assert choice.buffer_shape(shape) is shape
-    assert isinstance(choice.create(lambda: False), TcpTransport)
+        GroupTransport("nccl", CPU_TENSORS)

@@ -14,11 +14,10 @@ import gc
 import torch
 import torch.distributed as dist
 from torch.utils.data import DataLoader
-from reknit.worker.ring.collective.process_groups import GlooGroup
-from reknit.worker.ring.collective.group_transport import GroupTransport
+from reknit.worker.ring.transports.group import GlooGroup, GroupTransport
 
 cpu = torch.device("cpu")
-GroupTransport(cpu, GlooGroup, lambda: False)
+GroupTransport("gloo", [torch.zeros(1)])
 gc.disable()
 cycle = [GlooGroup(dist.HashStore(), 0, 1, cpu)]
 cycle.append(cycle)

@@ -12,7 +12,6 @@ from pathlib import Path
 import pytest
 
 from reknit.config.child_process_env import Endpoint
-from reknit.events import RingLinked
 from support.scripts.on_device import plain_loop
 from support.worker_group import WorkerGroup
 
@@ -62,12 +61,13 @@ def assert_matches_plain_loop(group: WorkerGroup, workers: Sequence[str]) -> Non
 @pytest.mark.parametrize(
     ("phase", "step", "victim"),
     [
-        ("assemble", STEP, "w1"),
+        ("start", STEP, "w1"),
         ("rendezvous", 0, "w0"),  # A ring creates its process group in its first step.
         ("connect", 0, "w1"),
         ("partial_sums", STEP, "w1"),
         ("reduced_buckets", STEP, "w2"),
         ("trailer", STEP, "w0"),
+        ("vote", STEP, "w0"),
     ],
 )
 def test_survivors_match_plain_loop_when_a_peer_fails(
@@ -84,18 +84,3 @@ def test_survivors_match_plain_loop_when_a_peer_fails(
     group.held(*WORKERS, point=phase)
     fail_and_evict(group, victim, fault)
     assert_matches_plain_loop(group, others(victim))
-
-
-@EACH_FAULT
-def test_result_is_resent_when_a_peer_fails_before_forwarding_the_control_message(
-    group: WorkerGroup, fault: str
-) -> None:
-    """The decision passes from w2 through w0 to w1, so only w2 commits the step."""
-    group.want("w0", point="control_message")
-    group.start(*WORKERS)
-    group.world(*WORKERS)
-    group.held("w0", point="control_message")
-    fail_and_evict(group, "w0", fault)
-    assert_matches_plain_loop(group, others("w0"))
-    resent = f"w2 resends the result of step {STEP} to w1"
-    group.until(lambda: any(resent in event.decision for event in group.of(RingLinked)))
