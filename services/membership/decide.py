@@ -34,8 +34,7 @@ from .publications import decide_to_publish, finished_event, world_event
 from .restart import decide as restart_mode
 from .restart import event_handlers as restart_events
 from .restart import growth
-from .ring import decide as ring_mode
-from .ring.world_events import final_membership
+from .ring.decide import RingTick, final_membership
 from .state import MembershipState
 from .state_updates import update_local
 
@@ -166,4 +165,4 @@ def _on_tick(state: MembershipState, now: float) -> Decision[MembershipState]:
         return decide_to_publish(state, publications, now, "the run has ended")
     if log_state.mode == "restart":
         return restart_mode.on_tick(state, now)
-    return ring_mode.on_tick(state, now)
+    return RingTick(state, now).decide()

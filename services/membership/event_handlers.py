@@ -41,13 +41,13 @@ from .evidence import make_evidence
 from .hosts import match_hosts
 from .participants import Node, Termination, WorkerIncarnation
 from .quarantine import NodeFailureHistory
-from .ring import compatibility
 from .ring.event_handlers import (
     on_ring_broken,
     on_ring_changed,
     on_ring_recovered,
     on_steps_committed,
 )
+from .ring.registration import dataset_fingerprint
 from .state import Compatibility, LogState
 from .state_updates import (
     end_incarnation,
@@ -173,7 +173,7 @@ def _on_submitted(log_state: LogState, event: JobSubmitted) -> LogState:
     # reset. New generations start above `continuation.generation_base`, which exceeds all
     # generations of the lost log.
     generation = log_state.generation if event.continuation is None else 0
-    dataset = compatibility.dataset_fingerprint(log_state) if event.resume else DatasetFingerprint()
+    dataset = dataset_fingerprint(log_state) if event.resume else DatasetFingerprint()
     return LogState(
         spec=event,
         mode=event.mode,

@@ -4,7 +4,7 @@ A *remediation* drains a node, replaces a worker or scales the job. It is pendin
 until its alert is resolved or `mark_requested` is called. It is due if `--predict-failures act` or
 `--autoscale act,...` enables it, and the cooldown after the previous remediation has passed.
 
-`ring.remediation` and `restart.remediation` decide whether a due remediation is safe to request.
+`ring.decide` and `restart.remediation` decide whether a due remediation is safe to request.
 """
 
 from __future__ import annotations

@@ -51,7 +51,7 @@ from .quarantine import NodeFailureHistory
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class RingAttempt:
-    """The latest failed attempt of the workers to get past a step. See ``ring/retries.py``."""
+    """The latest failed attempt to get past a step. See ``ring/run_outcome.py``."""
 
     series: FailureSeries
     step: int  # Only a run that gets beyond this step has made progress.
@@ -327,7 +327,7 @@ class LogState:
             return None
         return self.workers[member.worker]
 
-    def workers_of(self, members: Iterable[Member]) -> Iterator[Worker]:
+    def workers_of(self, members: Iterable[Member | Worker]) -> Iterator[Worker]:
         """Yield the registrations of the members that have not been replaced."""
         for member in members:
             if worker := self.worker_of(member):

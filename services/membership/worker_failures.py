@@ -28,7 +28,7 @@ from .participants import (
     WorkerIncarnation,
     key_of,
 )
-from .ring import retries
+from .ring.run_outcome import attempt_after
 from .state import LogState
 from .state_updates import (
     count_node_failure,
@@ -130,7 +130,7 @@ def _count_against_attempt(log_state: LogState, failure: Failure) -> tuple[LogSt
     Ring workers restart individually. If eight workers raise in the same step, only one of the
     failures is marked with `counts_as_restart`, so that they use up one restart instead of eight.
     """
-    attempt = retries.with_failure(log_state, failure)
+    attempt = attempt_after(log_state, failure)
     failure = frozen.replace(failure, counts_as_restart=attempt.counted_process == key_of(failure))
     return frozen.replace(log_state, ring_attempt=attempt), failure
 

@@ -5,21 +5,19 @@ from __future__ import annotations
 from reknit.bus.service_runner.service import Service, run_process, run_service
 from reknit.job.leases.state import LEASE_AREAS
 
-from .decide import decide, is_quiet
-from .state import ShardsState
+from .decide import ShardsState
 
 
 def main() -> None:
     """Run the service until SIGTERM."""
-    about = "assigns micro-batches and leased work items to workers"
     service = Service(
         name="shards",
-        about=about,
+        about="assigns micro-batches and leased work items to workers",
         initial=ShardsState,
-        decide=decide,
+        decide=ShardsState.decide,
         areas=(*LEASE_AREAS, "shards.planned", "checkpoint.restored"),
         tick=0.25,
-        is_quiet=is_quiet,
+        is_quiet=ShardsState.is_quiet,
         heartbeats=True,
         span="plan",
     )

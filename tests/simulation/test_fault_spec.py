@@ -8,7 +8,7 @@ import pytest
 
 from reknit.events import NodeQuarantined
 from reknit.network.gossip.config import TRAIN, Preset
-from reknit.services.membership.ring.failure_batching import MAX_BURST_WAIT
+from reknit.services.membership.ring.failure_detector import MAX_BURST_WAIT
 from support.simulation.cluster import Cluster
 from support.simulation.fault_spec import parse
 from support.simulation.invariants import Invariants

@@ -1,30 +1,44 @@
 """Decides on each tick what to publish and which workers to probe for a job in ring mode.
 
-The failure detector's `Verdict` lists a worker as *dead* if the evidence suffices to evict it, and
-as *suspect* if there is less evidence. A worker is *gone* if it is dead, has finished or has left.
-
-A joining worker can be rejected at two points. `refusals` has the workers whose registration was
-incompatible. *Mismatched* workers have a different dataset than the majority when training starts.
+A ring starts when all expected workers have registered, or when the minimum number of nodes has
+waited for `last_call`. It then changes only if a member has failed or left, a link has broken, a
+worker has registered, or a spare can be promoted. A joiner receives the state as a member.
 """
 
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Mapping
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from typing import TypeAlias
 
-from reknit._utils import frozen
+import msgspec
+
+from reknit._utils.formatting import format_count, format_names
 from reknit.bus.service_runner.reducer_types import Decision, Publication
-from reknit.events import JobInexact, WorkerRefused, WorkerUnreachable, WorldChanged
-from reknit.services.membership import tracing
-from reknit.services.membership.local_state import LocalObservations
+from reknit.events import (
+    Alert,
+    Evidence,
+    JobInexact,
+    JobStopRequested,
+    Member,
+    WorkerRefused,
+    WorkerUnreachable,
+    WorldChanged,
+)
+from reknit.job.status.worker_counts import describe_group_size
+from reknit.services.membership.evidence import make_evidence
+from reknit.services.membership.local_state import RingTimers
 from reknit.services.membership.observations import (
     has_elapsed,
     is_cut_off,
+    is_recent,
     is_unresponsive,
     node_is_gone,
+    quarantined_nodes,
     update_timer,
 )
-from reknit.services.membership.participants import Worker, WorkerIncarnation
+from reknit.services.membership.participants import Worker, WorkerIncarnation, key_of
 from reknit.services.membership.probes import probe_workers
 from reknit.services.membership.publications import (
     LOST_AFTER,
@@ -35,242 +49,634 @@ from reknit.services.membership.publications import (
     targets_event,
     world_event,
 )
+from reknit.services.membership.remediation import due_alerts, request_for
+from reknit.services.membership.runs import describe_join_timeout
 from reknit.services.membership.state import LogState, MembershipState
-from reknit.services.membership.state_updates import update_local
+from reknit.services.membership.state_updates import break_counts_with, update_local
 from reknit.services.membership.targets import propose_targets
+from reknit.services.membership.topology import build_topology, natural_sort_key
+from reknit.services.membership.tracing import trace_for_change
 
-from . import reconfiguration, remediation
-from .admission import (
-    admission_deadlines,
-    has_quorum,
-    waiting_workers,
-    workers_to_admit,
+from .failure_detector import MAX_DELAY, MAX_NAMES, Verdict
+from .order import (
+    exploratory_order,
+    first_order,
+    next_order,
+    order_without,
+    partition_evidence,
+    route_around,
+    surviving_partition,
 )
-from .compatibility import mismatched_workers
-from .failure_batching import (
-    removable_workers,
-    removal_deadlines,
-    ring_rebuild_delay,
-    update_removal,
-)
-from .failure_detector import Verdict, classify_workers
-from .run_outcome import count_missing_nodes, outcome, stop_for_missing_nodes
+from .registration import minority_datasets
+from .run_outcome import next_attempt_at, outcome
 
-# Seconds after which an unpublished eviction that is based on uncertain evidence is dropped,
-# because the worker may have responded in the meantime.
+# All durations are in seconds.
+JOIN_WINDOW = 0.1  # Each join pauses the ring, so joiners wait this long for each other.
+JOIN_START_WINDOW = 1.0  # Replaces `JOIN_WINDOW` while other workers are still starting.
+QUIET_AFTER_WORLD = 0.3  # From a membership change to the next admission.
+REGISTRATION_GRACE = 60.0  # For started workers to register, before the job is shown as paused.
+ANNOUNCE_INTERVAL = 1.0  # Between two updates of what a paused job is waiting for.
+# From a broken link to the rebuild, in case a death turns out to be the cause. No death follows a
+# divergence. Both double with each retry.
+REBUILD_DELAY = 0.15
+DIVERGENCE_REBUILD_DELAY = 0.01
+_MAX_DOUBLINGS = 8
+LINK_PROBE_DELAY = 0.005  # From a broken link to a probe, so that a crash is reported first.
+RECHECK_DELAY = 0.02  # Until a worker that is about to be declared dead is checked again.
+# An unpublished eviction with uncertain evidence expires, because the worker may have responded.
 EVICTION_TTL = 1.0
-# Seconds after which the peer of a broken link is probed, unless the break has been explained.
-# The delay lets the report of a crash arrive first, and is short because the ring is stalled.
-LINK_PROBE_DELAY = 0.005
-# Seconds until a worker that is about to be declared dead is checked again.
-RECHECK_DELAY = 0.02
-# Seconds by which floating-point rounding may shift a deadline.
-_ROUNDING_ERROR = 1e-6
-# Seconds by which a wakeup follows its deadline.
-_WAKEUP_MARGIN = 0.001
+_WAKEUP_MARGIN = 0.001  # Keeps rounding from waking the service before a deadline.
+
+_GROUP_SUMMARIES = {
+    "exit": "processes exited or scripts raised exceptions",
+    "dying": "processes are exiting",
+    "refused": "connections refused",
+    "leave": "agents left",
+    "verification": "data or results differ from the other workers'",
+    "join": "replaced, or their agents were restarted",
+    "disconnect": "unresponsive, confirmed by a second source",
+    "heartbeat": "unresponsive, confirmed by a second source",
+    "progress": "blocking other workers",
+}
+
+_Workers: TypeAlias = Collection[Member | Worker]
 
 
-def on_tick(state: MembershipState, now: float) -> Decision[MembershipState]:
-    """Return the next decision for an open run."""
-    log_state = state.log_state
-    verdict = classify_workers(log_state, state.local, now)
-    state = _update_timers(state, verdict, now)
-    decision = _decide(state, verdict, now)
+def final_membership(state: MembershipState) -> WorldChanged | None:
+    """Return the last membership of an ended run, unless it has been published or is not needed.
 
-    suspects = _suspects(log_state, state.local, verdict, now)
-    state, probes = probe_workers(decision.state, suspects, now, urgent=False)
-    wake = _next_wakeup(log_state, state.local, verdict, now)
-    return dataclasses.replace(decision, state=state, actions=probes, wake=wake)
-
-
-def _decide(state: MembershipState, verdict: Verdict, now: float) -> Decision[MembershipState]:
-    """Publish the events about workers, nodes and targets, and at most one change of the run.
-
-    In order of priority, that change is the end of the run, a stop for missing nodes, a new
-    membership, or the remediation of an alert.
+    It still lists all workers, so that none of them concludes that it was evicted.
     """
     log_state = state.log_state
-    local = state.local
-    mismatched = mismatched_workers(log_state, local, now)
-    publications = _worker_events(state, mismatched, now) + node_events(state, now)
-
-    if end := outcome(log_state, local, log_state.members_except(verdict.gone), now):
-        publications.append(finished_event(state, end))
-        return decide_to_publish(state, publications, now, f"{end.outcome}: {end.reason}")
-
-    # Mismatched workers must be rejected before a ring starts.
-    world = None if mismatched else reconfiguration.propose(state, verdict, now)
-    reasons = []
-    if stop := stop_for_missing_nodes(log_state, local, now):
-        publications.append(Publication(stop, id=f"stop/{state.job}/{log_state.run}"))
-        reasons.append(stop.reason)
-    elif world is not None:
-        publications.append(_traced_world_event(state, world, verdict))
-        reasons.append(world.reason)
-    elif request := remediation.propose(log_state, verdict, local.broker_time(now)):
-        publications.append(remediation_event(state, request))
-        reasons.append(f"{request.alert}: {request.reason}")
-
-    if targets := propose_targets(state):
-        publications.append(targets_event(state, targets))
-        reasons.append(targets.reason)
-    return decide_to_publish(state, publications, now, "; ".join(reasons))
+    end = log_state.finish_event
+    if not end or not log_state.world or log_state.world.status == "finished":
+        return None
+    return WorldChanged(
+        generation=log_state.next_generation,
+        run=log_state.run,
+        status="finished",
+        members=log_state.members,
+        reason=f"run {end.outcome}: {end.reason}" if end.reason else end.outcome,
+        decided_by=state.proposer,
+        restarts=log_state.restarts,
+    )
 
 
-def _traced_world_event(
-    state: MembershipState, world: WorldChanged, verdict: Verdict
-) -> Publication:
-    dead = frozenset(verdict.dead)
-    trace, new_trace = tracing.trace_for_change(state.log_state, state.local, world, dead)
-    ttl = None if verdict.certain else EVICTION_TTL
-    return dataclasses.replace(world_event(state, world), trace=trace, new_trace=new_trace, ttl=ttl)
+class RingTick:
+    """One decision about an open run. The constructor assesses the run and updates its timers."""
+
+    def __init__(self, state: MembershipState, now: float) -> None:
+        self._log_state = log_state = state.log_state
+        self._now = now
+        local = state.local
+        self._verdict = verdict = Verdict(log_state, local, now)
+        self._has_ring = log_state.has_ring and bool(verdict.staying)
+        self._wakeups = [RECHECK_DELAY] if verdict.is_death_imminent else []
+        # The explanation of the next membership:
+        self._clauses = _describe_departures(verdict)
+        self._evidence = [item for items in verdict.dead.values() for item in items]
+        self._partitioned: tuple[str, ...] = ()
+
+        self._quarantined = quarantined_nodes(log_state, local, now)
+        self._waiting = [
+            worker
+            for worker in log_state.waiting
+            if not (log_state.is_leaving(worker) or log_state.is_ending)
+        ]
+        self._unquarantined = [each for each in self._waiting if each.node not in self._quarantined]
+        self._joiners = self._waiting
+        if log_state.has_state_source(verdict.gone):
+            # An unresponsive worker would stall a running ring as soon as it was admitted.
+            self._joiners = list(filter(verdict.is_responsive, self._unquarantined))
+
+        could_start = not self._has_ring and _has_quorum(
+            log_state, [*verdict.staying, *self._waiting]
+        )
+        self._missing_nodes = _count_missing_nodes(state, now)
+        timers = local.ring
+        self._timers = RingTimers(
+            verdict.pending_removal(),
+            timers.breaks_since,
+            update_timer(timers.joins_since, now, is_active=bool(self._joiners)),
+            update_timer(timers.no_ring_since, now, is_active=not self._has_ring),
+            update_timer(timers.stop_since, now, is_active=bool(log_state.stop_request)),
+        )
+        self._state = update_local(
+            state,
+            ring=self._timers,
+            ready_since=update_timer(local.ready_since, now, is_active=could_start),
+            missing_since=update_timer(local.missing_since, now, is_active=self._missing_nodes > 0),
+        )
+        self._local = self._state.local
+
+    def decide(self) -> Decision[MembershipState]:
+        """Return the events to publish, the workers to probe, and the time of the next decision."""
+        state, log_state, now = self._state, self._log_state, self._now
+        mismatched = {}
+        if not (log_state.has_ring or log_state.has_committed) and self._may_start(
+            log_state.live_workers
+        ):
+            mismatched = minority_datasets(log_state.live_workers)
+        # Mismatched workers must be rejected before a ring starts.
+        changes = list(self._run_changes(may_reconfigure=not mismatched))
+        publications = [*_worker_events(state, mismatched, now), *node_events(state, now)]
+        publications += [publication for publication, _ in changes]
+        decision = decide_to_publish(
+            state, publications, now, "; ".join(reason for _, reason in changes)
+        )
+        state, probes = probe_workers(decision.state, tuple(self._suspects()), now, urgent=False)
+        wake = min(self._wakeups) + _WAKEUP_MARGIN if self._wakeups else None
+        return dataclasses.replace(decision, state=state, actions=probes, wake=wake)
+
+    def _run_changes(self, *, may_reconfigure: bool) -> Iterator[tuple[Publication, str]]:
+        """Yield the most urgent change of the run and any new targets, each with its reason."""
+        state, log_state, local, verdict = self._state, self._log_state, self._local, self._verdict
+        if end := outcome(log_state, local, verdict.staying, self._now):
+            yield finished_event(state, end), f"{end.outcome}: {end.reason}"
+            return
+        timeout = log_state.settings.join_timeout
+        propose = self._propose_change if self._has_ring else self._propose_start
+        if (
+            timeout > 0
+            and not log_state.stop_request
+            and has_elapsed(local.missing_since, timeout, self._now)
+        ):
+            reason = describe_join_timeout(timeout, format_count(self._missing_nodes, "more node"))
+            stop = JobStopRequested(reason=reason, missing_nodes=True)
+            yield Publication(stop, f"stop/{state.job}/{log_state.run}"), reason
+        elif may_reconfigure and (world := propose()):
+            trace, new_trace = trace_for_change(log_state, local, world, frozenset(verdict.dead))
+            ttl = None if verdict.is_certain else EVICTION_TTL
+            change = dataclasses.replace(
+                world_event(state, world), trace=trace, new_trace=new_trace, ttl=ttl
+            )
+            yield change, world.reason
+        elif not verdict.gone:
+            for alert in due_alerts(log_state, local.broker_time(self._now)):
+                if _can_remediate(log_state, alert):
+                    request = remediation_event(state, request_for(alert))
+                    yield request, f"{alert.incident}: {alert.reason}"
+                    break
+        if targets := propose_targets(state):
+            yield targets_event(state, targets), targets.reason
+
+    def _suspects(self) -> Iterator[WorkerIncarnation]:
+        """Yield the workers to probe, which are unresponsive or have an unexplained broken link."""
+        local, now = self._local, self._now
+        for worker in self._log_state.waiting:
+            # A worker may register just before its departing node kills it.
+            if is_unresponsive(local, worker.worker, now) or self._log_state.has_left(worker.node):
+                yield worker.key
+        for worker in self._verdict.suspects:
+            broken_at = local.liveness.failure_reported_at.get(("ring", worker.worker))
+            is_unexplained = not self._verdict.dead and self._has_waited(
+                broken_at, LINK_PROBE_DELAY
+            )
+            if is_unexplained or is_unresponsive(local, worker.worker, now):
+                yield worker.key
+
+    def _has_waited(self, since: float | None, seconds: float) -> bool:
+        """Return whether a timer has run for `seconds`, and otherwise wake up when it has."""
+        if since is None:
+            return False
+        remaining = seconds - (self._now - since)
+        if remaining > 0:
+            self._wakeups.append(remaining)
+        return remaining <= 0
+
+    def _is_removal_due(self) -> bool:
+        removal = self._timers.removal
+        return removal is not None and self._has_waited(
+            self._now, self._verdict.removal_delay(removal)
+        )
+
+    # -------------------------------------------------------------------- Changing an existing ring
+
+    def _propose_change(self) -> WorldChanged | None:
+        log_state, verdict, joiners = self._log_state, self._verdict, self._joiners
+        must_rebuild = self._is_rebuild_due()
+        # If a paused job is preempted, its steps since the last checkpoint would be lost.
+        must_save = log_state.is_paused and _has_unsaved_leaver(log_state, verdict.staying)
+        can_promote = (
+            not self._timers.removal and _next_members(log_state, (), ()) != log_state.members
+        )
+        if not (
+            must_rebuild
+            or must_save
+            or can_promote
+            or self._is_removal_due()
+            or self._is_admission_due()
+        ):
+            return None
+
+        held_nodes = _nodes_of(self._waiting).intersection(self._quarantined)
+        if held_nodes and not _can_run(log_state, [*verdict.staying, *joiners]):
+            joiners = self._waiting  # Admitting quarantined workers is better than pausing.
+            held_nodes.clear()
+        if must_rebuild and not verdict.gone:
+            members = self._repair_links(joiners)
+        else:
+            members = _next_members(log_state, verdict.gone, joiners)
+
+        self._clauses += _describe_additions(log_state.members, members, joiners)
+        if must_save:
+            self._clauses.append("resuming to save a checkpoint before workers leave")
+        for node in sorted(held_nodes):
+            self._clauses.append(f"{node} is not admitted ({self._quarantined[node].reason})")
+        return self._make_world(members)
+
+    def _is_admission_due(self) -> bool:
+        if not self._joiners or is_recent(self._local.world_at, QUIET_AFTER_WORLD, self._now):
+            return False
+        window = JOIN_START_WINDOW if _has_starting_workers(self._log_state) else JOIN_WINDOW
+        return self._has_waited(self._timers.joins_since, window)
+
+    def _is_rebuild_due(self) -> bool:
+        breaks = self._log_state.breaks
+        if not breaks or self._verdict.dead:
+            return False
+        if any(report.unmade for report in breaks) and self._verdict.has_untried_links():
+            return False  # Every link without a report would count as working.
+        delay = DIVERGENCE_REBUILD_DELAY if any(each.diverged for each in breaks) else REBUILD_DELAY
+        delay *= 2 ** min(self._log_state.links.rebuilds_without_progress, _MAX_DOUBLINGS)
+        return self._has_waited(self._timers.breaks_since, min(delay, MAX_DELAY))
+
+    def _repair_links(self, joiners: Sequence[Worker]) -> tuple[Member, ...]:
+        """Reorder a ring in which a link broke although no worker died, or evict a partition."""
+        log_state = self._log_state
+        links, breaks, members = log_state.links, log_state.breaks, log_state.members
+        history = links.history.after(members, breaks)
+        survivors = surviving_partition(
+            members, history, links.rebuilds_without_progress, log_state.workers, links.partitioned
+        )
+        evicted = (
+            sorted(_names(set(members) - set(survivors))) if _can_run(log_state, survivors) else []
+        )
+        members = _next_members(log_state, evicted, joiners)
+
+        # One break makes the other workers close their links too, so only the first report counts.
+        break_counts = break_counts_with(log_state, breaks[0])
+        failed = sorted(history.among(_names(members)).failed_links)
+        if failed and (order := order_without(members, history.failed_links, break_counts)):
+            names = _join_names(["→".join(link) for link in failed])
+            remedy = f"cannot connect {names}, so reordering the ring" if order != members else None
+        elif failed and (order := exploratory_order(members, history)):
+            remedy = "no ring order avoids the failed links, so trying untested links"
+        else:
+            order, remedy = route_around(members, break_counts)
+
+        if evicted:
+            self._partitioned = tuple(evicted)
+            subject = _clause(evicted, "is", "are")
+            remedy = f"network partition: {subject} evicted until connectivity is restored"
+            for worker in evicted:
+                self._evidence += partition_evidence(worker, _names(members), history)
+        else:
+            self._evidence += [
+                make_evidence("ring", report.peer, report.worker, report.error) for report in breaks
+            ]
+        self._clauses += [_describe_break(log_state), remedy]
+        return order
+
+    # -------------------------------------------------------------- Starting or awaiting a new ring
+
+    def _propose_start(self) -> WorldChanged | None:
+        """Return the membership that starts a new ring, or that states what the job waits for."""
+        log_state = self._log_state
+        if log_state.is_ending:
+            return None
+        staying = list(log_state.workers_of(self._verdict.staying))
+        workers = staying + self._unquarantined
+        if not _has_quorum(log_state, workers):
+            workers = staying + self._waiting
+
+        retry_at = next_attempt_at(log_state, self._local.broker_time(self._now))
+        if not retry_at and self._may_start(workers):
+            started = "restarted" if log_state.has_committed else "started"
+            expected = log_state.max_active + log_state.settings.spares
+            self._clauses.append(f"ring {started}: {len(workers)} of {expected} workers registered")
+            topology = build_topology(log_state, self._local)
+            return self._make_world(first_order(workers, log_state.max_active, topology))
+
+        # A paused job ignores latencies, whose fluctuations would cause needless changes.
+        members = first_order(workers, log_state.max_active, build_topology(log_state))
+        if self._timers.removal:  # This comes first, because a retry keeps all members.
+            is_due = self._is_removal_due()
+        elif retry_at:
+            return self._announce_retry(retry_at)
+        else:
+            is_due = self._should_announce_wait(members)
+        return (
+            self._make_world(members, awaiting="more workers (until --last-call expires)")
+            if is_due
+            else None
+        )
+
+    def _may_start(self, workers: _Workers) -> bool:
+        log_state = self._log_state
+        if not _has_quorum(log_state, workers):
+            return False
+        expected = log_state.max_active
+        if log_state.is_paused and log_state.has_committed:
+            # All members were lost. Only the nodes that are still present will start new workers.
+            if capacity := sum(node.nproc for node in log_state.present_nodes.values()):
+                expected = min(expected, capacity)
+        else:  # A rejected worker will not join, so the start does not wait for it.
+            refused = {name for name, _ in log_state.compatibility.refusals}
+            expected += log_state.settings.spares - len(refused.difference(_names(workers)))
+        return len(workers) >= expected or has_elapsed(
+            self._local.ready_since, log_state.settings.last_call, self._now
+        )
+
+    def _announce_retry(self, retry_at: float) -> WorldChanged | None:
+        log_state = self._log_state
+        if log_state.world and log_state.world.retry_at == retry_at:
+            return None
+        assert log_state.ring_attempt
+        pause = log_state.ring_attempt.pause
+        reason = f"the script failed again without progress, so training pauses for {pause:.0f} s"
+        awaiting = "the next attempt"
+        return msgspec.structs.replace(
+            self._make_world(log_state.members, awaiting),
+            reason=reason,
+            awaiting=awaiting,
+            retry_at=retry_at,
+        )
+
+    def _should_announce_wait(self, members: tuple[Member, ...]) -> bool:
+        """Return whether the job has lacked nodes for long enough, and its members have changed."""
+        log_state, world = self._log_state, self._log_state.world
+        if not (log_state.started_processes or members):
+            return False  # An agent can take minutes to import torch before its first fork.
+        grace = log_state.settings.last_call
+        if _has_starting_workers(log_state):
+            grace += REGISTRATION_GRACE
+        if (
+            not has_elapsed(self._timers.no_ring_since, grace, self._now)
+            or is_recent(self._local.world_at, ANNOUNCE_INTERVAL, self._now)
+            or _can_run(log_state, members)
+        ):
+            return False
+        return (
+            not world
+            or world.members != members
+            or world.awaiting != _describe_awaited(log_state, members)
+        )
+
+    # ------------------------------------------------------------------------------------ The event
+
+    def _make_world(self, members: tuple[Member, ...], awaiting: str = "") -> WorldChanged:
+        """Return the next membership, which is paused if it lacks the quorum or is `awaiting`."""
+        log_state = self._log_state
+        if not _can_run(log_state, members):
+            awaiting = _describe_awaited(log_state, members)
+        keys = set(map(key_of, members))
+        added = _names(member for member in members if key_of(member) not in log_state.member_keys)
+        self._evidence += [
+            make_evidence("join", name, name, "registered", certain=False) for name in added
+        ]
+
+        if not members:
+            outlook = "no workers remain" if log_state.members else "no worker is ready yet"
+        elif awaiting:
+            outlook = "too few nodes to continue"
+        else:
+            verb = "continue" if self._has_ring else "start"
+            outlook = f"{describe_group_size(members, log_state.slots)} {verb}"
+            if len(members) == 1:
+                outlook += "s"
+
+        # Until training starts, each paused membership names itself as the first generation.
+        generation = first_generation = log_state.next_generation
+        previous = log_state.world
+        if previous and not (
+            log_state.is_paused and previous.first_generation == previous.generation
+        ):
+            first_generation = previous.first_generation
+        return WorldChanged(
+            generation=generation,
+            run=log_state.run,
+            status="paused" if awaiting else "running",
+            members=members,
+            reason="; ".join(filter(None, [*self._clauses, outlook])),
+            evidence=tuple(self._evidence),
+            decided_by=self._state.proposer,
+            removed=_names(member for member in log_state.members if key_of(member) not in keys),
+            added=added,
+            awaiting=awaiting,
+            leaving=_names(filter(log_state.is_leaving, members)),
+            restarts=log_state.restarts,
+            planned=not awaiting and self._can_finish_step(),
+            partitioned=self._partitioned,
+            first_generation=first_generation,
+        )
+
+    def _can_finish_step(self) -> bool:
+        """Return whether every link still works, so that the ring can change at a step boundary."""
+        log_state = self._log_state
+        if self._verdict.dead or log_state.breaks or log_state.has_completed():
+            return False
+        # Only a worker that has announced its own departure has handed over its slots.
+        return (
+            self._has_ring
+            and log_state.is_running
+            and all(
+                ending.how == "left" and ending.evidence.observer == name
+                for name, ending in self._verdict.done.items()
+            )
+        )
 
 
 def _worker_events(
-    state: MembershipState, mismatched: Mapping[WorkerIncarnation, str], now: float
-) -> list[Publication]:
-    """Return the events about joining workers that are rejected, differ in numerics or are lost."""
+    state: MembershipState, mismatched: dict[WorkerIncarnation, str], now: float
+) -> Iterator[Publication]:
+    """Yield the events about joining workers that are rejected, differ in numerics or are lost."""
+    log_state, local = state.log_state, state.local
+    checks = log_state.compatibility
+    for (name, incarnation), reason in {**checks.refusals, **mismatched}.items():
+        if (name, incarnation) not in checks.announced_refusals:
+            yield Publication(
+                WorkerRefused(name, incarnation, reason),
+                f"refused/{state.job}/{name}/{incarnation}",
+                trace=local.traces.joins.get(name, ""),
+                error=reason,
+            )
+    for (name, incarnation), difference in checks.inexact_workers.items():
+        if (name, incarnation) not in checks.inexact_announced:
+            node = log_state.workers[name].node
+            inexact = JobInexact(log_state.run, name, incarnation, node, difference)
+            yield Publication(inexact, f"inexact/{state.job}/{name}/{incarnation}")
+
+    # Probes of a lost machine time out instead of being refused, and only members are evicted.
+    for worker in log_state.waiting:
+        name, incarnation = worker.key
+        if (
+            worker.probe_error
+            and not is_cut_off(local, now)
+            and is_unresponsive(local, name, now, at_least=LOST_AFTER)
+            and node_is_gone(local, worker.node, now, at_least=LOST_AFTER)
+        ):
+            error = (
+                f"no heartbeat from the worker or its agent for {LOST_AFTER:.0f} s "
+                f"({worker.probe_error})"
+            )
+            lost = WorkerUnreachable(
+                name, incarnation, worker.address, lost=True, error=error, observer=state.proposer
+            )
+            yield Publication(lost, f"unreachable/{state.job}/{name}/{incarnation}/lost")
+
+
+# ---------------------------------------------------------------------------------- Quorum and size
+
+
+def _names(workers: Iterable[Member | Worker]) -> tuple[str, ...]:
+    return tuple(worker.worker for worker in workers)
+
+
+def _nodes_of(workers: _Workers) -> set[str]:
+    return {worker.node for worker in workers}
+
+
+def _has_quorum(log_state: LogState, workers: _Workers) -> bool:
+    return len(_nodes_of(workers)) >= max(1, log_state.settings.min_nodes)
+
+
+def _can_run(log_state: LogState, workers: _Workers) -> bool:
+    # Results do not depend on the number of nodes, so fewer may finish or save before they leave.
+    if workers and log_state.has_completed():
+        return True
+    return _has_quorum(log_state, workers) or _has_unsaved_leaver(log_state, workers)
+
+
+def _has_unsaved_leaver(log_state: LogState, workers: _Workers) -> bool:
+    return any(worker.unsaved for worker in log_state.workers_of(workers))
+
+
+def _has_starting_workers(log_state: LogState) -> bool:
+    """Return whether workers are still starting, on enough nodes to reach the quorum."""
+    processes = log_state.live_process_nodes
+    if all(map(log_state.is_registered, processes)):
+        return False
+    return len(set(processes.values())) >= log_state.settings.min_nodes
+
+
+def _count_missing_nodes(state: MembershipState, now: float) -> int:
+    """Return how many more agents must respond before an idle job has its minimum of nodes."""
     log_state = state.log_state
-    publications = []
-    for process, reason in log_state.compatibility.refusals.items():
-        if process not in log_state.compatibility.announced_refusals:
-            publications.append(_refusal_event(state, process, reason))
-    for process, reason in mismatched.items():
-        publications.append(_refusal_event(state, process, reason))
-    for process, difference in log_state.compatibility.inexact_workers.items():
-        if process not in log_state.compatibility.inexact_announced:
-            publications.append(_inexact_event(state, process, difference))
-
-    lost = _lost_waiting_workers(log_state, state.local, now)
-    return publications + [_unreachable_event(state, worker) for worker in lost]
+    if log_state.is_running or log_state.leasing_workers.intersection(log_state.live_process_nodes):
+        return 0
+    responsive = sum(not node_is_gone(state.local, node, now) for node in log_state.present_nodes)
+    # An interrupted run occupies no machines, and need not time out.
+    return log_state.settings.min_nodes - responsive if responsive else 0
 
 
-def _refusal_event(state: MembershipState, process: WorkerIncarnation, reason: str) -> Publication:
-    worker, incarnation = process
-    return Publication(
-        WorkerRefused(worker=worker, incarnation=incarnation, reason=reason),
-        id=f"refused/{state.job}/{worker}/{incarnation}",
-        trace=state.local.traces.joins.get(worker, ""),
-        error=reason,
+def _next_members(
+    log_state: LogState, gone: Collection[str], joiners: Sequence[Worker]
+) -> tuple[Member, ...]:
+    holders = {name for name, worker in log_state.workers.items() if worker.has_state}
+    return next_order(
+        log_state.members,
+        gone,
+        joiners,
+        log_state.max_active,
+        holders,
+        topology=build_topology(log_state),
     )
 
 
-def _inexact_event(
-    state: MembershipState, process: WorkerIncarnation, difference: str
-) -> Publication:
-    worker, incarnation = process
-    event = JobInexact(
-        run=state.log_state.run,
-        worker=worker,
-        incarnation=incarnation,
-        node=state.log_state.workers[worker].node,
-        difference=difference,
-    )
-    return Publication(event, id=f"inexact/{state.job}/{worker}/{incarnation}")
+def _can_remediate(log_state: LogState, alert: Alert) -> bool:
+    """Return whether the ring is stable, and remains viable after an alert's remedy."""
+    members, minimum, target = log_state.members, log_state.settings.min_nodes, alert.target
+    is_changing = log_state.breaks or any(map(log_state.is_leaving, members))
+    if is_changing or log_state.is_ending or not log_state.is_running:
+        return False
+    joining = {
+        node
+        for key, node in log_state.live_process_nodes.items()
+        if key not in log_state.member_keys
+    }
+    if alert.remedy == "scale":
+        return not joining and minimum <= int(target) <= log_state.slots
+    if alert.remedy == "replace":
+        return not joining and target in _names(members)
+    remaining = _nodes_of(members) - {target}
+    return target in log_state.staying_nodes and joining <= {target} and len(remaining) >= minimum
 
 
-def _lost_waiting_workers(
-    log_state: LogState, local: LocalObservations, now: float
-) -> list[Worker]:
-    """Return the workers whose machine became unreachable while they were waiting to join the job.
-
-    TCP probes of such workers time out instead of being refused, and the failure detector only
-    covers workers that have already joined.
-    """
-    if is_cut_off(local, now):
-        return []
-    unreachable = [worker for worker in log_state.waiting if worker.probe_error]
-    return [
-        worker
-        for worker in unreachable
-        if is_unresponsive(local, worker.worker, now, at_least=LOST_AFTER)
-        and node_is_gone(local, worker.node, now, at_least=LOST_AFTER)
-    ]
+# ------------------------------------------------------------------------ Explanations for the user
 
 
-def _unreachable_event(state: MembershipState, worker: Worker) -> Publication:
-    event = WorkerUnreachable(
-        worker=worker.worker,
-        incarnation=worker.incarnation,
-        address=worker.address,
-        lost=True,
-        error=(
-            f"no heartbeat from the worker or its agent for {LOST_AFTER:.0f} s "
-            f"({worker.probe_error})"
-        ),
-        observer=state.proposer,
-    )
-    return Publication(
-        event, id=f"unreachable/{state.job}/{worker.worker}/{worker.incarnation}/lost"
-    )
+def _join_names(names: Sequence[str]) -> str:
+    """Format names as `a`, `a and b` or `a, b and c`, truncating long lists."""
+    if len(names) > MAX_NAMES:
+        return format_names(names, MAX_NAMES - 1)
+    *others, last = names
+    return f"{', '.join(others)} and {last}" if others else last
 
 
-def _update_timers(state: MembershipState, verdict: Verdict, now: float) -> MembershipState:
-    """Start or reset the timers that delay evictions, admissions and the start of training."""
-    log_state = state.log_state
-    local = state.local
-    alive = log_state.members_except(verdict.gone)
-    waiting = [worker.member("active") for worker in waiting_workers(log_state)]
-    has_ring = log_state.has_ring and bool(alive)
-    could_start = not has_ring and has_quorum(log_state, alive + waiting)
-    could_admit = bool(workers_to_admit(log_state, local, verdict.gone, now))
-    lacks_nodes = count_missing_nodes(log_state, local, now) > 0
-    is_stopping = log_state.stop_request is not None
-    ring = frozen.replace(
-        local.ring,
-        removal=update_removal(local.ring.removal, removable_workers(log_state, verdict), now),
-        joins_since=update_timer(local.ring.joins_since, now, is_active=could_admit),
-        no_ring_since=update_timer(local.ring.no_ring_since, now, is_active=not has_ring),
-        stop_since=update_timer(local.ring.stop_since, now, is_active=is_stopping),
-    )
-    return update_local(
-        state,
-        ring=ring,
-        ready_since=update_timer(local.ready_since, now, is_active=could_start),
-        missing_since=update_timer(local.missing_since, now, is_active=lacks_nodes),
-    )
-
-
-def _suspects(
-    log_state: LogState, local: LocalObservations, verdict: Verdict, now: float
-) -> tuple[WorkerIncarnation, ...]:
-    """Return the workers to probe, which are unresponsive or have an unexplained broken link."""
-    # A worker may register just before its departing node kills it. Only a probe detects that.
-    suspects = [
-        worker.key
-        for worker in log_state.waiting
-        if is_unresponsive(local, worker.worker, now) or log_state.has_left(worker.node)
-    ]
-    for name in verdict.suspect:
-        if name not in log_state.workers:
-            continue
-        broken_at = local.liveness.failure_reported_at.get(("ring", name))
-        is_unexplained = not verdict.dead and has_elapsed(broken_at, LINK_PROBE_DELAY, now)
-        if is_unexplained or is_unresponsive(local, name, now):
-            suspects.append(log_state.workers[name].key)
-    return tuple(suspects)
-
-
-def _next_wakeup(
-    log_state: LogState, local: LocalObservations, verdict: Verdict, now: float
-) -> float | None:
-    """Return the seconds until the next time-critical decision, or ``None`` if there is none."""
-    due = admission_deadlines(local)
-    if verdict.gone:
-        due += removal_deadlines(local, verdict)
-    if verdict.nearly_dead:
-        due.append(now + RECHECK_DELAY)
-    if local.ring.breaks_since is not None and not verdict.dead:
-        # No death explains the broken link, so its peer is probed, and then the ring is rebuilt.
-        # Only the first break schedules a wakeup. Later ticks probe the peers of further breaks.
-        due += [
-            local.ring.breaks_since + LINK_PROBE_DELAY,
-            local.ring.breaks_since + ring_rebuild_delay(log_state),
-        ]
-
-    # Include deadlines that have just passed, because floating-point rounding may have kept them
-    # from firing.
-    delays = [deadline - now for deadline in due if deadline > now - _ROUNDING_ERROR]
-    if not delays:
+def _clause(names: Sequence[str], singular: str, plural: str | None = None) -> str | None:
+    if not names:
         return None
-    return max(min(delays), 0.0) + _WAKEUP_MARGIN
+    return f"{_join_names(names)} {plural if plural and len(names) > 1 else singular}"
+
+
+def _describe_departures(verdict: Verdict) -> list[str | None]:
+    # Workers share a clause if there are many, or if they were replaced for the same reason.
+    groups = defaultdict(list)
+    for name, evidence in verdict.dead.items():
+        if len(verdict.dead) >= MAX_NAMES:
+            source = max(evidence, key=lambda item: item.certain).source
+            group = _GROUP_SUMMARIES.get(source, source), ""
+        else:
+            group = _summarize(evidence), "" if evidence[0].source == "join" else name
+        groups[group].append(name)
+    clauses = [_clause(names, f"died: {cause}") for (cause, _), names in groups.items()]
+    finished = [name for name, ending in verdict.done.items() if ending.complete]
+    left = [name for name in verdict.done if name not in finished]
+    return [*clauses, _clause(left, "left gracefully"), _clause(finished, "finished")]
+
+
+def _summarize(evidence: Sequence[Evidence]) -> str:
+    details = [item.detail for item in evidence if item.source != "ring"]
+    from_neighbors = [item.detail for item in evidence if item.source == "ring"]
+    if len(from_neighbors) > 1:
+        from_neighbors = ["ring neighbors lost their connections"]
+    return ", ".join(dict.fromkeys(details + from_neighbors))
+
+
+def _describe_additions(
+    before: Sequence[Member], members: Sequence[Member], joiners: Sequence[Worker]
+) -> Iterator[str | None]:
+    active = _names(member for member in members if member.role == "active")
+    spares = _names(member for member in before if member.role == "spare")
+    promoted = [name for name in active if name in spares]
+    yield _clause(promoted, "was promoted from spare", "were promoted from spare")
+    new = _names(worker for worker in joiners if worker.state_step is None)
+    yield _clause([name for name in new if name in active], "joined")
+    yield _clause(
+        [name for name in new if name not in active], "joined as a spare", "joined as spares"
+    )
+    for worker in joiners:
+        if worker.state_step is not None:
+            yield f"{worker.worker} rejoined with the state of step {worker.state_step}"
+
+
+def _describe_break(log_state: LogState) -> str:
+    report = max(log_state.breaks, key=lambda report: report.diverged)
+    name = report.worker
+    if report.diverged:
+        return f"{name} reset the ring because results differ ({report.error})"
+    cause = f": {report.error}" if report.error else ""
+    return (
+        f"link {name}–{report.peer} broke ({name} lost its {report.side}{cause}), but no worker "
+        "died"
+    )
+
+
+def _describe_awaited(log_state: LogState, members: _Workers) -> str:
+    minimum = log_state.settings.min_nodes
+    present = sorted(_nodes_of(members), key=natural_sort_key)
+    if not present:
+        return "a worker" if minimum == 1 else f"{minimum} nodes"
+    missing = format_count(minimum - len(present), "more node")
+    return f"{missing} (minimum {minimum}; present: {', '.join(present)})"

@@ -1,58 +1,55 @@
-"""Orders the workers in the all-reduce ring, and assigns their roles.
+"""Orders the members of a ring, assigns their roles, and avoids the links that do not work.
 
-A new ring follows the topology: host by host and rack by rack. Survivors keep their relative order,
-so that the slots of the current step stay where they were computed. Only a spare takes the position
-of a lost active worker. A joining worker is placed after the last of its nearest members, which
-never separates two members that are closer to each other. Active workers precede spares, so that
-the result of the all-reduce passes through the spares.
+A new ring follows the topology, and active workers precede spares. Survivors keep their relative
+order, so that the slots of the current step stay where they were computed.
 
-If a link between two live workers breaks repeatedly, the ring is reordered so that they are not
-neighbors. If that is impossible, the links that broke least often are used. As a last resort, the
-ring is reversed, so that the other end initiates the connection. A link that fails to connect is
-avoided after the first failure (`order_without`). If no order avoids all such links, `partitions`
-decides which workers continue.
+If only the link between A and B fails in the ring [A, B, C, D], the order [A, C, B, D] avoids it.
+If D reaches the broker but no other worker, every order fails and the failure detector never
+intervenes. After several attempts, `surviving_partition` lets A, B and C continue without D.
 """
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from typing import Literal
 
 import msgspec
 
-from reknit.events import Member
+from reknit.events import Evidence, Member
+from reknit.services.membership.evidence import make_evidence
 from reknit.services.membership.link_history import Link, LinkHistory, ring_links
 from reknit.services.membership.participants import Worker
 from reknit.services.membership.topology import Topology, natural_sort_key
 
-Pair = tuple[str, str]  # Two worker IDs, sorted.
+REROUTE_AFTER = 2  # The number of breaks of a link between live workers after which it is avoided.
+
+# The consecutive failed attempts to connect after which a partition is evicted:
+TRIES_IF_SYMMETRIC = 1  # No order works. Failures in both directions are not packet loss.
+TRIES_IF_NO_ORDER = 2  # No order works, but a failure in one direction may be transient.
+TRIES_BEFORE_EVICTION = 4  # Some links are untested. This takes about 10 s.
+MAX_TRIES = 8  # An order may still work, but the working links do not connect all members.
 
 # The number of orders grows factorially, so these limits keep a search from blocking the service.
-_MAX_SEARCH_STEPS = 4096  # Maximum number of steps in the search for a ring order.
-_MAX_STARTS = 8  # Number of starting members for the greedy search.
-REROUTE_AFTER = 2  # Number of breaks of a link between live workers after which the ring avoids it.
+_MAX_SEARCH_STEPS = 4096
+_MAX_STARTS = 8
+_MAX_EVIDENCE = 4  # The most failed links that are reported for an evicted worker.
 
-
-FLAT = Topology()  # A topology without any location information.
+FLAT = Topology()
 
 
 def first_order(
-    workers: Iterable[Worker], max_active: int, topology: Topology = FLAT
+    workers: Collection[Worker], max_active: int, topology: Topology = FLAT
 ) -> tuple[Member, ...]:
-    """Return the members of a new ring in topology order.
-
-    The first `max_active` are active, the rest are spares.
-    """
-    present = list(workers)
-    nodes = topology.order(worker.node for worker in present)
+    """Return the members of a new ring, of which the first `max_active` are active."""
+    nodes = topology.order(worker.node for worker in workers)
     positions = {node: position for position, node in enumerate(nodes)}
     ordered = sorted(
-        present, key=lambda worker: (positions[worker.node], natural_sort_key(worker.worker))
+        workers, key=lambda each: (positions[each.node], natural_sort_key(each.worker))
     )
-
-    actives = [worker.member("active") for worker in ordered[:max_active]]
-    spares = [worker.member("spare") for worker in ordered[max_active:]]
-    return (*actives, *spares)
+    return tuple(
+        worker.member("active" if rank < max_active else "spare")
+        for rank, worker in enumerate(ordered)
+    )
 
 
 def next_order(
@@ -64,127 +61,121 @@ def next_order(
     *,
     topology: Topology = FLAT,
 ) -> tuple[Member, ...]:
-    """Return the ring order and roles after removing the workers in `gone` and adding `joiners`.
+    """Return the ring without the workers in `gone`, and with `joiners`.
 
-    For example, if B dies in the ring [A, B, C] with the spare S, the result is [A, S, C]. Spares
-    fill the vacancies up to `max_active` first, then `joiners` do, and the remaining joiners become
-    spares. `state_holders` are the workers that have the training state.
+    If B dies in the ring [A, B, C] with the spare S, the result is [A, S, C]. Spares fill the
+    vacancies before joiners do. A scale-down demotes no worker; the agents drain the surplus.
     """
     staying = [member for member in members if member.worker not in gone]
     spares = _with_role(staying, "spare")
-    # A scale-down demotes no worker; the agents drain the surplus.
-    vacancies = max(0, max_active - len(_with_role(staying, "active")))
-
-    actives: list[Member] = []
+    vacancies = max_active - len(staying) + len(spares)
+    actives = []
     for member in _with_role(members, "active"):
         if member.worker not in gone:
             actives.append(member)
-        elif spares and vacancies:
-            spare = _choose_replacement(member, spares, state_holders, topology)
+        elif spares and vacancies > 0:
+            spare = max(
+                spares,
+                key=lambda each: (
+                    each.worker in state_holders,
+                    topology.shared_levels(each.node, member.node),
+                ),
+            )
             spares.remove(spare)
             actives.append(_promote(spare))
             vacancies -= 1
-    while spares and vacancies:
-        _insert_near(actives, _promote(spares.pop(0)), topology)
-        vacancies -= 1
 
-    for worker in joiners[:vacancies]:
-        _insert_near(actives, worker.member("active"), topology)
-    for worker in joiners[vacancies:]:
-        _insert_near(spares, worker.member("spare"), topology)
-    return (*actives, *spares)
+    def insert(group: list[Member], new: Member) -> None:
+        # The place after the last of its nearest members never separates two closer ones.
+        places = [
+            (topology.shared_levels(new.node, each.node), place)
+            for place, each in enumerate(group, 1)
+        ]
+        group.insert(max(places)[1] if places else 0, new)
 
-
-def _choose_replacement(
-    lost: Member, spares: Sequence[Member], state_holders: Collection[str], topology: Topology
-) -> Member:
-    """Return the nearest spare, preferring those that have the training state."""
-    synced = [spare for spare in spares if spare.worker in state_holders]
-    if synced:
-        spares = synced
-    return max(spares, key=lambda spare: topology.shared_levels(spare.node, lost.node))
-
-
-def _insert_near(members: list[Member], joining: Member, topology: Topology) -> None:
-    """Insert a joining worker after the last of the members that are closest to it."""
-    position = 0
-    most_shared = 0
-    for index, member in enumerate(members):
-        shared = topology.shared_levels(joining.node, member.node)
-        if shared >= most_shared:
-            most_shared = shared
-            position = index + 1
-    members.insert(position, joining)
+    while spares and len(actives) < max_active:
+        insert(actives, _promote(spares.pop(0)))
+    for worker in joiners:
+        if len(actives) < max_active:
+            insert(actives, worker.member("active"))
+        else:
+            insert(spares, worker.member("spare"))
+    return tuple(actives + spares)
 
 
 def _promote(spare: Member) -> Member:
     return msgspec.structs.replace(spare, role="active")
 
 
-def _with_role(members: Sequence[Member], role: Literal["active", "spare"]) -> list[Member]:
+def _with_role(members: Iterable[Member], role: str) -> list[Member]:
     return [member for member in members if member.role == role]
 
 
 def _first_group(members: Sequence[Member]) -> Sequence[Member]:
-    """Return the workers that may be placed first: the active workers, or else the spares."""
+    """Return the members that may be placed next: the active ones, or else the spares."""
     return _with_role(members, "active") or members
 
 
-def both_directions(links: Collection[Link]) -> frozenset[Link]:
-    """Return the links together with their reverse links."""
+# ------------------------------------------------------------------------------- Avoiding bad links
+
+
+def neighbors(members: Sequence[Member]) -> set[Link]:
+    """Return the sorted pairs of workers that are adjacent in this ring order."""
+    return {(min(link), max(link)) for link in ring_links(members)}
+
+
+def _both_directions(links: Collection[Link]) -> frozenset[Link]:
     return frozenset(links) | {(target, source) for source, target in links}
 
 
+def _unreliable(break_counts: Mapping[Link, int]) -> dict[Link, int]:
+    return {pair: count for pair, count in break_counts.items() if count >= REROUTE_AFTER}
+
+
 def route_around(
-    members: Sequence[Member], break_counts: Mapping[Pair, int]
+    members: tuple[Member, ...], break_counts: Mapping[Link, int]
 ) -> tuple[tuple[Member, ...], str | None]:
     """Return a ring order that avoids repeatedly broken links, and describe the change, if any."""
-    unreliable = {pair: count for pair, count in break_counts.items() if count >= REROUTE_AFTER}
-    in_use = unreliable.keys() & neighbors(members)
+    unreliable = _unreliable(break_counts)
+    in_use = sorted(neighbors(members).intersection(unreliable))
     if not in_use:
-        return tuple(members), None
+        return members, None
 
     def count_breaks(order: Sequence[Member]) -> int:
         return sum(unreliable.get(pair, 0) for pair in neighbors(order))
 
-    names = " and ".join("–".join(pair) for pair in sorted(in_use))
+    cause = f"link {' and '.join(map('–'.join, in_use))} broke repeatedly: "
     avoided = sorted(unreliable, key=lambda pair: (-unreliable[pair], pair))
     while avoided:
-        order = _search_order(members, both_directions(avoided))
-        if order is not None and count_breaks(order) < count_breaks(members):
-            if count_breaks(order) == 0:
-                return order, f"link {names} broke repeatedly: reordering the ring"
-            return order, f"link {names} broke repeatedly: using the most reliable links"
+        order = _search_order(members, _both_directions(avoided))
+        if order and count_breaks(order) < count_breaks(members):
+            remedy = (
+                "using the most reliable links" if count_breaks(order) else "reordering the ring"
+            )
+            return order, cause + remedy
         avoided.pop()  # The link that broke least often is the most likely to work again.
-
-    backward = members[::-1]
-    order = tuple(_with_role(backward, "active") + _with_role(backward, "spare"))
-    return order, f"link {names} broke repeatedly: reversing the ring"
+    # As a last resort, the other end of each link initiates the connection.
+    backward = _with_role(members, "active")[::-1] + _with_role(members, "spare")[::-1]
+    return tuple(backward), cause + "reversing the ring"
 
 
 def order_without(
     members: Sequence[Member],
     failed_links: Collection[Link],
-    break_counts: Mapping[Pair, int] | None = None,
+    break_counts: Mapping[Link, int] | None = None,
 ) -> tuple[Member, ...] | None:
-    """Return a ring order that avoids the links that failed to connect, or ``None``.
+    """Return a ring order without the links that failed to connect, if a bounded search finds one.
 
-    The preferred order also avoids the repeatedly broken links in `break_counts`. The next best
-    avoids the failed links in both directions. Each search stops after `_MAX_SEARCH_STEPS`, so
-    ``None`` does not prove that a large ring has no such order.
+    If possible, it also avoids their reverse links, and the links that have broken repeatedly.
     """
-    unreliable = set(failed_links)
-    if break_counts is not None:
-        unreliable.update(pair for pair, count in break_counts.items() if count >= REROUTE_AFTER)
-
+    doubtful = [*failed_links, *_unreliable(break_counts or {})]
     preferences = (
-        both_directions(unreliable),
-        both_directions(failed_links),
+        _both_directions(doubtful),
+        _both_directions(failed_links),
         frozenset(failed_links),
     )
     for avoided in dict.fromkeys(preferences):  # Equal sets are searched only once.
-        order = _search_order(members, avoided)
-        if order is not None:
+        if order := _search_order(members, avoided):
             return order
     return None
 
@@ -192,86 +183,124 @@ def order_without(
 def _search_order(
     members: Sequence[Member], avoided: Collection[Link]
 ) -> tuple[Member, ...] | None:
-    """Search depth-first for an order of the ring's workers that uses no link in `avoided`.
-
-    Orders that are close to the current order are tried first.
-    """
-    if len(members) < 2:
-        return tuple(members)
-    positions = {member.worker: position for position, member in enumerate(members)}
-
-    def choices(last: Member, taken: Collection[str]) -> list[Member]:
-        """Return the workers that may follow `last`, with the best candidate at the end."""
-
-        def distance(member: Member) -> int:
-            return (positions[member.worker] - positions[last.worker]) % len(members)
-
-        candidates = _first_group([member for member in members if member.worker not in taken])
-        reachable = [member for member in candidates if (last.worker, member.worker) not in avoided]
-        return sorted(reachable, key=distance, reverse=True)
-
-    # Without spares, all rotations are equivalent. With spares, the choice of the first active
-    # worker matters.
+    """Search depth-first for an order without `avoided`, starting close to the current order."""
+    # Without spares, all rotations are equivalent. With spares, the first active worker matters.
     starts = _first_group(members)
     if len(starts) == len(members):
         starts = starts[:1]
-
-    remaining_steps = _MAX_SEARCH_STEPS
-    for first in starts:
-        order = [first]
-        taken = {first.worker}
-        # `stack[i]` holds the successors of `order[i]` that have not been tried yet.
-        stack = [choices(first, taken)]
-        while stack and remaining_steps:
-            remaining_steps -= 1
-            if len(order) == len(members) and (order[-1].worker, first.worker) not in avoided:
-                return tuple(order)
-            if stack[-1]:
-                member = stack[-1].pop()
-                order.append(member)
-                taken.add(member.worker)
-                stack.append(choices(member, taken))
-            else:
-                stack.pop()
-                taken.discard(order.pop().worker)
+    order: dict[str, Member] = {}
+    untried = [iter(starts)]  # The remaining candidates for each position.
+    for _ in range(_MAX_SEARCH_STEPS):
+        last = next(untried[-1], None)
+        if last is None:
+            if not order:
+                break
+            untried.pop()
+            order.popitem()
+            continue
+        order[last.worker] = last
+        position = members.index(last)
+        rest = [
+            each for each in (*members[position:], *members[:position]) if each.worker not in order
+        ]
+        if not rest and (last.worker, next(iter(order))) not in avoided:
+            return tuple(order.values())
+        reachable = [
+            each for each in _first_group(rest) if (last.worker, each.worker) not in avoided
+        ]
+        untried.append(iter(reachable))
     return None
 
 
-def exploratory_order(
-    members: Sequence[Member], link_history: LinkHistory
-) -> tuple[Member, ...] | None:
-    """Return a ring order that tries many links that have not been tested yet.
-
-    This gathers connectivity information for `surviving_partition` when no order avoids the failed
-    links. A pair that was tested in one direction counts as tested. The result is ``None`` if a
-    greedy search finds no untested link.
-    """
-    if len(members) < 2:
-        return None
-    tested = link_history.working_links | link_history.failed_links
-    actives = _with_role(members, "active")
-    spares = _with_role(members, "spare")
-
-    def times_tested(member: Member, peer: Member) -> int:
-        return len(tested & {(member.worker, peer.worker), (peer.worker, member.worker)})
+def exploratory_order(members: Sequence[Member], history: LinkHistory) -> tuple[Member, ...] | None:
+    """Return a ring order with many untested pairs, unless a greedy search finds none."""
+    tested = history.working_links | history.failed_links
+    times_tested = Counter(map(frozenset, tested))
 
     def greedy_order(first: Member) -> tuple[Member, ...]:
-        order = [first]
-        for group in (actives, spares):
-            rest = [member for member in group if member is not first]
-            while rest:
-                order.append(min(rest, key=lambda member: times_tested(order[-1], member)))
-                rest.remove(order[-1])
+        order, rest = [first], list(members)
+        rest.remove(first)
+        while rest:
+            member = min(
+                _first_group(rest),
+                key=lambda each: times_tested[frozenset((order[-1].worker, each.worker))],
+            )
+            order.append(member)
+            rest.remove(member)
         return tuple(order)
 
     def count_untested(order: Sequence[Member]) -> int:
-        return len(ring_links(order) - both_directions(tested))
+        return len(ring_links(order) - _both_directions(tested))
 
-    orders = [greedy_order(first) for first in _first_group(members)[:_MAX_STARTS]]
-    best = max(orders, key=count_untested)
+    best = max(map(greedy_order, _first_group(members)[:_MAX_STARTS]), key=count_untested)
     return best if count_untested(best) else None
 
 
-def neighbors(members: Sequence[Member]) -> set[Pair]:
-    """Return the pairs of workers that are adjacent in this ring order."""
-    return {(min(link), max(link)) for link in ring_links(members)}
+# ------------------------------------------------------------------------------- Network partitions
+
+
+def surviving_partition(
+    members: tuple[Member, ...],
+    history: LinkHistory,
+    tries: int,
+    workers: Mapping[str, Worker],
+    evicted_before: frozenset[str] = frozenset(),
+) -> tuple[Member, ...]:
+    """Return the members that continue after `tries` failed attempts to connect, in ring order.
+
+    `evicted_before` were evicted in an earlier partition, and have not committed a step since.
+    """
+    failed = history.failed_links
+    if not failed or not tries:
+        return members
+
+    def only(names: Collection[str]) -> tuple[Member, ...]:
+        return tuple(member for member in members if member.worker in names)
+
+    # The workers that working links connect share one set.
+    groups = {member.worker: {member.worker} for member in members}
+    for source, target in history.among(groups).working_links:
+        merged = groups[source] | groups[target]
+        groups.update(dict.fromkeys(merged, merged))
+    holders = {name for name in groups if workers[name].has_state}
+
+    has_order = order_without(members, failed)
+    if has_order or exploratory_order(members, history):
+        min_tries = TRIES_BEFORE_EVICTION
+    else:
+        min_tries = TRIES_IF_SYMMETRIC if failed == _both_directions(failed) else TRIES_IF_NO_ORDER
+    if tries < min_tries:
+        # Workers that have split the ring before get no retries if they explain all failures.
+        if holders - evicted_before and all(map(evicted_before.intersection, failed)):
+            return only(set(groups) - evicted_before)
+        return members
+
+    def strength(group: set[str]) -> tuple[int, int, int]:
+        return len(group & holders), len(group), -min(workers[name].seq for name in group)
+
+    survivors = max(groups.values(), key=strength)
+    if has_order and (tries < MAX_TRIES or len(survivors) == len(members)):
+        return members
+
+    def weakness(name: str) -> tuple[bool, int, int]:
+        failures = sum(name in link for link in failed if survivors.issuperset(link))
+        return name not in holders, failures, workers[name].seq
+
+    while not order_without(only(survivors), failed):
+        survivors.remove(max(sorted(survivors), key=weakness))
+    return only(survivors)
+
+
+def partition_evidence(
+    worker: str, survivors: Collection[str], history: LinkHistory
+) -> list[Evidence]:
+    """Return the failed links that justify the eviction of a worker."""
+    evidence = []
+    for source, target in sorted(history.among([worker, *survivors]).failed_links):
+        if worker in (source, target):
+            detail = (
+                f"cannot connect to {target}" if source == worker else f"unreachable from {source}"
+            )
+            evidence.append(make_evidence("ring", worker, source, detail))
+    detail = "no working ring order includes this worker"
+    return evidence[:_MAX_EVIDENCE] or [make_evidence("ring", worker, "membership", detail)]

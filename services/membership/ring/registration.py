@@ -1,32 +1,27 @@
-"""Accepts or rejects the workers that register for a job in ring mode.
+"""Accepts the registering workers that have the run's configuration, numerics, script and dataset.
 
-A worker keeps its ID across restarts, and its *incarnation* number distinguishes its successive
-lifetimes. `on_registered` handles these cases:
+A worker keeps its ID across restarts, and its incarnation distinguishes its lifetimes. The first
+accepted worker defines the run's configuration. A rejection is only recorded here. The next tick
+publishes it as `WorkerRefused`, which `on_refused` then receives from the event log.
 
-* The ID is new. The worker is accepted if its run configuration (`terms`) and its data match the
-  job's. It then waits until a membership change admits it to the ring.
-* The ID has a higher incarnation on the same node, for example because its agent has restarted it.
-  The same checks apply, and the previous incarnation counts as dead. If an evicted process returns
-  with a higher incarnation, that counts as a rejoin instead.
-* The ID is in use by any other live process. The new worker is rejected.
-* The same incarnation registers again. If it was evicted, it must sync the training state and be
-  admitted again. If it is still live, only its details, such as its broker connection, are updated.
-* The incarnation was already rejected, or has ended without an eviction. The event is ignored.
-
-Accepting a worker also marks any other worker with the same address as dead.
-
-A rejection is only recorded here, in `refusals`. The next tick publishes it as `WorkerRefused`,
-which `on_refused` then receives from the event log.
+Each ``*_difference`` function describes the first difference, or returns ``None`` if there is none.
 """
 
 from __future__ import annotations
 
-from reknit._utils import frozen
-from reknit.events import WorkerRefused, WorkerRegistered
-from reknit.services.membership import quarantine
+from collections.abc import Collection, Iterable, Sequence
+from itertools import zip_longest
+from typing import Any
+
+import msgspec
+
+from reknit._utils.frozen import replace
+from reknit.events import DatasetFingerprint, RunConfiguration, WorkerRefused, WorkerRegistered
+from reknit.events.common import Order
+from reknit.job.sampling.dataset_content import find_differences, is_same_data
 from reknit.services.membership.evidence import make_evidence
-from reknit.services.membership.participants import Worker
-from reknit.services.membership.quarantine import NodeFailureHistory
+from reknit.services.membership.participants import Worker, WorkerIncarnation
+from reknit.services.membership.quarantine import NodeFailureHistory, record_worker_rejoin
 from reknit.services.membership.state import LogState
 from reknit.services.membership.state_updates import (
     end_worker,
@@ -38,215 +33,322 @@ from reknit.services.membership.state_updates import (
     without,
 )
 
-from .compatibility import (
-    configuration_difference,
-    dataset_change_since_interruption,
-    dataset_difference,
-    forbidden_numerics_difference,
-    numerics_difference,
-    script_difference,
+# The fields of `RunConfiguration` whose values are shown if they differ.
+_PLAIN_FIELDS = (
+    "slots",
+    "micro_batch",
+    "samples",
+    "epochs",
+    "seed",
+    "transport",
+    "order",
+    "dropped_samples",
+    "batches",
+    "max_steps",
+    "accumulate",
+    "block_size",
+    "gradient_dtype",
 )
+# Messages use the names that the event log shows.
+_STORED_NAMES = {each.name: each.encode_name for each in msgspec.structs.fields(RunConfiguration)}
+# The numerics that follow from the accelerator's model and the instruction set of the CPU.
+_HARDWARE = ("device_model", "machine", "cpu_capability", "nnpack")
+_MAX_SAMPLES = 4  # The most samples that a message lists.
 
 
 def on_registered(log_state: LogState, event: WorkerRegistered, seq: int) -> LogState:
     """Accept a worker's request to join the job, reject it, or recognize it as a duplicate."""
-    key = (event.worker, event.incarnation)
-    if log_state.spec is None or key in log_state.compatibility.refusals:
+    name, terms, checks = event.worker, event.terms, log_state.compatibility
+    worker = Worker(
+        name,
+        event.incarnation,
+        event.node,
+        event.pid,
+        event.address,
+        event.client_id,
+        state_step=event.state_step if event.state_step >= 0 else None,
+        seq=seq,
+        dataset=terms.dataset_fingerprint,
+        source_digests=terms.source_digests,
+    )
+    key = worker.key
+    if not log_state.spec or key in checks.refusals:
         return log_state
-
-    previous = log_state.workers.get(event.worker)
-    if previous is not None and _is_same_registration(previous, event):
-        return _on_registered_again(log_state, previous, event, seq)
+    previous = log_state.workers.get(name)
+    if previous and (previous.key, previous.pid, previous.address) == (
+        key,
+        event.pid,
+        event.address,
+    ):
+        # A new event log may lack the configuration, which this accepted worker then defines.
+        return _register_again(replace(log_state, terms=log_state.terms or terms), previous, worker)
     if key in log_state.endings:
         return log_state
     if reason := _rejection_reason(log_state, event):
-        updated = frozen.replace(
-            log_state.compatibility, refusals=put(log_state.compatibility.refusals, key, reason)
+        return _update_checks(log_state, refusals=put(checks.refusals, key, reason))
+
+    if previous and previous.is_process(event.node, event.pid) and _is_evicted(log_state, previous):
+        log_state = _count_rejoin(log_state, event.node)
+    for other in log_state.live_workers:
+        if other.worker == name:
+            detail = f"replaced by incarnation {event.incarnation}"
+        elif other.address == event.address:  # A port has only one listener.
+            detail = f"address {other.address} was taken over by {name}"
+        else:
+            continue
+        log_state = end_worker(
+            log_state, other, "died", make_evidence("join", other.worker, name, detail)
         )
-        return frozen.replace(log_state, compatibility=updated)
 
-    if previous is not None:
-        log_state = _replace_incarnation(log_state, previous, event)
-    return _accept(log_state, event, seq)
-
-
-def _is_same_registration(worker: Worker, event: WorkerRegistered) -> bool:
-    identity = (event.incarnation, event.pid, event.address)
-    return (worker.incarnation, worker.pid, worker.address) == identity
-
-
-def _replace_incarnation(
-    log_state: LogState, previous: Worker, event: WorkerRegistered
-) -> LogState:
-    """End a worker's previous incarnation, or count a rejoin if the same process returns."""
-    if previous.key not in log_state.endings:
-        detail = f"replaced by incarnation {event.incarnation}"
-        evidence = make_evidence("join", event.worker, event.worker, detail)
-        return end_worker(log_state, previous, "died", evidence)
-    if previous.is_process(event.node, event.pid):
-        return _count_rejoin_if_evicted(log_state, previous)
-    return log_state
-
-
-def _accept(log_state: LogState, event: WorkerRegistered, seq: int) -> LogState:
-    """Register a worker. The first accepted worker defines the run's configuration."""
-    log_state = mark_node_found(log_state, event.node)
-    log_state = _retire_address(log_state, event)
-    # This must precede the update of `terms`, whose absence identifies the first worker.
-    log_state = _record_inexact(log_state, event)
-    if log_state.terms is None:
-        log_state = frozen.replace(log_state, terms=event.terms)
-
-    worker = Worker(
-        worker=event.worker,
-        incarnation=event.incarnation,
-        node=event.node,
-        pid=event.pid,
-        address=event.address,
-        client_id=event.client_id,
-        state_step=_state_step(event),
-        seq=seq,
-        dataset=event.terms.dataset_fingerprint,
-        source_digests=event.terms.source_digests,
-    )
-    return frozen.replace(
-        log_state,
-        workers=put(log_state.workers, event.worker, worker),
-        drains=log_state.drains - {event.worker},
+    if difference := _tolerated_difference(log_state, terms):
+        log_state = _update_checks(
+            log_state, inexact_workers=put(checks.inexact_workers, key, difference)
+        )
+    return replace(
+        mark_node_found(log_state, event.node),
+        terms=log_state.terms or terms,
+        workers=put(log_state.workers, name, worker),
+        drains=log_state.drains - {name},
     )
 
 
-def _rejection_reason(log_state: LogState, event: WorkerRegistered) -> str | None:
-    """Return why a worker may not join the job, or ``None`` if it may."""
-    if event.run != log_state.run:
-        return f"the worker belongs to run {event.run}, but the current run is {log_state.run}"
-
-    if previous := find_live_worker(log_state, event.worker):
-        is_successor = event.node == previous.node and event.incarnation > previous.incarnation
-        if not is_successor:
-            return (
-                f"worker ID {event.worker} is already in use by pid {previous.pid} on "
-                f"{previous.node} at {previous.address} (incarnation {previous.incarnation})"
-            )
-    return _incompatibility(log_state, event)
-
-
-def _incompatibility(log_state: LogState, event: WorkerRegistered) -> str | None:
-    if log_state.terms is None:
-        return None
-    if difference := configuration_difference(log_state.terms, event.terms):
-        return difference
-    if log_state.settings.numerics == "strict":
-        if difference := forbidden_numerics_difference(log_state.terms, event.terms):
-            return difference
-        if difference := script_difference(log_state, event):
-            return difference
-    return dataset_difference(log_state, event)
-
-
-def _record_inexact(log_state: LogState, event: WorkerRegistered) -> LogState:
-    """Record a difference in numerics or data that may prevent bitwise identical results."""
-    if log_state.terms is None:
-        difference = dataset_change_since_interruption(log_state, event)
-    else:
-        difference = numerics_difference(log_state.terms, event.terms)
-    if difference is None:
-        return log_state
-    updated = frozen.replace(
-        log_state.compatibility,
-        inexact_workers=put(
-            log_state.compatibility.inexact_workers, (event.worker, event.incarnation), difference
-        ),
-    )
-    return frozen.replace(log_state, compatibility=updated)
-
-
-def _on_registered_again(
-    log_state: LogState, previous: Worker, event: WorkerRegistered, seq: int
-) -> LogState:
+def _register_again(log_state: LogState, previous: Worker, worker: Worker) -> LogState:
     """Handle a process that registers a second time, after an eviction or in a new event log."""
-    ending = log_state.endings.get(previous.key)
-    terms = event.terms
-    # A new event log may lack the configuration. This worker was accepted before, so it defines it.
-    run_terms = terms if log_state.terms is None else log_state.terms
-    log_state = frozen.replace(log_state, terms=run_terms)
-    if ending is None:
-        return update_worker(
-            log_state,
-            previous,
-            client_id=event.client_id,
-            dataset=terms.dataset_fingerprint,
-            source_digests=terms.source_digests,
-        )
-    if ending.how != "evicted":
+    if _is_evicted(log_state, previous):
+        log_state = _count_rejoin(log_state, worker.node)
+        log_state = replace(log_state, endings=without(log_state.endings, worker.key))
+        return update_worker(log_state, worker, leaving=previous.leaving, unsaved=previous.unsaved)
+    if log_state.termination_of(previous):
         return log_state
-
-    log_state = _count_rejoin_if_evicted(log_state, previous)
-    log_state = frozen.replace(log_state, endings=without(log_state.endings, previous.key))
     return update_worker(
         log_state,
         previous,
-        client_id=event.client_id,
-        state_step=_state_step(event),
-        seq=seq,
-        has_state=False,
-        frozen_state=None,
-        probe_error=None,
+        client_id=worker.client_id,
+        dataset=worker.dataset,
+        source_digests=worker.source_digests,
     )
 
 
-def _count_rejoin_if_evicted(log_state: LogState, previous: Worker) -> LogState:
-    """Count a rejoin against the node, if `endings` still lists the worker as evicted.
-
-    A node whose workers rejoin too often is quarantined.
-    """
-    ending = log_state.endings.get(previous.key)
-    if ending is None or ending.how != "evicted":
-        return log_state
-
-    history = log_state.node_histories.get(previous.node, NodeFailureHistory())
-    history = quarantine.record_worker_rejoin(history, log_state.clock)
-    log_state = mark_node_found(log_state, previous.node)
-    return frozen.replace(
-        log_state, node_histories=put(log_state.node_histories, previous.node, history)
-    )
+def _is_evicted(log_state: LogState, worker: Worker) -> bool:
+    ending = log_state.termination_of(worker)
+    return ending is not None and ending.how == "evicted"
 
 
-def _retire_address(log_state: LogState, event: WorkerRegistered) -> LogState:
-    """Mark other workers with the same address as dead, since a port has only one listener."""
-    for other in log_state.workers.values():
-        is_displaced = other.address == event.address and other.worker != event.worker
-        if is_displaced and other.key not in log_state.endings:
-            detail = f"address {other.address} was taken over by {event.worker}"
-            evidence = make_evidence("join", other.worker, event.worker, detail)
-            log_state = end_worker(log_state, other, "died", evidence)
-    return log_state
+def _count_rejoin(log_state: LogState, node: str) -> LogState:
+    histories = log_state.node_histories
+    history = record_worker_rejoin(histories.get(node, NodeFailureHistory()), log_state.clock)
+    return replace(mark_node_found(log_state, node), node_histories=put(histories, node, history))
 
 
 def on_refused(log_state: LogState, event: WorkerRefused) -> LogState:
     """Record that a worker was rejected, either when it registered or later by its peers."""
-    key = (event.worker, event.incarnation)
-    updated = frozen.replace(
-        log_state.compatibility,
-        announced_refusals=log_state.compatibility.announced_refusals | {key},
-    )
-    log_state = frozen.replace(log_state, compatibility=updated)
+    key = event.worker, event.incarnation
+    checks = log_state.compatibility
     worker = live_incarnation(log_state, *key)
-    if worker is None or key in log_state.compatibility.refusals:
-        # The worker has already ended, or it was rejected when it registered. In the second case, a
-        # live worker with the same ID and incarnation is a different process, and must remain.
-        return log_state
+    # After a rejected registration, a live worker with the same key is a different process.
+    if worker and key not in checks.refusals:
+        detail = "data or results differ from the other workers'"
+        evidence = make_evidence("verification", event.worker, "peers", detail)
+        log_state = end_worker(log_state, worker, "died", evidence)
+        log_state = _update_checks(log_state, refusals=put(checks.refusals, key, event.reason))
+    return _update_checks(log_state, announced_refusals=checks.announced_refusals | {key})
 
-    detail = "data or results differ from the other workers'"
-    evidence = make_evidence("verification", event.worker, "peers", detail)
-    updated = frozen.replace(
-        log_state.compatibility,
-        refusals=put(log_state.compatibility.refusals, key, event.reason),
+
+def _update_checks(log_state: LogState, **changes: Any) -> LogState:
+    return replace(log_state, compatibility=replace(log_state.compatibility, **changes))
+
+
+def _rejection_reason(log_state: LogState, event: WorkerRegistered) -> str | None:
+    if event.run != log_state.run:
+        return f"the worker belongs to run {event.run}, but the current run is {log_state.run}"
+    other = find_live_worker(log_state, event.worker)
+    if other and (event.node != other.node or event.incarnation <= other.incarnation):
+        return (
+            f"worker ID {event.worker} is already in use by pid {other.pid} on {other.node} at "
+            f"{other.address} (incarnation {other.incarnation})"
+        )
+    job = log_state.terms
+    if not job:
+        return None
+    reason = configuration_difference(job, event.terms)
+    if log_state.settings.numerics == "strict":
+        reason = (
+            reason
+            or forbidden_numerics_difference(job, event.terms)
+            or _script_difference(log_state, event)
+        )
+    if reason or not (log_state.has_committed or log_state.has_ring):
+        return reason  # Before the start, `minority_datasets` compares the datasets.
+    for peer in _by_arrival(log_state.workers_of(log_state.members)):
+        if peer.dataset.samples and peer.worker != event.worker:
+            return _dataset_difference(peer, event.terms.dataset_fingerprint)
+    return None
+
+
+def _tolerated_difference(log_state: LogState, terms: RunConfiguration) -> str | None:
+    """Describe why an accepted worker may prevent bitwise identical results."""
+    if log_state.terms:
+        return numerics_difference(log_state.terms, terms)
+    indices = find_differences(
+        log_state.compatibility.resumed_fingerprint, terms.dataset_fingerprint
     )
-    log_state = frozen.replace(log_state, compatibility=updated)
-    return end_worker(log_state, worker, "died", evidence)
+    if indices is None:
+        return None
+    return (
+        "the dataset has changed since the run was interrupted (different content in "
+        f"{_format_samples(indices)})"
+    )
 
 
-def _state_step(event: WorkerRegistered) -> int | None:
-    """Return the step whose state a worker holds. The event encodes the absence of one as -1."""
-    return event.state_step if event.state_step >= 0 else None
+# -------------------------------------------------------------------------------- Run configuration
+
+
+def _differs(what: str, job: object, worker: object) -> str | None:
+    return f"{what} differs: the job has {job}, this worker has {worker}" if job != worker else None
+
+
+def configuration_difference(job: RunConfiguration, worker: RunConfiguration) -> str | None:
+    """Describe the first configuration difference that prevents a worker from joining."""
+    for name in _PLAIN_FIELDS:
+        if difference := _differs(_STORED_NAMES[name], getattr(job, name), getattr(worker, name)):
+            return difference
+    if job.sampler_order_digest != worker.sampler_order_digest:
+        if job.order == Order.STREAM:
+            return (
+                "the stream starts with different samples on this worker. Check for different "
+                "files, a different file order, or an unseeded shuffle."
+            )
+        return (
+            "the sampler yields the first epoch in a different order on this worker. Check "
+            "whether it depends on the time, the process ID, hash() or a set."
+        )
+    return _tensor_difference(job, worker) or _verification_difference(job, worker)
+
+
+def _tensor_difference(job: RunConfiguration, worker: RunConfiguration) -> str | None:
+    # The order of the tensors matters, because it defines the layout of the all-reduce.
+    for index, (expected, found) in enumerate(zip_longest(job.parameters, worker.parameters)):
+        if expected is None:
+            return (
+                f"tensor {index} is unexpected: this worker tracks '{found}', but the job tracks "
+                f"{index}"
+            )
+        if found is None:
+            return (
+                f"tensor {index} is missing: the job tracks '{expected}', but this worker tracks "
+                f"only {index} tensors"
+            )
+        if expected != found:
+            return f"tensor {index} differs: the job has '{expected}', this worker has '{found}'"
+    return None
+
+
+def _verification_difference(job: RunConfiguration, worker: RunConfiguration) -> str | None:
+    if job.verify != worker.verify:
+        if job.verify:
+            return "verify_weights differs: the job has it on, this worker has it off"
+        return "verify_weights differs: the job has it off, this worker has it on"
+    # The digest of the weights is computed differently on an accelerator.
+    devices = _differs("the device type", job.numerics.get("device"), worker.numerics.get("device"))
+    if job.verify and devices:
+        return f"{devices}. Weights on different device types cannot be compared."
+    return None
+
+
+def forbidden_numerics_difference(job: RunConfiguration, worker: RunConfiguration) -> str | None:
+    """Describe a difference in numerics for which `--numerics strict` rejects a worker."""
+    # Nondeterministic kernels are not bitwise reproducible on any hardware, so it may differ.
+    is_reproducible = job.deterministic_kernels or worker.deterministic_kernels
+    return numerics_difference(job, worker, () if is_reproducible else _HARDWARE)
+
+
+def numerics_difference(
+    job: RunConfiguration, worker: RunConfiguration, ignored: Collection[str] = ()
+) -> str | None:
+    """Describe a difference in numerical settings that could prevent bitwise identical results."""
+    for name in sorted({*job.numerics, *worker.numerics}.difference(ignored)):
+        if difference := _differs(
+            f"numerics.{name}",
+            job.numerics.get(name, "nothing"),
+            worker.numerics.get(name, "nothing"),
+        ):
+            return difference
+    return None
+
+
+# ------------------------------------------------------------------------------- Script and dataset
+
+
+def _script_difference(log_state: LogState, event: WorkerRegistered) -> str | None:
+    """Compare a worker's script, which it lists first, and its modules with those of its peers.
+
+    Modules may legitimately differ between nodes, for example in local paths. A module is therefore
+    compared only with the version that the same node ran before, or on which several nodes agree.
+    """
+    for position, (name, digest) in enumerate(event.terms.source_digests.items()):
+        by_node: dict[str, set[str]] = {}
+        for peer in log_state.workers.values():
+            if name in peer.source_digests:
+                by_node.setdefault(peer.node, set()).add(peer.source_digests[name])
+        versions = set[str]().union(*by_node.values())
+        is_shared = len(versions) == 1 and (position == 0 or len(by_node) > 1)
+        expected = versions if is_shared else by_node.get(event.node)
+        if expected and digest not in expected:
+            return (
+                f"{name} differs from the other workers' copy: it was edited during the run or "
+                "not copied to this node"
+            )
+    return None
+
+
+def minority_datasets(workers: Iterable[Worker]) -> dict[WorkerIncarnation, str]:
+    """Return why to reject each worker without the majority's dataset. The earliest wins a tie."""
+    groups: list[list[Worker]] = []
+    for worker in _by_arrival(workers):
+        for group in groups:
+            if is_same_data(group[0].dataset, worker.dataset):
+                group.append(worker)
+                break
+        else:
+            groups.append([worker])
+    groups.sort(key=len, reverse=True)
+    return {
+        worker.key: reason
+        for group in groups[1:]
+        for worker in group
+        if (reason := _dataset_difference(groups[0][0], worker.dataset))
+    }
+
+
+def dataset_fingerprint(log_state: LogState) -> DatasetFingerprint:
+    """Return the fingerprint of the job's dataset, with which a resumed run detects changes."""
+    if not log_state.has_committed:
+        return log_state.compatibility.resumed_fingerprint
+    for worker in log_state.workers.values():
+        if worker.key not in log_state.compatibility.refusals and worker.dataset.samples:
+            return worker.dataset
+    return DatasetFingerprint()
+
+
+def _by_arrival(workers: Iterable[Worker]) -> list[Worker]:
+    return sorted(workers, key=lambda worker: worker.seq)
+
+
+def _dataset_difference(reference: Worker, dataset: DatasetFingerprint) -> str | None:
+    if is_same_data(reference.dataset, dataset):
+        return None
+    samples = _format_samples(find_differences(reference.dataset, dataset))
+    return (
+        f"its data or labels differ from those of {reference.worker} in {samples} of the dataset. "
+        "Check for different files or file order, an unseeded split (see --seed), and values "
+        "from hash() or a set."
+    )
+
+
+def _format_samples(indices: Sequence[int] | None) -> str:
+    if not indices:
+        return "some samples"
+    listed = ", ".join(map(str, indices[:_MAX_SAMPLES]))
+    if len(indices) > _MAX_SAMPLES:
+        listed += ", …"
+    return f"sample {listed}" if len(indices) == 1 else f"samples {listed}"

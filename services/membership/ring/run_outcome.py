@@ -1,192 +1,264 @@
-"""Decides whether a run has completed, stopped or failed, and builds the event that ends it.
+"""Decides when a failed script is retried, and whether a run has completed, stopped or failed.
 
-A run fails if a rule in `fatal_failures` applies, if it has run out of nodes, or if the final
-weights contain NaN or cannot be saved.
+Workers fail and restart individually, so an outage of the data source causes one failure per
+worker. Those failures form one *attempt*, which counts as one restart. Consecutive attempts without
+progress form a *series*, which determines the pause in which no new ring starts.
 """
 
 from __future__ import annotations
 
+import functools
 import signal
-from collections.abc import Collection
-from typing import Literal
+from collections.abc import Collection, Sequence
 
 from reknit._utils.formatting import format_count
-from reknit.events import JobFinished, JobStopRequested, Member
+from reknit._utils.frozen import replace
+from reknit.events import JobFinished, Member
 from reknit.job.run.lifecycle import describe_nan_weights, describe_unsaved_result
+from reknit.services.membership.failure_series import FailureSeries
 from reknit.services.membership.local_state import LocalObservations
 from reknit.services.membership.observations import has_elapsed, node_is_gone
-from reknit.services.membership.participants import Termination
-from reknit.services.membership.runs import describe_join_timeout
-from reknit.services.membership.state import LogState
+from reknit.services.membership.participants import Failure, key_of
+from reknit.services.membership.quarantine import CLOCK_TOLERANCE
+from reknit.services.membership.state import LogState, RingAttempt
+from reknit.services.membership.state_updates import put
 
-from .fatal_failures import FatalFailures, find_fatal_failures, latest_failures, root_cause
+STOP_TIMEOUT = 5.0  # Seconds after which an immediate stop ends the run despite unreported exits.
+MAX_RETRIES = 3  # The number of restarts after identical failures without progress.
+# Failures count as repeats within this many committed steps, because the other workers may commit
+# steps in between. Diverged weights can take many steps to recur.
+REPEAT_WINDOW = 10
+DIVERGENCE_WINDOW = 1000
 
-# Seconds after which an immediate stop ends the run, even if some exits have not been reported.
-STOP_TIMEOUT = 5.0
+# Exceptions that are usually a consequence of another process's failure.
+_SECONDARY_ERRORS = {
+    "BrokenPipeError",
+    "ConnectionAbortedError",
+    "ConnectionError",
+    "ConnectionRefusedError",
+    "ConnectionResetError",
+    "ControlPlaneUnreachable",
+    "RingBroken",
+    "RunFailed",
+    "StaleGeneration",
+    "StaleWorld",
+}
 
 
-def outcome(
+def attempt_after(log_state: LogState, failure: Failure) -> RingAttempt:
+    """Return the latest attempt after a failure of the script.
+
+    For example, with the workers a and b::
+
+        a fails in step 7                  The first attempt of a series.
+        b fails in step 7                  The same attempt, because b has not failed in it yet.
+        a fails again during the pause     Still the same attempt.
+        a fails again after the pause      The second attempt of the series.
+        a fails in step 9                  Progress, so a new series starts.
+
+    A failure in step 8 would not prove progress: a script can raise after its micro-batch loop, so
+    step 7 may have been committed despite the failure.
+    """
+    attempt = log_state.ring_attempt
+    name, incarnation = key = key_of(failure)
+    # Both the worker's step and the event log can lag behind.
+    if not attempt or max(failure.step, failure.committed) > attempt.step:
+        series, step = FailureSeries(failure.at), max(failure.step + 1, failure.committed)
+    elif attempt.workers.get(name) in (None, incarnation) or next_attempt_at(log_state, failure.at):
+        return replace(attempt, workers=put(attempt.workers, name, incarnation))
+    else:
+        series, step = attempt.series, attempt.step
+    series = series.with_failure(frozenset())  # Ring mode counts nodes' failures in `quarantine`.
+    is_last = log_state.restarts + 1 == log_state.settings.max_restarts
+    pause = series.next_pause(failure.at, log_state.worked_seconds, is_last_restart=is_last)
+    return RingAttempt(series, step, failure.at, pause, key, {name: incarnation})
+
+
+def next_attempt_at(log_state: LogState, broker_time: float) -> float | None:
+    """Return the broker time before which no new ring starts, or ``None`` if it may start now."""
+    attempt = log_state.ring_attempt
+    if not attempt or not attempt.pause or log_state.committed > attempt.step:
+        return None
+    end = attempt.failed_at + attempt.pause
+    # An earlier time means that the broker's clock was set back.
+    return end if attempt.failed_at - CLOCK_TOLERANCE <= broker_time < end else None
+
+
+def outcome(  # noqa: PLR0911 - One return per way to end.
     log_state: LogState, local: LocalObservations, alive: Collection[Member], now: float
 ) -> JobFinished | None:
-    """Return the event that ends the run, or ``None`` if the run continues."""
-    if not log_state.open:
-        return None
-    if fatal := find_fatal_failures(log_state, alive):
-        return _failed(log_state, fatal)
-    if log_state.has_completed() and not alive:
-        return _completed(log_state)
-    if log_state.stop_request is not None and _has_stopped(log_state, local, alive, now):
-        return _end_after_stop(log_state, log_state.stop_request)
-    if _never_joined(log_state):
-        return _finished(log_state, "completed", "the script exited with code 0 on every node")
-    return _after_last_node(log_state)
+    """Return the event that ends an open run, or ``None`` if the run continues."""
+    finished = functools.partial(JobFinished, log_state.run, step=log_state.committed)
+    if log_state.has_completed():
+        if not alive:
+            return _after_last_step(log_state)
+    elif log_state.failures and (
+        end := _recurring_failure(log_state) or _no_restarts_left(log_state, alive)
+    ):
+        return end
 
+    if stop := log_state.stop_request:
+        nodes = log_state.live_process_nodes.values()
+        has_stopped = not alive and all(node_is_gone(local, node, now) for node in nodes)
+        if has_stopped or (stop.at_once and has_elapsed(local.ring.stop_since, STOP_TIMEOUT, now)):
+            reason = stop.reason or "a stop was requested"
+            return finished(
+                "failed" if stop.missing_nodes else "stopped",
+                reason,
+                missing_nodes=stop.missing_nodes,
+            )
+    if _has_succeeded_without_ring(log_state):
+        return finished("completed", "the script exited with code 0 on every node")
 
-def _end_after_stop(log_state: LogState, stop: JobStopRequested) -> JobFinished:
-    reason = stop.reason or "a stop was requested"
-    if stop.missing_nodes:
-        return _finished(log_state, "failed", reason, missing_nodes=True)
-    return _finished(log_state, "stopped", reason)
-
-
-def _after_last_node(log_state: LogState) -> JobFinished | None:
-    """Return the event that ends a run without remaining nodes, or ``None`` if it stays open.
-
-    The run completes if the scripts have exited without ever registering a worker. It fails if the
-    last agent has stopped restarting its failed workers, unless a lost node may still return. If
-    the last node was preempted or drained, the run stays open, so that new nodes can resume it.
-    """
     last = log_state.last_exit
-    if last is None or log_state.present_nodes:
+    if not last or log_state.present_nodes:
         return None
     if last.done and not log_state.workers:
-        return _finished(log_state, "completed", "all scripts exited")
+        return finished("completed", "all scripts exited")
+    # New nodes can resume a run that was preempted or drained, and a lost node may return.
     if not last.gave_up or any(node.lost for node in log_state.nodes.values()):
         return None
     if not log_state.failures:
-        return _finished(log_state, "failed", f"{last.node}: {last.reason}")
-    root = root_cause(latest_failures(log_state.failures))
-    return _finished(log_state, "failed", f"{root.worker}: {root.text}", root_worker=root.worker)
+        return finished("failed", f"{last.node}: {last.reason}")
+    root = _root_cause(_latest(log_state.failures))
+    return finished("failed", f"{root.worker}: {root.text}", root_worker=root.worker)
 
 
-def count_missing_nodes(log_state: LogState, local: LocalObservations, now: float) -> int:
-    """Return how many more nodes a waiting job needs to reach the minimum of ``--nnodes``.
-
-    A node counts as soon as its agent responds, even if its workers are still starting. The result
-    is 0 while workers train or process work items of `reknit.lease`. It is also 0 if no node
-    responds, because an interrupted run occupies no machines and need not time out.
-    """
-    is_leasing = any(
-        process in log_state.live_process_nodes for process in log_state.leasing_workers
-    )
-    if log_state.is_running or is_leasing:
-        return 0
-    responsive = [name for name in log_state.present_nodes if not node_is_gone(local, name, now)]
-    if not responsive:
-        return 0
-    return max(0, log_state.settings.min_nodes - len(responsive))
-
-
-def stop_for_missing_nodes(
-    log_state: LogState, local: LocalObservations, now: float
-) -> JobStopRequested | None:
-    """Return a request to save and exit once nodes have been missing for `join_timeout`."""
-    timeout = log_state.settings.join_timeout
-    if log_state.stop_request is not None or timeout <= 0:
-        return None
-    if not has_elapsed(local.missing_since, timeout, now):
-        return None
-    awaited = format_count(count_missing_nodes(log_state, local, now), "more node")
-    return JobStopRequested(reason=describe_join_timeout(timeout, awaited), missing_nodes=True)
-
-
-def _failed(log_state: LogState, fatal: FatalFailures) -> JobFinished:
-    root = root_cause(fatal.failures)
-    description = f"{root.worker}: {root.text}"
-    if root.log:
-        description += f" (log: {root.log})"
-
-    # An exception in step 50 proves that 50 steps were committed, even if the workers have exited
-    # before they could report the last of those steps.
-    last = fatal.failures[-1]
-    steps = last.step if last.cause == "exception" else 0
-    reason = f"{description}; {fatal.reason}"
-    return _finished(log_state, "failed", reason, root_worker=root.worker, min_steps=steps)
-
-
-def _completed(log_state: LogState) -> JobFinished:
-    """End a run that has applied its last step. NaN or unsaved weights still make it fail."""
+def _after_last_step(log_state: LogState) -> JobFinished:
+    """Complete the run, unless its weights contain NaN or could not be saved."""
     endings = [ending for ending in log_state.endings.values() if ending.complete]
     step = max(ending.step for ending in endings)
-    for ending in endings:
-        if ending.nan_parameter:
-            reason = describe_nan_weights(ending.nan_parameter)
-            return _finished(log_state, "failed", reason, min_steps=step)
-    if unsaved := describe_unsaved_result([ending.save_error for ending in endings]):
-        return _finished(log_state, "failed", unsaved, min_steps=step)
-
+    nans = (describe_nan_weights(each.nan_parameter) for each in endings if each.nan_parameter)
+    if error := next(nans, None) or describe_unsaved_result([each.save_error for each in endings]):
+        return JobFinished(log_state.run, "failed", error, step=max(log_state.committed, step))
     reason = f"{format_count(len(endings), 'worker')} finished at step {step}"
-    hashes = {ending.state_hash for ending in endings if ending.state_hash}
+    hashes = sorted({ending.state_hash for ending in endings if ending.state_hash})
     if len(hashes) > 1:
-        reason += f"; their final states differ: {', '.join(sorted(hashes))}"
-    return _finished(log_state, "completed", reason, state_hash=min(hashes, default=""))
+        reason += f"; their final states differ: {', '.join(hashes)}"
+    return JobFinished(
+        log_state.run,
+        "completed",
+        reason,
+        step=log_state.committed,
+        state_hash=min(hashes, default=""),
+    )
 
 
-def _has_stopped(
-    log_state: LogState, local: LocalObservations, alive: Collection[Member], now: float
-) -> bool:
-    """Return whether all processes have ended or are lost, or an immediate stop is overdue."""
-    assert log_state.stop_request is not None
-    is_overdue = local.ring.stop_since is not None and now - local.ring.stop_since > STOP_TIMEOUT
-    if log_state.stop_request.at_once and is_overdue:
-        return True
-    if alive:
+def _has_succeeded_without_ring(log_state: LogState) -> bool:
+    """Return whether all scripts have exited cleanly without registering, not all on request."""
+    nodes, processes = log_state.nodes.values(), log_state.started_processes.values()
+    if (
+        log_state.workers
+        or len(nodes) < log_state.settings.min_nodes
+        or len(processes) < sum(node.nproc for node in nodes)
+    ):
         return False
-    return all(node_is_gone(local, node, now) for node in log_state.live_process_nodes.values())
-
-
-def _never_joined(log_state: LogState) -> bool:
-    """Return whether the script succeeded on every node without joining the ring.
-
-    Unlike `_after_last_node`, this uses the processes' exits, so the agents may still be running.
-    """
-    if log_state.workers or len(log_state.nodes) < log_state.settings.min_nodes:
-        return False
-    if len(log_state.started_processes) < sum(node.nproc for node in log_state.nodes.values()):
-        return False
-
     has_script_ended = False
-    for process in log_state.started_processes.values():
-        ending = log_state.termination_of(process)
-        if ending is None or not _is_clean_exit(ending):
+    for ending in map(log_state.termination_of, processes):
+        if ending and ending.asked_to_leave and ending.code in (0, 128 + signal.SIGTERM):
+            continue
+        if not ending or ending.code != 0:
             return False
-        if not ending.asked_to_leave:
-            has_script_ended = True
+        has_script_ended = True
     return has_script_ended
 
 
-def _is_clean_exit(ending: Termination) -> bool:
-    if ending.code == 128 + signal.SIGTERM:
-        return ending.asked_to_leave
-    return ending.code == 0
+def _recurring_failure(log_state: LogState) -> JobFinished | None:  # noqa: PLR0911 - One per rule.
+    """Fail the run if a restart would only repeat a failure."""
+    # The shards service handles the failures in work items of `reknit.lease`.
+    failures = [failure for failure in log_state.failures if not failure.leased]
+    if not failures:
+        return None
+    last = failures[-1]
+    identical = [failure for failure in failures if failure.text == last.text]
+
+    # Without a run configuration, the script may only use `reknit.lease`, which has no steps.
+    if not log_state.has_committed and (related := list(filter(_is_startup_error, failures))):
+        cause = "failed before the first step" if log_state.terms else "would fail again"
+        return _failed(log_state, related, f"not retrying, because the script {cause}")
+
+    # While other workers are still running, the error could be specific to one machine.
+    if last.usage_error and all(map(log_state.termination_of, log_state.members)):
+        return _failed(log_state, identical, "not retrying, because the usage error would recur")
+
+    related = [failure for failure in identical if failure.worker == last.worker]
+    if not log_state.has_committed and last.cause != "external" and len(related) > MAX_RETRIES:
+        when = ", before the first step" if log_state.terms else ""
+        reason = f"the same failure occurred after each of {MAX_RETRIES} restarts{when}"
+        return _failed(log_state, related, reason)
+
+    recent = _latest(failures, REPEAT_WINDOW)
+    related = [each for each in recent if each.is_script_error and each.step == last.step]
+    if last in related and len(related) > MAX_RETRIES and _has_retried_enough(log_state):
+        # The message has no count, because other workers may still fail.
+        reason = (
+            f"step {last.step} failed repeatedly, which indicates a problem in the script or its "
+            "data"
+        )
+        return _failed(log_state, related, reason)
+
+    recent = _latest(failures, DIVERGENCE_WINDOW)
+    related = [
+        each for each in recent if each.error_type == "Diverged" and each.worker == last.worker
+    ]
+    if last in related and len(related) > MAX_RETRIES:
+        reason = (
+            f"the weights diverged after each of {MAX_RETRIES} restarts. Code after the "
+            "micro-batch loop must depend only on values that all workers share (step.loss, "
+            "step.metrics, tracked state), not on the time, a file, ring.id or a local loss"
+        )
+        return _failed(log_state, related, reason)
+    return None
 
 
-def _finished(
-    log_state: LogState,
-    how: Literal["completed", "stopped", "failed"],
-    reason: str,
-    *,
-    root_worker: str = "",
-    state_hash: str = "",
-    min_steps: int = 0,
-    missing_nodes: bool = False,
-) -> JobFinished:
-    return JobFinished(
-        run=log_state.run,
-        outcome=how,
-        reason=reason,
-        step=max(log_state.committed, min_steps),
-        state_hash=state_hash,
-        root_worker=root_worker,
-        missing_nodes=missing_nodes,
-    )
+def _is_startup_error(failure: Failure) -> bool:
+    return failure.cause == "exception" if failure.registered else failure.is_script_error
+
+
+def _has_retried_enough(log_state: LogState) -> bool:
+    """Return whether the retry period of a job without ``--max-restarts`` has expired."""
+    attempt = log_state.ring_attempt
+    if not attempt or not log_state.settings.stop_on_repeat:
+        return False
+    # Ring mode does not compare errors. Any failure without progress counts as a repetition.
+    return attempt.series.is_exhausted(attempt.failed_at, log_state.worked_seconds, repeated=True)
+
+
+def _no_restarts_left(log_state: LogState, alive: Collection[Member]) -> JobFinished | None:
+    """Fail the run at its restart limit, or if all agents have given up on their workers."""
+    restarts, limit = log_state.restarts, log_state.settings.max_restarts
+    nodes = log_state.nodes.values()
+    endings = map(log_state.termination_of, log_state.started_processes.values())
+    if restarts > limit:
+        reason = (
+            f"restart limit exceeded: {restarts} unexpected exits, {limit} allowed (--max-restarts)"
+        )
+    elif (
+        nodes
+        and not (alive or log_state.stop_request)
+        and all(node.gave_up for node in nodes)  # A lost or drained agent only interrupts the run.
+        and all(ending and not ending.is_graceful for ending in endings)
+    ):
+        reason = "no node can continue"
+    else:
+        return None
+    return _failed(log_state, _latest(log_state.failures), reason)
+
+
+def _latest(failures: Sequence[Failure], window: int = 0) -> list[Failure]:
+    """Return the failures within `window` committed steps of the latest one."""
+    return [each for each in failures if abs(each.committed - failures[-1].committed) <= window]
+
+
+def _root_cause(failures: Sequence[Failure]) -> Failure:
+    """Return the first failure, preferring one that is not a consequence of another."""
+    return min(failures, key=lambda failure: failure.error_type in _SECONDARY_ERRORS)
+
+
+def _failed(log_state: LogState, related: Sequence[Failure], reason: str) -> JobFinished:
+    root, last = _root_cause(related), related[-1]
+    where = f" (log: {root.log})" if root.log else ""
+    # An exception in step 50 proves that 50 steps were committed, even if none reported the last.
+    step = max(log_state.committed, last.step if last.cause == "exception" else 0)
+    reason = f"{root.worker}: {root.text}{where}; {reason}"
+    return JobFinished(log_state.run, "failed", reason, step=step, root_worker=root.worker)

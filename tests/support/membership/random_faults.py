@@ -9,9 +9,10 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Callable
 
+from reknit.bus.service_runner.reducer_types import ReducerInput
 from reknit.events import Event, JobFinished, ProcessStateChanged, StepsCommitted, WorldChanged
 from reknit.services.membership.state import MembershipState
-from reknit.services.shards import state as shards
+from reknit.services.shards.decide import ShardsState
 from support.membership.fake_cluster import FakeCluster, FakeService
 
 NODES = "abcd"
@@ -59,12 +60,12 @@ class FaultInjector:
         )
         self.cluster.lag = lag
         self.truth = GroundTruth()
-        self.shards = shards.ShardsState("job")
+        self.shards = ShardsState("job")
         self.next_incarnation = 1
         self._original_publish = self.cluster.publish
         self.cluster.publish = self.publish  # type: ignore[method-assign]
         for seq, event, _ in self.cluster.log:
-            self.shards = shards.apply_event(self.shards, event, seq, "")
+            self.shards.decide(ReducerInput("job", event, 0.0, seq, live=False))
         for node in NODES:
             self.cluster.node(node, PER_NODE)
         for name in NAMES[:4]:
@@ -306,7 +307,7 @@ class FaultInjector:
         state_sources = self.cluster.state_sources() & self.truth.alive
         if not self._original_publish(event, id_, expect_last):
             return False
-        self.shards = shards.apply_event(self.shards, event, len(self.cluster.log), "")
+        self.shards.decide(ReducerInput("job", event, 0.0, len(self.cluster.log), live=False))
         if isinstance(event, WorldChanged):
             self.check_world(event, before, state_sources)
         return True
@@ -329,7 +330,7 @@ class FaultInjector:
         current = {
             worker_key for worker_key in latest if log_state.workers[worker_key[0]].has_state
         }
-        assert current == latest & self.shards.synced, (
+        assert current == latest & self.shards._synced, (
             "the membership and shards services disagree on which workers are synced"
         )
         if world.planned:

@@ -109,8 +109,8 @@ def states(status: Status, now: float | None = None) -> dict[str, str]:
     return {w["worker"]: w["state"] for w in report(status, now)["workers"]}
 
 
-def test_syncing_worker_is_dead_when_its_node_is_lost() -> None:
-    """The syncing worker was never a member, so no membership change reports its loss."""
+def test_waiting_worker_is_dead_when_its_node_is_lost() -> None:
+    """The waiting worker was never a member, so no membership change reports its loss."""
     run = [
         JobSubmitted(run="r1", script="t.py"),
         agent_joined("a"),
@@ -119,7 +119,7 @@ def test_syncing_worker_is_dead_when_its_node_is_lost() -> None:
         started("b"),
     ]
     run += [world(1, member("a-0"), added=("a-0",)), registered("b-0", TERMS)]
-    assert states(status_after(*run)) == {"a-0": "active", "b-0": "syncing"}
+    assert states(status_after(*run)) == {"a-0": "active", "b-0": "ready"}
     left = status_after(
         *run, AgentLeft(node="b", reason="killed", lost_join_seq=3, is_from_subreaper=True)
     )
@@ -131,12 +131,12 @@ def test_syncing_worker_is_dead_when_its_node_is_lost() -> None:
     once_more = AgentJoined(
         node="b", run="r1", host="host-b", pid=1, nproc=1, is_reregistration=True
     )
-    assert states(status_after(*run, once_more)) == {"a-0": "active", "b-0": "syncing"}, (
+    assert states(status_after(*run, once_more)) == {"a-0": "active", "b-0": "ready"}, (
         "the same agent only reconnected"
     )
 
 
-def test_syncing_worker_is_unresponsive_when_its_node_misses_heartbeats() -> None:
+def test_waiting_worker_is_unresponsive_when_its_node_misses_heartbeats() -> None:
     run = [
         JobSubmitted(run="r1", script="t.py"),
         agent_joined("a"),
@@ -145,11 +145,11 @@ def test_syncing_worker_is_unresponsive_when_its_node_misses_heartbeats() -> Non
         started("b"),
     ]
     status = status_after(*run, world(1, member("a-0"), added=("a-0",)), registered("b-0", TERMS))
-    assert states(status, 10.0)["b-0"] == "syncing", (
+    assert states(status, 10.0)["b-0"] == "ready", (
         "a worker must not be flagged when no heartbeats arrive at all"
     )
     assert states(with_heartbeats(status, "a"), 10.0) == {"a-0": "active", "b-0": "unresponsive"}
-    assert states(with_heartbeats(status, "a", "b"), 10.0)["b-0"] == "syncing"
+    assert states(with_heartbeats(status, "a", "b"), 10.0)["b-0"] == "ready"
     assert (
         states(with_heartbeats(with_heartbeats(status, "b"), "a", now=14.0), 14.0)["b-0"]
         == "unresponsive"

@@ -113,24 +113,21 @@ def make_heartbeat(
 
 def test_joining_worker_is_syncing_until_caught_up() -> None:
     status = status_after(*start_events(), *(record(i) for i in range(20)), registered("c", TERMS))
-    assert states(status)["c"] == "syncing"
+    assert states(status)["c"] == "ready"
     assert "c" not in [w.worker for w in status.members]
 
     def shown(status: Status) -> dict[str, object]:
         return next(w for w in report(status, 30.0)["workers"] if w["worker"] == "c")
 
-    assert shown(status)["note"] == "receiving the state"
-    status = apply_heartbeat(status, make_heartbeat("c", 7), 21.0)
-    assert (shown(status)["step"], shown(status)["note"]) == (7, "13 steps behind")
+    status = apply_event(
+        status, world(2, member("a"), member("b"), member("c"), added=("c",), planned=True), 21.0
+    )
+    status = apply_heartbeat(status, make_heartbeat("c", 0), 21.0)
+    status = apply_event(status, WorkerCaughtUp("c", incarnation=0, generation=1, step=1), 22.0)
+    assert (states(status)["c"], shown(status)["note"]) == ("syncing", "receiving the state")
     assert (status.committed, report(status, 30.0)["progress"]["committed"]) == (20, 20)
-    status = apply_event(
-        status, WorkerCaughtUp(worker="c", incarnation=1, generation=1, step=20), 22.0
-    )
-    assert (states(status)["c"], shown(status)["note"]) == ("ready", "caught up at step 20")
-    status = apply_event(
-        status, world(2, member("a"), member("b"), member("c"), added=("c",), planned=True), 23.0
-    )
-    assert (states(status)["c"], shown(status)["note"]) == ("active", "")
+    status = apply_event(status, WorkerCaughtUp("c", incarnation=1, generation=2, step=20), 22.0)
+    assert (states(status)["c"], shown(status)["note"]) == ("active", "caught up at step 20")
     assert report(status)["world"]["planned"] is True
     assert [w["planned"] for w in report(status)["worlds"]] == [False, True]
 
@@ -142,34 +139,13 @@ def test_caught_up_worker_can_join_as_spare() -> None:
     assert states(status)["c"] == "spare"
 
 
-def test_joining_worker_is_syncing_only_while_ring_is_running() -> None:
-    status = status_after(*start_events()[:1], registered("a", TERMS))
-    assert states(status)["a"] == "ready", "no ring exists yet"
-    status = status_after(*start_events(), registered("c", TERMS))
-    assert states(status)["c"] == "syncing"
-    status = apply_event(status, world(2, member("a"), status="paused", removed=("b",)), 9.0)
-    assert states(status)["c"] == "ready", "the job is paused"
-    status = apply_event(status, world(3, member("a"), member("b", 2)), 9.0)
-    assert (states(status)["b"], states(status)["c"]) == ("syncing", "syncing")
-    assert (
-        states(
-            status_after(
-                *start_events(),
-                registered("c", TERMS),
-                WorkerCaughtUp(worker="c", incarnation=0, generation=1, step=1),
-            )
-        )["c"]
-        == "syncing"
-    ), "an event from another incarnation must be ignored"
-
-
 def test_reregistration_resets_worker_only_for_new_incarnation() -> None:
     caught = WorkerCaughtUp(worker="c", incarnation=1, generation=1, step=1)
     status = status_after(*start_events(), registered("c", TERMS), caught)
     assert apply_event(status, registered("c", TERMS), 9.0).workers == status.workers
     assert apply_event(status, registered("a", TERMS), 9.0).workers == status.workers
     again = apply_event(status, registered("c", TERMS, incarnation=2), 9.0)
-    assert (states(again)["c"], again.workers["c"].has_current_state) == ("syncing", False)
+    assert (states(again)["c"], again.workers["c"].has_current_state) == ("ready", False)
 
 
 def test_evicted_worker_resyncs_when_it_returns() -> None:
@@ -178,7 +154,7 @@ def test_evicted_worker_resyncs_when_it_returns() -> None:
         world(2, member("a"), removed=("b",), reason="b died"),
         registered("b", TERMS),
     )
-    assert (states(status)["b"], status.workers["b"].has_current_state) == ("syncing", False)
+    assert (states(status)["b"], status.workers["b"].has_current_state) == ("ready", False)
     assert status.state == "degraded", "the worker has not rejoined yet"
     status = apply_event(
         status, WorkerCaughtUp(worker="b", incarnation=1, generation=2, step=1), 9.0
@@ -204,7 +180,7 @@ def test_new_incarnation_is_unaffected_by_removal_of_previous(inside: bool) -> N
     status = apply_event(
         status, world(2, *members, removed=("b",), added=("b",) * inside, reason="b died"), 9.0
     )
-    assert states(status)["b"] == ("active" if inside else "syncing")
+    assert states(status)["b"] == ("active" if inside else "ready")
     assert status.lost == ({} if inside else {"b": "b died"})
 
 

@@ -7,8 +7,7 @@ from __future__ import annotations
 import pytest
 
 from reknit.events import WorkerDying, WorkerExited
-from reknit.services.membership.ring.failure_batching import (
-    BURST_WAIT,
+from reknit.services.membership.ring.failure_detector import (
     BURST_WAIT_PER_FAILURE,
     MAX_BURST_WAIT,
 )
@@ -55,7 +54,7 @@ def test_death_of_all_workers_of_node_waits_for_further_deaths() -> None:
     cluster.later(0.015, lambda: cluster.dies("b-0", others=("b-1",)))
     assert (
         cluster.until(lambda: cluster.members == ["c-0"], 1.0)
-        < 0.015 + BURST_WAIT + 2 * BURST_WAIT_PER_FAILURE + SOON
+        < 0.015 + 4 * BURST_WAIT_PER_FAILURE + SOON
     )
     assert len(cluster.worlds) == 2
 

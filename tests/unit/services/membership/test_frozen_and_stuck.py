@@ -93,7 +93,8 @@ def test_probe_timeout_does_not_evict_while_heartbeats_arrive() -> None:
     assert len(cluster.worlds) == 1
 
 
-def test_frozen_node_is_detected_by_waiting_peers() -> None:
+@pytest.mark.parametrize("phase", ["reduce", "recover", "finish"])
+def test_frozen_node_is_detected_by_waiting_peers(phase: str) -> None:
     """When an agent and its worker freeze together, nothing reports it and the kernel still accepts
     connections.
     """
@@ -101,7 +102,7 @@ def test_frozen_node_is_detected_by_waiting_peers() -> None:
     cluster.nodes["b"] = False
     cluster.workers["b-0"].sends_heartbeats = False
     for name in ("a-0", "c-0"):
-        cluster.workers[name].phase, cluster.workers[name].in_phase = "reduce", 0.0
+        cluster.workers[name].phase, cluster.workers[name].in_phase = phase, 0.0
     assert gone(cluster, "b-0") < 3.0
     assert {e.source for e in cluster.world.evidence} == {"heartbeat", "progress"}
 
@@ -218,3 +219,47 @@ def test_no_worker_is_hung_when_no_peer_waits() -> None:
         proc.phase = "user"
     cluster.run(30.0)
     assert len(cluster.worlds) == 1
+
+
+def enter(cluster: FakeCluster, worker: str, phase: str) -> None:
+    cluster.workers[worker].phase, cluster.workers[worker].in_phase = phase, 0.0
+
+
+@pytest.mark.parametrize("phase", ["compute", "user", "evaluate"])
+def test_survivor_may_connect_late_for_ten_times_the_timeout(phase: str) -> None:
+    cluster = ring_of("a-0", "b-0", "c-0", stuck_after=1.0)
+    cluster.workers["b-0"].generation = 1
+    enter(cluster, "b-0", phase)
+    cluster.kill("c-0", silent=True)
+    cluster.disconnect(cluster.workers["c-0"].client_id)
+    assert gone(cluster, "c-0") < 0.01, "a death needs no report from a neighbor"
+    enter(cluster, "a-0", "recover")
+    cluster.run(9.0)
+    assert 0.5 < gone(cluster, "b-0") < 1.5
+
+
+def test_joiner_is_evicted_only_when_one_piece_of_the_state_exceeds_the_timeout() -> None:
+    cluster = ring_of("a-0", stuck_after=2.0)
+    cluster.sync_seconds = None
+    cluster.register("b-0")
+    enter(cluster, "a-0", "recover")
+    enter(cluster, "b-0", "sync")
+    cluster.run(30.0)
+    for _ in range(5):
+        enter(cluster, "b-0", "user")
+        cluster.run(1.0)
+    assert 0.5 < gone(cluster, "b-0") < 1.5
+
+
+def test_worker_that_waits_for_the_state_is_not_blocked() -> None:
+    cluster = ring_of("a-0", "b-0", stuck_after=1.0)
+    enter(cluster, "b-0", "sync")
+    cluster.run(20.0)
+    assert len(cluster.worlds) == 1
+
+
+def test_service_wakes_up_when_the_wait_after_three_deaths_ends() -> None:
+    cluster = ring_of("a-0", "b-0", "c-0", "d-0")
+    for name in "a-0", "b-0", "c-0":
+        cluster.kill(name)
+    assert 0.045 < gone(cluster, "a-0") < 0.05

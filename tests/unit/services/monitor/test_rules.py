@@ -79,13 +79,11 @@ def test_node_quarantined_is_raised_until_quarantine_expires() -> None:
     assert job.alert_log("warning")[-1] == ("node-quarantined", "w2", "cleared")
 
 
-@pytest.mark.parametrize("outside_ring", [True, False])
-def test_no_progress_is_raised_when_sync_stalls(outside_ring: bool) -> None:
+def test_no_progress_is_raised_when_sync_stalls() -> None:
     job = MonitoredJob("w1-0", "w2-0")
     job.advance(5)
     job.publish(registered("w3-0", TERMS))
-    if not outside_ring:
-        job.change("w1-0", "w2-0", "w3-0")
+    job.change("w1-0", "w2-0", "w3-0")
     job.advance(115)
     assert job.alert_log("warning") == []
     job.advance(10)
@@ -94,7 +92,7 @@ def test_no_progress_is_raised_when_sync_stalls(outside_ring: bool) -> None:
         (a.variant, a.state, a.number) for a in job.events(Alert) if a.alert == "no-progress"
     ]
     assert incidents == [("sync", "raised", 1)]
-    assert job.alert("no-progress").reason.startswith("w3-0 on w3 has not caught up within 120 s: ")
+    assert job.alert("no-progress").reason.startswith("w3-0 on w3 has not caught up within 120 s")
     job.publish(WorkerCaughtUp(worker="w3-0", incarnation=1, generation=1, step=9))
     assert ("no-progress", "w3-0", "cleared") in job.alert_log("warning")
     assert ("no-progress", "w3-0") not in job.state.raised

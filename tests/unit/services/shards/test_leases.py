@@ -34,13 +34,12 @@ from reknit.events import (
 from reknit.job.leases import ranges
 from reknit.job.leases.lease import LeaseState
 from reknit.job.leases.results import results_of
-from reknit.services.shards.decide import decide
-from reknit.services.shards.state import ShardsState
+from reknit.services.shards.decide import ShardsState
 from support.services.reducer_harness import ReducerHarness
 
 
 def make_harness(run: str = "r1") -> ReducerHarness[ShardsState]:
-    log: ReducerHarness[ShardsState] = ReducerHarness(decide, ShardsState("j"))
+    log: ReducerHarness[ShardsState] = ReducerHarness(ShardsState.decide, ShardsState("j"))
     log.publish(JobSubmitted(run=run, script="t.py"))
     return log
 

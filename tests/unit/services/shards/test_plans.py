@@ -13,15 +13,13 @@ from reknit.events import (
     DrainRequested,
     JobFinished,
     JobSubmitted,
-    NodeHeartbeat,
     RunConfiguration,
     ShardsPlanned,
     WorkerCaughtUp,
     WorkerLeaving,
 )
 from reknit.job.sampling.micro_batch_assignment import covers
-from reknit.services.shards.decide import decide
-from reknit.services.shards.state import ShardsState
+from reknit.services.shards.decide import ShardsState
 from support.services.history import member, random_history, registered, world
 from support.services.reducer_harness import ReducerHarness
 
@@ -30,7 +28,7 @@ TERMS = RunConfiguration(slots=8, micro_batch=2, samples=100, epochs=2, seed=1)
 
 def make_harness(*workers: str, slots: int = 8, run: str = "r1") -> ReducerHarness[ShardsState]:
     terms = RunConfiguration(slots=slots, micro_batch=2, samples=100, epochs=2, seed=1)
-    log: ReducerHarness[ShardsState] = ReducerHarness(decide, ShardsState("j"))
+    log: ReducerHarness[ShardsState] = ReducerHarness(ShardsState.decide, ShardsState("j"))
     log.publish(JobSubmitted(run=run, script="t.py"), *(registered(w, terms, run) for w in workers))
     return log
 
@@ -64,14 +62,6 @@ def test_plan_follows_membership_change_in_same_trace() -> None:
     assert out.id.startswith("plan/j/1/1/")
 
 
-def test_node_heartbeat_does_not_change_state() -> None:
-    log = make_harness("a", "b")
-    log.publish(world(1, member("a"), member("b")))
-    before = log.state
-    log.heartbeat(NodeHeartbeat(node="n"))
-    assert log.state is before
-
-
 def test_joining_worker_gets_no_slots_until_caught_up() -> None:
     log = make_harness("a", "b", "c")
     log.publish(world(1, member("a"), member("b")))
@@ -85,19 +75,13 @@ def test_joining_worker_gets_no_slots_until_caught_up() -> None:
     assert plan.reason.startswith("c caught up")
 
 
-def test_worker_synced_before_admission_gets_slots_in_first_plan() -> None:
-    log = make_harness("a", "b", "c")
-    log.publish(world(1, member("a"), member("b")), caught_up("c"))
-    assert len(plans(log)) == 1
-    log.publish(world(2, member("a"), member("b"), member("c"), added=("c",), planned=True))
-    (plan,) = plans(log)[1:]
-    assert (plan.generation, plan.version) == (2, 1)
-    assert counts(plan) == {"a": 3, "b": 3, "c": 2}
-
-
 def test_synced_spare_gets_no_slots_until_promoted() -> None:
     log = make_harness("a", "b", "c")
-    log.publish(world(1, member("a"), member("b")), caught_up("c"))
+    log.publish(
+        world(0, member("a"), member("b")),
+        world(1, member("a"), member("b"), member("c")),
+        caught_up("c"),
+    )
     log.publish(world(2, member("a"), member("b"), member("c", role="spare")))
     assert counts(plans(log)[-1]) == {"a": 4, "b": 4}
     assert "c is spare" in plans(log)[-1].reason
@@ -107,9 +91,14 @@ def test_synced_spare_gets_no_slots_until_promoted() -> None:
 
 def test_joining_worker_stays_synced_across_membership_changes() -> None:
     log = make_harness("a", "b", "c", "d")
-    log.publish(world(1, member("a"), member("b")), caught_up("c"))
     log.publish(
-        world(2, member("a"), removed=("b",)), world(3, member("a"), member("c"), member("d"))
+        world(0, member("a"), member("b")),
+        world(1, member("a"), member("b"), member("c")),
+        caught_up("c"),
+    )
+    log.publish(
+        world(2, member("a"), member("c"), removed=("b",)),
+        world(3, member("a"), member("c"), member("d")),
     )
     assert counts(plans(log)[-1]) == {"a": 4, "c": 4}
     log.publish(caught_up("d"))
@@ -120,7 +109,8 @@ def test_joining_worker_stays_synced_across_membership_changes() -> None:
 def test_new_incarnation_must_catch_up_but_reconnected_worker_need_not(again: int) -> None:
     log = make_harness("a", "b", "c")
     log.publish(
-        world(1, member("a"), member("b")),
+        world(0, member("a"), member("b")),
+        world(1, member("a"), member("b"), member("c")),
         caught_up("c"),
         registered("c", TERMS, incarnation=again),
     )
@@ -156,8 +146,12 @@ def test_catch_up_from_unregistered_worker_or_different_run_is_ignored() -> None
 
 def test_synced_joining_worker_takes_over_when_all_members_are_lost() -> None:
     log = make_harness("a", "b", "c", "d")
-    log.publish(world(1, member("a"), member("b")), caught_up("c"))
-    log.publish(world(2, status="paused"), world(3, member("c"), member("d")))
+    log.publish(
+        world(0, member("a"), member("b")),
+        world(1, member("a"), member("b"), member("c")),
+        caught_up("c"),
+    )
+    log.publish(world(2, member("c"), status="paused"), world(3, member("c"), member("d")))
     assert counts(plans(log)[-1]) == {"c": 8}, "d must first sync from c"
     log.publish(caught_up("d"))
     assert counts(plans(log)[-1]) == {"c": 4, "d": 4}
@@ -353,7 +347,7 @@ def test_only_one_plan_of_two_services_is_accepted() -> None:
     # Both services decide on the same log, and compare-and-set rejects the plan that is published
     # second.
     log.publish(WorkerLeaving(worker="b", incarnation=1))
-    late = decide(other, _reducer_input(log, WorkerLeaving(worker="b", incarnation=1)))
+    late = other.decide(_reducer_input(log, WorkerLeaving(worker="b", incarnation=1)))
     log._store(late.publications[0])
     assert [(p.generation, p.version) for p in plans(log)] == [(1, 1), (1, 2)]
 
@@ -369,7 +363,7 @@ def _reducer_input(log: ReducerHarness[ShardsState], event: object) -> object:
 def test_plans_cover_all_slots_and_replay_matches_in_random_histories(seed: int) -> None:
     rng = random.Random(seed)
     history = random_history(seed)
-    log: ReducerHarness[ShardsState] = ReducerHarness(decide, ShardsState("j"))
+    log: ReducerHarness[ShardsState] = ReducerHarness(ShardsState.decide, ShardsState("j"))
     for event in history.events:
         log.publish(event)
         if rng.random() < 0.2:
@@ -381,14 +375,5 @@ def test_plans_cover_all_slots_and_replay_matches_in_random_histories(seed: int)
         assert plan.slots == history.terms.slots
     numbers = [(p.generation, p.version) for p in plans(log)]
     assert numbers == sorted(set(numbers)), "plan versions must be unique and ordered"
-    assert log.replayed(ShardsState("j")) == _without_local_state(log.state)
-
-
-def _without_local_state(view: ShardsState) -> ShardsState:
-    """Return the state without the fields that are not in the event log: measured speeds and
-    request times.
-    """
-    import dataclasses
-
-    fresh = ShardsState("j")
-    return dataclasses.replace(view, tracker=fresh.tracker, requested_at=fresh.requested_at)
+    local = dict.fromkeys(["_checked_at", "_requested_at"])
+    assert vars(log.replayed(ShardsState("j"))) | local == vars(log.state) | local

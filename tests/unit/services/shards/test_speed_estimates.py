@@ -5,7 +5,6 @@ first step.
 from __future__ import annotations
 
 import random
-import statistics
 
 import pytest
 
@@ -19,9 +18,7 @@ from reknit.events import (
     WorkerHeartbeat,
 )
 from reknit.job.sampling.micro_batch_assignment import optimal_step_seconds, split
-from reknit.services.shards import speed
-from reknit.services.shards.decide import decide
-from reknit.services.shards.state import ShardsState
+from reknit.services.shards.decide import ShardsState
 from support.services.history import member, registered, world
 from support.services.reducer_harness import ReducerHarness
 
@@ -37,7 +34,7 @@ class Cluster(ReducerHarness[ShardsState]):
     """
 
     def __init__(self, slots: int = 12) -> None:
-        super().__init__(decide, ShardsState("j"))
+        super().__init__(ShardsState.decide, ShardsState("j"))
         self.terms = RunConfiguration(slots=slots, micro_batch=4, samples=10_000, epochs=9, seed=1)
         self.generation = self.runs = 0
         self.incarnations: dict[str, int] = {}
@@ -67,22 +64,19 @@ class Cluster(ReducerHarness[ShardsState]):
     def change(self, **seconds: float) -> None:
         """Publish a membership of the given nodes.
 
-        New nodes join as new, already synced incarnations.
+        New nodes join as new incarnations, and catch up at once.
         """
         self.generation += 1
         for node in seconds:
             if node not in self.seconds:
                 self.incarnations[node] = incarnation = self.incarnations.get(node, 0) + 1
                 self.publish(registered(f"{node}-0", self.terms, f"r{self.runs}", incarnation))
-                if self.seconds:
-                    self.publish(
-                        WorkerCaughtUp(
-                            worker=f"{node}-0", incarnation=incarnation, generation=1, step=1
-                        )
-                    )
         self.seconds = seconds
         members = [member(f"{node}-0", self.incarnations[node]) for node in seconds]
         self.publish(world(self.generation, *members, run=f"r{self.runs}"))
+        self.publish(
+            *(WorkerCaughtUp(m.worker, m.incarnation, self.generation, 1) for m in members)
+        )
 
     @property
     def counts(self) -> tuple[int, ...]:
@@ -162,12 +156,10 @@ def test_new_worker_inherits_speed_estimate_of_its_node() -> None:
     assert job.counts == (6, 6)
     job.change(a=0.1, b=0.1, c=0.4)
     assert job.counts == (6, 5, 1)
-    members = [member("a-0"), member("c-0"), member("c-7")]
-    assert speed.expected_seconds(job.state.speeds, members, {}) == {
-        "a-0": 1.0,
-        "c-0": 4.0,
-        "c-7": 4.0,
-    }
+    job.publish(
+        world(9, member("a-0"), member("b-0"), member("c-7")), WorkerCaughtUp("c-7", 1, 9, 1)
+    )
+    assert job.counts == (6, 5, 1)
 
 
 def test_fast_spare_replaces_slow_worker_when_slots_are_scarce() -> None:
@@ -214,10 +206,7 @@ def test_throughput_is_near_optimal_in_random_histories(seed: int) -> None:
 
 
 def test_speeds_are_relative_to_median_node() -> None:
-    members = [member("a-0"), member("a-1"), member("b-0"), member("c-0")]
-    found = speed.relative_speeds({}, members, {"a-0": 0.2, "a-1": 0.4, "b-0": 0.2, "c-0": 0.1})
-    assert found == {"a-0": 1.0, "a-1": 0.5, "b-0": 1.0, "c-0": 2.0}
-    known = speed.with_measurements({}, members, found)
-    assert known["a",] == statistics.median((1.0, 0.5))
-    assert speed._known_speed(known, member("a-1")) == 0.5
-    assert speed._known_speed(speed.with_node_label(known, "a", 3.0), member("a-1")) == 3.0
+    job = Cluster()
+    job.start(a=0.2, b=0.4, c=0.2, d=0.1)
+    job.train(20)
+    assert job.state.plan.speeds == {"a-0": 1.0, "b-0": 0.5, "c-0": 1.0, "d-0": 2.0}

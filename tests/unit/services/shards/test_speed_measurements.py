@@ -13,9 +13,7 @@ from hypothesis import strategies as st
 
 from reknit.events import JobSubmitted, RunConfiguration, ShardsPlanned, WorkerHeartbeat
 from reknit.job.sampling.micro_batch_assignment import optimal_step_seconds, shares, split
-from reknit.services.shards.decide import decide
-from reknit.services.shards.speed import assign_by_speed, predict_compute_time, predicted_gain
-from reknit.services.shards.state import ShardsState
+from reknit.services.shards.decide import ShardsState, faster_split
 from support.services.history import member, registered, world
 from support.services.reducer_harness import ReducerHarness
 
@@ -23,7 +21,7 @@ TERMS = RunConfiguration(slots=8, micro_batch=2, samples=100, epochs=2, seed=1)
 
 
 def make_harness(*workers: str) -> ReducerHarness[ShardsState]:
-    log: ReducerHarness[ShardsState] = ReducerHarness(decide, ShardsState("j"))
+    log: ReducerHarness[ShardsState] = ReducerHarness(ShardsState.decide, ShardsState("j"))
     log.publish(JobSubmitted(run="r1", script="t.py"), *(registered(w, TERMS) for w in workers))
     log.publish(world(1, *(member(w) for w in workers)))
     return log
@@ -160,19 +158,18 @@ def test_shares_are_optimal(slots: int, seconds: list[float]) -> None:
 @given(slots=st.integers(1, 64), seconds=st.lists(st.floats(0.001, 9.0), min_size=1, max_size=12))
 def test_split_by_speed_covers_all_slots(slots: int, seconds: list[float]) -> None:
     workers = [f"w{i}" for i in range(len(seconds))]
-    ranges = assign_by_speed(slots, dict(zip(workers, seconds, strict=True)))
+    ranges = split(slots, workers, shares(slots, seconds))
     assert [r.worker for r in ranges] == workers
     assert ranges[0].first == 0
     assert ranges[-1].end == slots
     assert all(a.end == b.first for a, b in itertools.pairwise(ranges))
 
 
-def test_prediction_and_gain() -> None:
+def test_split_changes_only_for_a_gain() -> None:
     even, better = split(8, ["a", "b"]), split(8, ["a", "b"], [7, 1])
     seconds = {"a": 0.1, "b": 0.4}
-    assert predict_compute_time(even, seconds) == pytest.approx(1.6)
-    assert predicted_gain(even, better, seconds) == pytest.approx((1.6 - 0.7) / 1.6)
-    assert predicted_gain(even, even, seconds) == 0.0
+    assert faster_split(even, seconds) == better
+    assert faster_split(better, seconds) is None
 
 
 @given(st.lists(st.sampled_from((0.1, 0.2, 0.3, 0.7)), min_size=1, max_size=9), st.integers(0, 40))

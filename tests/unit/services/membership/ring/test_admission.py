@@ -1,4 +1,4 @@
-"""Tests for the admission of joining workers, which sync state before they enter the ring."""
+"""Tests for the admission of joining workers, which receive the state as members."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
-from reknit.events import ProcessStateChanged, WorkerCaughtUp, WorldChanged
+from reknit.events import ProcessStateChanged, WorkerCaughtUp
 from support.membership.fake_cluster import FakeCluster, FakeService
 
 
@@ -23,12 +23,9 @@ def ring_of(*workers: str, **spec: object) -> FakeCluster:
     return cluster
 
 
-def test_joining_worker_is_admitted_only_after_catching_up() -> None:
+def test_joining_worker_is_admitted_when_it_has_registered() -> None:
     cluster = ring_of("a-0", "b-0")
     cluster.register("c-0")
-    cluster.run(60.0)
-    assert len(cluster.worlds) == 1
-    cluster.caught_up("c-0")
     assert 0.09 < cluster.until(lambda: "c-0" in cluster.members) < 0.15
     assert cluster.world.planned
     assert cluster.world.reason == "c-0 joined; 3 workers continue"
@@ -51,10 +48,9 @@ def test_joining_worker_is_admitted_only_after_catching_up() -> None:
         ),
     ],
 )
-def test_exit_of_syncing_worker_causes_no_change(end: Callable[[FakeCluster], object]) -> None:
+def test_exit_of_waiting_worker_causes_no_change(end: Callable[[FakeCluster], object]) -> None:
     cluster = ring_of("a-0", "b-0")
     cluster.register("c-0")
-    cluster.run(1.0)
     end(cluster)
     cluster.run(1.0)
     # This event arrives after the worker has exited.
@@ -63,7 +59,7 @@ def test_exit_of_syncing_worker_causes_no_change(end: Callable[[FakeCluster], ob
     assert len(cluster.worlds) == 1
 
 
-def test_worker_drained_while_syncing_is_not_admitted() -> None:
+def test_worker_drained_while_waiting_is_not_admitted() -> None:
     cluster = ring_of("a-0", "b-0")
     cluster.register("c-0")
     cluster.drain("c")
@@ -72,37 +68,19 @@ def test_worker_drained_while_syncing_is_not_admitted() -> None:
     assert len(cluster.worlds) == 1
 
 
-def test_unrelated_change_admits_only_synced_workers() -> None:
+def test_unrelated_change_admits_waiting_workers() -> None:
     cluster = ring_of("a-0", "b-0", "x-0")
-    cluster.register("c-0")
     cluster.register("d-0")
-    cluster.run(1.0)
-    cluster.caught_up("d-0")
     cluster.kill("x-0")
     assert cluster.until(lambda: "x-0" not in cluster.members) < 0.01
-    assert cluster.members == ["a-0", "b-0", "d-0"]
-    assert cluster.world.reason.endswith("; d-0 joined; c-0 is still syncing; 3 workers continue")
+    assert cluster.world.reason.endswith("; d-0 joined; 3 workers continue")
     assert not cluster.world.planned
 
 
-def test_workers_that_catch_up_in_succession_are_admitted_together() -> None:
+def test_slowly_starting_worker_delays_others_by_at_most_one_second() -> None:
     cluster = ring_of("a-0")
-    for name in ("b-0", "c-0", "d-0"):
-        cluster.register(name)
-    for i, name in enumerate(("d-0", "b-0", "c-0")):
-        cluster.later(0.4 * i, lambda name=name: cluster.caught_up(name))
-    cluster.run(5.0)
-    assert [sorted(m.worker for m in w.members) for w in cluster.worlds[1:]] == [
-        ["a-0", "b-0", "c-0", "d-0"]
-    ]
-
-
-def test_slow_syncing_worker_delays_others_by_at_most_one_second() -> None:
-    cluster = ring_of("a-0")
-    cluster.register("b-0")
+    cluster.start("b-0")
     cluster.register("c-0")
-    cluster.run(1.0)
-    cluster.caught_up("c-0")
     assert 0.9 < cluster.until(lambda: "c-0" in cluster.members) < 1.1
     cluster.run(30.0)
     assert cluster.members == ["a-0", "c-0"]
@@ -117,37 +95,17 @@ def test_evicted_worker_must_catch_up_again(incarnation: int) -> None:
     cluster.until(lambda: "b-0" not in cluster.members)
     cluster.workers["b-0"].sends_heartbeats = True
     cluster.reregister("b-0", incarnation=incarnation, state_step=3)
-    cluster.run(10.0)
-    assert cluster.members == ["a-0", "c-0"]
-    # This event is for a different incarnation.
-    cluster.publish(WorkerCaughtUp(worker="b-0", incarnation=3 - incarnation, generation=2, step=4))
-    cluster.run(1.0)
-    assert cluster.members == ["a-0", "c-0"]
-    cluster.caught_up("b-0")
     cluster.run(1.0)
     assert cluster.members == ["a-0", "c-0", "b-0"]
     assert "b-0 rejoined with the state of step 3" in cluster.world.reason
-
-
-def test_new_incarnation_must_catch_up_again() -> None:
-    cluster = ring_of("a-0", "b-0")
-    cluster.register("c-0")
-    cluster.caught_up("c-0")
-    cluster.register("c-0", 2)
-    cluster.run(5.0)
-    assert len(cluster.worlds) == 1
-    cluster.caught_up("c-0")
-    cluster.run(1.0)
-    assert [(m.worker, m.incarnation) for m in cluster.world.members][-1] == ("c-0", 2)
+    assert not cluster.services[0].view.log_state.workers["b-0"].has_state
 
 
 def test_unresponsive_worker_is_not_admitted_until_heartbeats_resume() -> None:
     cluster = ring_of("a-0", "b-0")
     cluster.register("c-0")
-    cluster.run(3.0)
     cluster.workers["c-0"].sends_heartbeats = False
-    cluster.run(2.0)
-    cluster.caught_up("c-0")
+    cluster.disconnect(cluster.workers["c-0"].client_id)
     cluster.run(10.0)
     assert len(cluster.worlds) == 1, "an unresponsive worker would block the ring"
     cluster.workers["c-0"].sends_heartbeats = True
@@ -158,8 +116,6 @@ def test_unresponsive_worker_is_not_admitted_until_heartbeats_resume() -> None:
 def test_frozen_worker_is_not_admitted_until_it_resumes() -> None:
     cluster = ring_of("a-0", "b-0")
     cluster.register("c-0")
-    cluster.run(3.0)
-    cluster.caught_up("c-0")
     cluster.workers["c-0"].sends_heartbeats = False
     cluster.publish(ProcessStateChanged(worker="c-0", incarnation=1, node="c", state="T stopped"))
     cluster.kill("b-0")
@@ -173,11 +129,9 @@ def test_frozen_worker_is_not_admitted_until_it_resumes() -> None:
 
 def test_broker_outage_does_not_prevent_admission() -> None:
     cluster = ring_of("a-0", "b-0")
-    cluster.register("c-0")
-    cluster.run(3.0)
     cluster.broker_down = True
     cluster.run(5.0)
-    cluster.caught_up("c-0")
+    cluster.register("c-0")
     cluster.broker_down = False
     cluster.run(1.0)
     assert cluster.members == ["a-0", "b-0", "c-0"]
@@ -220,7 +174,6 @@ def test_restarted_service_remembers_which_workers_caught_up(moment: str) -> Non
     if moment == "syncing":
         restart()
     cluster.run(3.0)
-    assert len(cluster.worlds) == 1
     cluster.caught_up("c-0")
     if moment == "caught up":
         restart()
@@ -245,17 +198,15 @@ def test_two_services_admit_worker_once() -> None:
 def test_death_during_sync_has_separate_trace() -> None:
     cluster = ring_of("a-0", "b-0", "x-0")
     cluster.register("c-0")
+    registered = len(cluster.log)
     cluster.run(1.0)
     cluster.kill("x-0")
     cluster.run(1.0)
-    cluster.caught_up("c-0")
-    caught_up = len(cluster.log)
-    cluster.run(1.0)
-    assert [w.added for w in cluster.worlds[1:]] == [(), ("c-0",)]
-    (_, death), (join, _) = cluster.traces[1:]
+    assert [w.added for w in cluster.worlds[1:]] == [("c-0",), ()]
+    (join, _), (_, death) = cluster.traces[1:]
     assert death is not None
     assert death.name == "worker.died"
-    assert join == f"00-{caught_up}-b-01"
+    assert join == f"00-{registered}-b-01"
 
 
 def test_each_scaling_request_causes_one_planned_change() -> None:
@@ -264,7 +215,8 @@ def test_each_scaling_request_causes_one_planned_change() -> None:
     cluster.scale(4)
     cluster.until(lambda: bool(cluster.targets))
     for i, name in enumerate(("a-1", "b-1")):
-        cluster.later(0.2 * i, lambda name=name: cluster.register(name) and None)
+        cluster.workers[name] = cluster.start(name)
+        cluster.later(0.2 * i, lambda name=name: cluster.reregister(name))
     cluster.run(10.0)
     assert sorted(cluster.members) == ["a-0", "a-1", "b-0", "b-1"]
     cluster.scale(2)
@@ -275,14 +227,3 @@ def test_each_scaling_request_causes_one_planned_change() -> None:
     cluster.run(10.0)
     assert sorted(cluster.members) == ["a-0", "b-0"]
     assert [w.planned for w in cluster.worlds] == [False, True, True]
-
-
-def test_change_reason_lists_syncing_workers() -> None:
-    cluster = ring_of("a-0", "b-0", "x-0")
-    for name in ("c-0", "d-0"):
-        cluster.register(name)
-    cluster.kill("x-0")
-    cluster.run(1.0)
-    assert "; c-0 and d-0 are still syncing; 2 workers continue" in cluster.world.reason
-    changes = [e for _, e, _ in cluster.log if isinstance(e, WorldChanged)]
-    assert len(changes) == 2

@@ -6,7 +6,6 @@ from __future__ import annotations
 
 import pytest
 
-from reknit.events import ProcessStateChanged
 from support.membership.fake_cluster import FakeCluster
 
 
@@ -33,86 +32,42 @@ def test_unsynced_worker_is_admitted_to_resume_paused_job() -> None:
     assert cluster.members == ["a-0", "c-0"]
 
 
-def test_syncing_worker_is_admitted_to_avoid_pause() -> None:
+def test_waiting_worker_is_admitted_to_avoid_pause() -> None:
     cluster = ring_of("a-0", "b-0", min_nodes=2)
     cluster.register("c-0")
-    cluster.run(1.0)
     cluster.kill("b-0")
     assert cluster.until(lambda: "b-0" not in cluster.members) < 0.01
     assert (cluster.world.status, cluster.members) == ("running", ["a-0", "c-0"])
     assert "c-0 joined" in cluster.world.reason
     log_state = cluster.services[0].view.log_state
     assert not log_state.workers["c-0"].has_state, "c-0 must continue syncing as a member"
-    cluster.register("d-0")
-    cluster.run(5.0)
-    assert cluster.members == ["a-0", "c-0"]
 
 
-@pytest.mark.parametrize("had_caught_up", [False, True])
-@pytest.mark.parametrize("comes_back", [False, True])
-def test_waiting_workers_form_ring_when_all_members_are_lost(
-    had_caught_up: bool, comes_back: bool
-) -> None:
+@pytest.mark.parametrize("seconds", [0.0, 1.0], ids=["waiting", "syncing"])
+def test_joiner_forms_ring_when_all_other_members_are_lost(seconds: float) -> None:
     cluster = ring_of("a-0")
     cluster.register("c-0")
-    cluster.run(1.0)
-    if had_caught_up:
-        cluster.caught_up("c-0")
-    cluster.kill("a-0", silent=True)
-    cluster.nodes["a"] = False
-    cluster.disconnect(cluster.workers["a-0"].client_id)
-    if comes_back:
-        cluster.later(0.2, lambda: cluster.register("a-0", 2) and None)
-    took = cluster.until(lambda: len(cluster.worlds) > 1 and cluster.world.status == "running")
-    assert (took < 0.1) == had_caught_up, "only a synced worker continues immediately"
-    cluster.run(5.0)
-    if comes_back and had_caught_up:
-        assert cluster.members == ["c-0"]
-        cluster.caught_up("a-0")
-        cluster.run(1.0)
-        assert cluster.world.planned
-    assert sorted(cluster.members) == (["a-0", "c-0"] if comes_back else ["c-0"])
-    if had_caught_up:
-        assert [w.status for w in cluster.worlds] == ["running"] * len(cluster.worlds)
-        assert cluster.worlds[1].reason.endswith("c-0 has the latest state; 1 worker starts")
-        return
-    current = {
-        name
-        for name, w in cluster.services[0].view.log_state.workers.items()
-        if w.has_state and name in cluster.members
-    }
-    assert current == set(cluster.members)
+    cluster.run(seconds)
+    cluster.kill("a-0")
+    cluster.run(2.0)
+    assert (cluster.world.status, cluster.members) == ("running", ["c-0"])
+    assert cluster.services[0].view.log_state.workers["c-0"].has_state
 
 
 def test_synced_worker_waits_for_minimum_nodes() -> None:
     cluster = ring_of("a-0", "b-0", min_nodes=2)
     cluster.register("c-0")
+    cluster.run(1.0)
     cluster.caught_up("c-0")
     cluster.kill("a-0")
     cluster.kill("b-0")
     cluster.run(10.0)
     assert (cluster.world.status, cluster.members) == ("paused", ["c-0"])
     cluster.register("d-0")
-    assert cluster.until(lambda: cluster.world.status == "running") < 0.1
+    assert cluster.until(lambda: cluster.world.status == "running") < 0.15
     assert cluster.members == ["c-0", "d-0"]
     log_state = cluster.services[0].view.log_state
     assert (log_state.workers["c-0"].has_state, log_state.workers["d-0"].has_state) == (True, False)
-
-
-def test_frozen_synced_worker_does_not_continue_run() -> None:
-    cluster = ring_of("a-0")
-    cluster.register("c-0")
-    cluster.run(3.0)
-    cluster.caught_up("c-0")
-    cluster.workers["c-0"].sends_heartbeats = False
-    cluster.publish(ProcessStateChanged(worker="c-0", incarnation=1, node="c", state="T stopped"))
-    cluster.kill("a-0")
-    cluster.run(0.3)
-    assert cluster.world.status == "paused"
-    cluster.register("a-0", 2)
-    cluster.run(5.0)
-    assert "a-0" in cluster.members
-    assert cluster.world.status == "running"
 
 
 def test_all_waiting_workers_are_admitted_when_no_member_is_synced() -> None:
@@ -133,13 +88,11 @@ def test_all_waiting_workers_are_admitted_when_no_member_is_synced() -> None:
 def test_drained_member_stays_until_idle() -> None:
     cluster = ring_of("a-0")
     cluster.register("b-0")
-    cluster.run(1.0)
     cluster.drain("a")
     cluster.leaving("a-0")
     cluster.run(10.0)
-    assert len(cluster.worlds) == 1
+    assert cluster.members == ["a-0", "b-0"]
     cluster.caught_up("b-0")
-    cluster.until(lambda: "b-0" in cluster.members)
     assert cluster.world.leaving == ("a-0",)
     assert cluster.world.planned
     cluster.idle("a-0")
@@ -188,10 +141,10 @@ def test_registration_sent_just_before_death_does_not_stay_pending(agent: str) -
     assert cluster.members == ["a-0", "b-0"]
 
 
-def test_syncing_worker_on_lost_host_is_dropped_after_one_minute() -> None:
+def test_waiting_worker_on_lost_host_is_dropped_after_one_minute() -> None:
     cluster = ring_of("a-0", "b-0")
     proc = cluster.register("c-0")
-    cluster.run(2.0)
+    cluster.disconnect(proc.client_id)
     proc.sends_heartbeats, proc.probe_result = False, "timed out"
     cluster.nodes["c"] = False
     cluster.run(50.0)

@@ -10,7 +10,7 @@ import msgspec
 import pytest
 
 from reknit.events import RunConfiguration
-from reknit.services.membership.ring.compatibility import (
+from reknit.services.membership.ring.registration import (
     configuration_difference,
     forbidden_numerics_difference,
     numerics_difference,

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from reknit.events import AgentLeft, LeaseLoopChanged
 from support.membership.fake_cluster import FakeCluster
 
@@ -69,6 +71,44 @@ def test_worker_that_finished_in_previous_generation_is_removed() -> None:
     cluster.run(0.5)
     assert cluster.end is not None
     assert cluster.end.outcome == "completed"
+
+
+@pytest.mark.parametrize("need", ["recover", "sync", "wait", "break"])
+def test_finished_worker_is_removed_when_a_peer_needs_a_ring(need: str) -> None:
+    cluster = ring_of("a-0", "b-0", min_nodes=2)
+    cluster.finished("a-0", 10)
+    if need == "break":
+        cluster.broken("b-0", "a-0")
+    else:
+        cluster.workers["b-0"].phase = need
+    cluster.run(1.0)
+    assert (cluster.members, cluster.world.status) == (["b-0"], "running")
+    assert not cluster.world.planned
+
+
+def test_outdated_phase_causes_no_change_at_the_end() -> None:
+    cluster = ring_of("a-0", "b-0")
+    cluster.workers["b-0"].phase = "recover"
+    cluster.run(0.3)
+    cluster.workers["b-0"].phase = "finish"
+    cluster.finished("a-0", 10)
+    cluster.run(2.0)
+    assert len(cluster.worlds) == 1
+
+
+def test_member_without_the_state_may_exit_after_a_peer_has_finished() -> None:
+    cluster = ring_of("a-0", "b-0")
+    cluster.sync_seconds = None
+    cluster.register("c-0")
+    cluster.run(1.0)
+    cluster.finished("a-0", 10)
+    cluster.dies("c-0", None)
+    cluster.exited("c-0", code=0)
+    cluster.run(1.0)
+    cluster.finished("b-0", 10)
+    cluster.run(1.0)
+    assert (cluster.end.outcome, cluster.world.restarts) == ("completed", 0)
+    assert not any(world.removed for world in cluster.worlds)
 
 
 def test_interrupted_run_does_not_complete_when_the_leaving_event_was_lost() -> None:

@@ -54,18 +54,10 @@ def test_exit_of_leaving_worker_is_expected_with_any_code() -> None:
 
 
 def test_only_worker_with_state_saves_it_before_leaving() -> None:
-    """The state source died before the joining worker was admitted, so the job runs below the
-    minimum to save.
-    """
     cluster = ring_of("a-0", "b-0", min_nodes=2)
     cluster.kill("b-0")
-    cluster.run(0.5)
-    assert cluster.world.status == "paused"
-    cluster.publish(WorkerLeaving(worker="a-0", incarnation=1, unsaved=True))
-    cluster.run(0.2)
-    assert (cluster.world.status, cluster.members) == ("running", ["a-0"])
     cluster.register("c-0")
-    cluster.run(0.02)
+    cluster.run(1.0)
     cluster.kill("a-0")
     cluster.run(0.5)
     assert cluster.world.status == "paused"

@@ -14,10 +14,10 @@ from hypothesis import strategies as st
 from reknit.events import Member, NodeQuarantined
 from reknit.services.membership.link_history import Link, LinkHistory, ring_links
 from reknit.services.membership.participants import Worker
-from reknit.services.membership.ring.order import order_without
-from reknit.services.membership.ring.partitions import (
+from reknit.services.membership.ring.order import (
     MAX_TRIES,
     TRIES_BEFORE_EVICTION,
+    order_without,
     surviving_partition,
 )
 from support.membership.fake_cluster import FakeCluster
@@ -30,7 +30,7 @@ def cut(one: Collection[str], other: Collection[str]) -> set[Link]:
 
 def ring_of(*workers: str, min_nodes: int = 1) -> FakeCluster:
     cluster = FakeCluster(min_nodes=min_nodes, max_nodes=len(workers))
-    cluster.sync_seconds = None  # The tests call `caught_up` explicitly.
+    cluster.sync_seconds = None
     cluster.start_run(*workers)
     cluster.committed(3)
     cluster.run(2.0)
@@ -69,6 +69,30 @@ def test_half_with_oldest_worker_continues_after_even_split() -> None:
     )
     assert cluster.world.restarts == 0
     assert TRIES_BEFORE_EVICTION < len(cluster.worlds) <= MAX_TRIES
+
+
+@pytest.mark.parametrize("hangs", [False, True])
+def test_repair_waits_until_every_member_has_tried_its_link(hangs: bool) -> None:
+    cluster = FakeCluster(max_nodes=4, stuck_after=3.0)
+    cluster.start_run("a-0", "b-0", "c-0", "d-0")
+    late = cluster.workers["d-0"]
+    late.generation = 1
+    cluster.broken("b-0", "c-0")
+    cluster.run(1.0)
+    cluster.broken("b-0", "c-0", unmade=True)
+    for name in "a-0", "b-0", "c-0":
+        cluster.workers[name].phase = "wait"
+    cluster.run(20.0)
+    assert cluster.world.generation == 2
+    if hangs:
+        cluster.run(10.0)
+        assert cluster.world.removed == ("d-0",)
+        return
+    late.generation, late.phase, late.in_phase = None, "recover", 0.0
+    cluster.run(1.5)
+    cluster.broken("d-0", "a-0", generation=2, unmade=True)
+    cluster.run(1.0)
+    assert "cannot connect b-0→c-0 and d-0→a-0" in cluster.world.reason
 
 
 def test_larger_partition_continues() -> None:
@@ -192,23 +216,19 @@ def test_links_that_connect_and_then_break_cause_no_eviction() -> None:
     assert len(cluster.members) == 2
 
 
-def test_evicted_workers_rejoin_after_catching_up() -> None:
+def test_evicted_workers_rejoin_when_they_register_again() -> None:
     cluster = ring_of("a-0", "b-0", "c-0", "d-0")
     cluster.broken("b-0", "c-0")
     play(cluster, cut(["a-0", "b-0"], ["c-0", "d-0"]), 60.0)
     for worker in ("c-0", "d-0"):
         cluster.reregister(worker, incarnation=cluster.workers[worker].incarnation + 1)
-    cluster.run(30.0)
-    assert len(cluster.members) == 2, "evicted workers must sync before they are admitted"
-    for worker in ("c-0", "d-0"):
-        cluster.caught_up(worker)
     cluster.run(2.0)
     assert sorted(cluster.members) == ["a-0", "b-0", "c-0", "d-0"]
     assert cluster.world.planned
 
 
 def test_worker_that_repeatedly_splits_ring_is_evicted_sooner_and_backs_off() -> None:
-    """The worker can sync from one of its two peers but cannot connect to the other."""
+    """The worker reaches one of its two peers but cannot connect to the other."""
     bad = cut(["a-0"], ["b-0"])
     cluster = ring_of("a-0", "b-0", "c-0")
     cluster.broken("a-0", "b-0")
@@ -220,7 +240,6 @@ def test_worker_that_repeatedly_splits_ring_is_evicted_sooner_and_backs_off() ->
         eviction_times.append(cluster.now - begin)
         # An evicted worker registers with a new incarnation.
         cluster.reregister("b-0", incarnation=cluster.workers["b-0"].incarnation + 1)
-        cluster.caught_up("b-0")
         begin = cluster.now
         while "b-0" not in cluster.members:
             play(cluster, bad, 0.1)
