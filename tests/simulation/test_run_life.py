@@ -13,7 +13,7 @@ import pytest
 from reknit.events import JobSubmitted
 from reknit.job.run import join_policy, lifecycle
 from reknit.job.run.join_policy import ExitDecision, JoinDecision, JoiningNode, StartDecision
-from reknit.worker.ring.protocol.checkpoint_requests import CheckpointRequests
+from support.membership.process_model import Process
 from support.membership.run_model import GRACE, Job
 
 SEEDS = 30
@@ -140,12 +140,11 @@ def test_run_completes_under_random_signals_kills_and_joins() -> None:
 
 
 def ignore_dead_writers(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Job, "_final_writers", lambda _self, last: last.writers)
+    monkeypatch.setattr(Job, "_final_writers", lambda self, _ring: tuple(self.workers))
 
 
 def skip_final_checkpoint(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(CheckpointRequests, "waits_for_ring", lambda _self, _now, _step: False)
-    monkeypatch.setattr(CheckpointRequests, "seconds_left_to_save", lambda _self, _now: 0.0)
+    monkeypatch.setattr(Process, "waits_for_ring", lambda _self, _now: False)
 
 
 def start_new_run_for_late_node(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import dataclasses
+import math
 
-from reknit.checkpoint.policy import CheckpointSchedule
-from reknit.events import Range
-from reknit.worker.ring.protocol.checkpoint_requests import CheckpointRequests
-from reknit.worker.ring.protocol.recovery_plan import HandshakeReport
+from reknit.worker.ring.agreement import Position, Report, SaveActivity, SaveStatus
 
 GRACE = 30.0
 """Seconds from SIGTERM to SIGKILL."""
@@ -24,46 +22,45 @@ class Copy:
 
 
 class Process:
-    """A modeled worker process with its training progress and its pending checkpoint and leave
-    requests.
-    """
+    """A modeled worker process with its progress, its checkpoints and its request to leave."""
 
-    def __init__(
-        self, node: str, incarnation: int, run: str, total: int, *, every: int, now: float
-    ) -> None:
+    def __init__(self, node: str, incarnation: int, run: str, total: int) -> None:
         self.run = run
         self.node, self.name, self.incarnation = node, f"{node}-0", incarnation
-        self.step, self.total = 0, total
-        self.last: Copy | None = None
-        self.has_state = self.synced = False
-        self.owners: tuple[Range, ...] = ()
+        self.position = Position(total)
+        self.has_state = False
         self.leaving = ""
+        self.leaving_since = math.inf
         self.stopping = False
-        self.saving = CheckpointRequests(CheckpointSchedule(every), GRACE, now)
+        self.taken = self.saved = self.awaited = 0
         self.copied: Copy | None = None  # It waits for the step that verifies it.
-        self.final: Copy | None = None  # The latest attempt to save the final state.
-        self.writing = 0
-        self.committing = 0
-        self.out_of_loop = self.gone = self.killed = False
+        self.writing = self.committing = 0
+        self.has_finished = self.gone = self.killed = False
 
     @property
     def worker_key(self) -> tuple[str, int]:
         return self.name, self.incarnation
 
-    def entry(self, restorable: int) -> HandshakeReport:
-        has_state = self.has_state
-        return HandshakeReport(
+    @property
+    def step(self) -> int:
+        return self.position.step
+
+    def waits_for_ring(self, now: float) -> bool:
+        return self.saved < self.step and now < self.leaving_since + GRACE / 2
+
+    def save_status(self, every: int) -> SaveStatus:
+        activity = SaveActivity.COMMITTING if self.committing else SaveActivity.IDLE
+        if self.writing or self.copied:
+            activity = SaveActivity.WRITING
+        is_due = 0 < every <= self.step + 1 - self.taken
+        return SaveStatus(self.taken, self.saved, self.awaited, is_due, activity)
+
+    def report(self, restorable: int) -> Report:
+        return Report(
             worker=self.name,
-            incarnation=self.incarnation,
-            role="active",
-            last_result_step=self.step - 1,
-            up_to_date=has_state,
-            can_resend=has_state and self.step > 0,
-            owners=self.owners,
-            chain=self.step,
-            initial_digest=1 if self.step == 0 and not self.synced and restorable < 0 else 0,
-            last_step_in_memory=self.step - 1 if has_state else -1,
-            restorable=restorable,
-            leaving=bool(self.leaving),
-            finished=self.step >= self.total,
+            activity="step",
+            position=self.position,
+            is_up_to_date=self.has_state,
+            is_leaving=bool(self.leaving),
+            restorable_steps=restorable,
         )

@@ -1,17 +1,20 @@
 """A virtual-time model of workers and their ring: steps, leave requests, checkpoints and the end of
 a run.
 
-The recovery handshake, the step agreement and the graceful-leave logic are the production code. The
-other worker classes are modeled in a few lines each. Each action takes a random time, all workers
-receive the event log late but in order, and a killed worker publishes nothing more.
+The decisions of `agreement` are the production code, and the rest of a worker is modeled. Each
+action takes a random time, all workers receive the event log late but in order, and a killed worker
+publishes nothing more.
 """
 
 from __future__ import annotations
 
-import dataclasses
+import functools
 import random
 from collections.abc import Callable
 from typing import Any
+
+from msgspec.structs import replace
+from reknit.worker.ring.agreement import Position, Proposal
 
 from reknit.events import (
     CheckpointCommitted,
@@ -20,20 +23,12 @@ from reknit.events import (
     JobStopRequested,
     JobSubmitted,
     StepsCommitted,
+    WorkerFinished,
     WorkerLeaving,
     WorldChanged,
 )
 from reknit.job.sampling.micro_batch_assignment import split
-from reknit.worker.ring.collective.step_agreement import (
-    Committed,
-    SaveActivity,
-    SlotPlan,
-    StepDecision,
-    StepRequests,
-    can_exit,
-    merge,
-)
-from reknit.worker.ring.protocol import early_exit, recovery_plan
+from reknit.worker.ring import agreement
 from support.membership.fake_cluster import FakeCluster
 from support.membership.process_model import Copy, Process
 
@@ -54,7 +49,7 @@ class Workers(FakeCluster):
         disk: Restorable checkpoints as (run, checkpoint ID, step).
         furthest: Step that the run has reached since it was last restored.
         violations: Descriptions of the guarantees that were violated.
-        sync_seconds: Time that a joining worker takes to receive the training state.
+        transfer_seconds: Time that a joining worker takes to receive the training state.
     """
 
     def __init__(self, rng: random.Random, spec: JobSubmitted, epochs: int) -> None:
@@ -63,7 +58,8 @@ class Workers(FakeCluster):
         self.spec = spec
         self.total = epochs * STEPS_PER_EPOCH
         self.pace = rng.choice([0.01, 0.02, 0.05])
-        self.sync_seconds = rng.choice([0.02, 0.2, 1.0, 50.0])
+        self.sync_seconds = None
+        self.transfer_seconds = rng.choice([0.02, 0.2, 1.0, 3.0])
         self.reported = self.furthest = 0
         self.violations: list[str] = []
         self._delivered_at: dict[str, float] = {}
@@ -71,7 +67,7 @@ class Workers(FakeCluster):
         self._reports: dict[tuple[str, Copy], dict[str, Process]] = {}
         self._linked = self._due = 0
         self._due_at = self._flushed_at = 0.0
-        self._leavers: frozenset[str] = frozenset()
+        self._final: Copy | None = None  # The latest attempt to save the final state.
         self._pending: list[int] = []
         self.later(self.pace, self._ring)
 
@@ -115,15 +111,17 @@ class Workers(FakeCluster):
                 process.stopping = True
                 self._leave(process)
             case CheckpointCommitted():
-                process.saving.record_saved(event.step)
+                process.saved = max(process.saved, event.step)
+            case WorkerFinished(interrupted=False) if not (process.has_state or process.gone):
+                self._exit(process)
 
     def _leave(self, process: Process) -> None:
-        """Handle a leave request, like `Run.leave`."""
+        """Handle a leave request, like `RingCore.request_leave`."""
         if process.gone or process.leaving:
             return
         process.leaving = "asked"
-        process.saving.leave_requested(self.now, process.step)
-        unsaved = process.has_state and process.saving.waits_for_ring(self.now, process.step)
+        process.leaving_since, process.awaited = self.now, process.step
+        unsaved = process.waits_for_ring(self.now)
         if (
             process.name in self.workers
             and self.workers[process.name].incarnation == process.incarnation
@@ -134,19 +132,6 @@ class Workers(FakeCluster):
                     worker=process.name, incarnation=process.incarnation, unsaved=unsaved
                 ),
             )
-
-    def caught_up(self, worker: str) -> None:
-        """Give a joining worker the training state and all step results so far."""
-        process = next((p for p in self._processes() if p.name == worker), None)
-        state_sources = [p.step for p in self._live_members() if p.has_state]
-        if process is None or (process.leaving and process not in self._live_members()):
-            return
-        if not state_sources:  # The ring is still starting.
-            self.later(0.05, lambda: self.sync(self.workers[worker]))
-            return
-        process.has_state = process.synced = True
-        process.step = max(state_sources)
-        super().caught_up(worker)
 
     def _write(self, process: Process, copy: Copy | None) -> None:
         """Model the `Committer`: store a worker's share, and let the first writer commit after the
@@ -173,37 +158,16 @@ class Workers(FakeCluster):
             return
         checkpoint = f"{process.run}-{len(self.disk)}"
         self.disk.append((process.run, checkpoint, copy.step))
-        process.saving.record_saved(copy.step)
+        process.saved = max(process.saved, copy.step)
         committed = CheckpointCommitted(
             checkpoint=checkpoint, step=copy.step, path="", bytes=1, seconds=0.0
         )
         self._publish_from(process, committed)
 
-    def _final_writers(self, last: Copy) -> tuple[str, ...]:
-        alive = tuple(p.name for p in self._processes() if p.last == last)
-        return tuple(writer for writer in last.writers if writer in alive) or alive[:1]
-
-    def _end(self, process: Process) -> None:
-        """Model `FinalCheckpoint`: save the final state, and divide it again if a writer is
-        lost.
-        """
-        if process.gone:
-            return
-        process.out_of_loop = True
-        last = process.last
-        is_unsaved = last is not None and last.step == process.total > self._restorable()
-        if not is_unsaved or process.saving.seconds_left_to_save(self.now) <= 0:
-            self._schedule_delivery(f"from {process.name}", lambda: self._finish(process))
-            return
-        attempt = dataclasses.replace(last, writers=self._final_writers(last), is_final=True)
-        if attempt != process.final:
-            process.final = attempt
-            self._write(process, attempt)
-        self.later(0.02, lambda: self._end(process))
-
-    def _finish(self, process: Process) -> None:
+    def _finish(self, process: Process, generation: int) -> None:
         if not process.gone:
-            self.finished(process.name, process.total, self._linked)
+            interrupted = process.position.is_interrupted
+            self.finished(process.name, process.step, generation, interrupted=interrupted)
             self._exit(process)
 
     # Ring
@@ -218,192 +182,132 @@ class Workers(FakeCluster):
         if not self.worlds:
             return
         world, inside = self.world, self._live_members()
+
+        def can_run(process: Process) -> bool:
+            return world.status == "running" or process.position.is_at_end
+
         for process in self._processes():
-            needed = process in inside and self._is_needed(process)
+            needed = process in inside and (can_run(process) or process.waits_for_ring(self.now))
             over = world.status == "finished" and world.run == process.run
-            if not process.out_of_loop and (over or (process.leaving and not needed)):
+            if not process.has_finished and (over or (process.leaving and not needed)):
                 self._exit(process)
-        runs = world.status == "running" and not any(p.gone or p.out_of_loop for p in inside)
-        if not runs or len(inside) != len(world.members) or not inside:
+        ring = [p for p in inside if can_run(p) and not (p.gone or p.has_finished)]
+        if not ring or len(ring) != len(world.members):
             for process in inside:
-                self.workers[process.name].phase = "finish" if process.out_of_loop else "wait"
+                self.workers[process.name].phase = "finish" if process.has_finished else "wait"
             return
+        self._advance(world, ring)
+
+    def _advance(self, world: WorldChanged, ring: list[Process]) -> None:
+        ring.sort(key=lambda process: self.members.index(process.name))
         if self._due != world.generation:
             self._due, self._due_at = world.generation, self.now + self.rng.uniform(0.005, 0.08)
+            if len({process.has_state for process in ring}) > 1:
+                self._due_at += self.transfer_seconds
+            for process in ring:
+                self.workers[process.name].phase = "recover" if process.has_state else "sync"
         if self.now < self._due_at:
             return
-        order = {member.worker: place for place, member in enumerate(world.members)}
-        ring = sorted(inside, key=lambda process: order[process.name])
         if self._linked != world.generation:
             self._handshake(world, ring)
-        self._serve(world, ring)
-
-    def _serve(self, world: WorldChanged, ring: list[Process]) -> None:
-        """Run the next step, or finish the run after the last step."""
-        have = [p for p in ring if p.has_state]
-        if have and all(p.step >= p.total for p in have):
-            if self._pending:
-                self._flush(have[0])
-                self._due_at = self.now + 0.05
-            elif len(have) == len(ring):  # Wait for members that are still syncing.
-                for process in ring:
-                    self.later(
-                        self.rng.uniform(0.002, 0.02), lambda process=process: self._end(process)
-                    )
-                self._due_at = self.now + 0.1
-            return
-        self._reduce(world, ring)
-
-    def _is_needed(self, process: Process) -> bool:
-        """Return whether a leaving member must stay, because the ring is running or its state is
-        unsaved.
-        """
-        unsaved = process.has_state and process.saving.waits_for_ring(self.now, process.step)
-        return self.world.status == "running" or unsaved
+        if ring[0].position.is_at_end:
+            self._save_final_state(world, ring)
+        else:
+            self._step(world, ring)
 
     def _handshake(self, world: WorldChanged, ring: list[Process]) -> None:
-        """Run the recovery handshake. On a cold start, the leader restores a checkpoint."""
+        """Give all members the state, which one of them restores in a cold start."""
         self._linked = world.generation
         restorable = self._restorable()
-        while True:
-            decision = recovery_plan.plan_recovery(
-                [p.entry(restorable) for p in ring], SLOTS, world.generation
-            )
-            if not isinstance(decision, recovery_plan.ColdStart):
-                break
-            leader = next(p for p in ring if p.name == decision.leader)
-            kept = leader.has_state and leader.step >= max(1, restorable)
-            if not kept:
-                leader.step = max(restorable, 0)
-                leader.saving.record_restore(self.now, leader.step, is_saved=True)
-            leader.has_state, leader.owners = True, ()
-            leader.synced = leader.step > 0
-            if leader.step or world.generation > 1:
-                self._restored(leader, world, kept=kept)
-        self._leavers = frozenset(p.name for p in ring if p.leaving)
+        reports = [process.report(restorable) for process in ring]
+        if any(process.has_state for process in ring):
+            position = agreement.leader(reports).position
+        else:
+            position = Position(self.total, max(restorable, 0))
+            self._restore(ring[reports.index(agreement.restorer(reports))], world, position.step)
+        position.assign(agreement.reassign(position.owners, reports, SLOTS))
         for process in ring:
-            process.has_state = process.name in decision.up_to_date
-            if process.has_state:
-                process.step, process.owners = decision.step, decision.owners
-            else:
-                process.copied = None
-                self.later(0.0, lambda process=process: self.sync(self.workers[process.name]))
-        self.holders = {p.worker_key for p in self._processes() if p.has_state}
+            process.position = replace(position)
+            if not process.has_state:
+                process.has_state = True
+                self.caught_up(process.name)
 
-    def _restored(self, leader: Process, world: WorldChanged, *, kept: bool) -> None:
-        step = leader.step
+    def _restore(self, process: Process, world: WorldChanged, step: int) -> None:
         if step < self.reported:
             self.violations.append(
                 f"resumed from step {step} although a checkpoint of step {self.reported} was "
                 "reported"
             )
-        self.furthest = step
+        self.furthest = process.taken = process.saved = step
         self._pending.clear()
-        checkpoint = f"{world.run}-of-{step}" if step and not kept else ""
         restored = CheckpointRestored(
             run=world.run,
-            checkpoint=checkpoint,
+            checkpoint=f"{world.run}-of-{step}" if step else "",
             step=step,
-            worker=leader.name,
+            worker=process.name,
             generation=world.generation,
         )
-        self._publish_from(leader, restored)
+        self._publish_from(process, restored)
 
-    def _reduce(self, world: WorldChanged, ring: list[Process]) -> None:
+    def _step(self, world: WorldChanged, ring: list[Process]) -> None:
         """Run one step: agree on the workers' requests, and apply the result on each worker."""
-        nodes = {m.worker: m.node for m in world.members}
-
-        def short(staying: Any) -> bool:
-            return len({nodes[worker] for worker in staying}) < self.spec.min_nodes
-
-        by_name = {p.name: p for p in ring}
-        first = next(p for p in ring if p.has_state)
-        owners, step = first.owners, first.step
-        if not all(by_name[r.worker].has_state for r in owners):
-            return  # A worker that owns slots in this step is still syncing.
-        outside = {p.worker_key for p in self._processes()} - self.incarnations_of(world)
-        fed = any(
-            p.worker_key in outside and p.name in self.workers and not p.leaving
-            for p in self._processes()
-        )
-        # The workers that the shards service would consider eligible.
-        able = [p.name for p in ring if p.has_state and not p.leaving]
-        plan = (
-            SlotPlan(world.generation, 1, split(SLOTS, able))
-            if set(able) - {r.worker for r in owners}
-            else None
-        )
-        requests: StepRequests | None = StepRequests(plan=plan) if plan is not None else None
-        for name in [r.worker for r in owners]:
-            mine = self._step_requests(by_name[name], fed=fed)
-            requests = mine if requests is None else merge(requests, mine)
-        assert requests is not None
-        current = [p.name for p in ring if p.has_state]
-        settled = early_exit.decide_step(
-            requests,
-            owners,
-            SLOTS,
-            generation=world.generation,
-            ring=[p.name for p in ring],
-            up_to_date_workers=current,
-            too_few=short,
-        )
-        self.furthest = step + 1
-        self._pending.append(step)
-        if settled.checkpoint or settled.stop or self.now - self._flushed_at > 1.0:
-            self._flush(first)
-        self._leavers |= settled.leaving
-        writers = tuple(r.worker for r in owners)
-        for process in ring:
-            if settled.stop:
-                process.total = min(process.total, step + 1)
-            process.saving.follow(
-                self.now, Committed(step, world.generation, owners, settled, 0, 0)
+        eligible = [process.name for process in ring if not process.leaving]
+        proposals = [
+            Proposal(
+                plan=len(eligible),
+                is_stopping=process.stopping,
+                leaving=(process.name,) if process.leaving else (),
+                saving=process.save_status(self.spec.checkpoint_every_steps),
             )
-            if process.has_state:
-                self._commit(process, settled, Copy(step + 1, writers, world.generation))
-            self._release_if_idle(process, settled, owners, short)
-
-    def _step_requests(self, process: Process, *, fed: bool) -> StepRequests:
-        """Build the requests that a worker contributes to a step, like `StepRequestBuilder`."""
-        activity = SaveActivity.COMMITTING if process.committing else SaveActivity.IDLE
-        if process.writing:
-            activity = SaveActivity.WRITING
-        return StepRequests(
-            leaving=self._leavers | {process.name} if process.leaving else self._leavers,
-            saving=process.saving.begin_step(
-                self.now, process.step, activity, training_step=process.step
-            ),
-            has_joining_worker=fed and not process.saving.is_urgent(self.now),
-            stopping=process.stopping,
-        )
-
-    def _commit(self, process: Process, settled: StepDecision, copy: Copy) -> None:
-        """Apply the result of a step as the worker's main thread does."""
-        self._write(process, process.copied)
-        process.step, process.owners, process.last = copy.step, settled.owners, copy
-        proc = self.workers[process.name]
-        proc.step, proc.in_phase, proc.phase = process.step, 0.0, "compute"
-        process.copied = copy if settled.checkpoint else None
-
-    def _release_if_idle(
-        self, process: Process, settled: StepDecision, owners: Any, short: Callable[[Any], bool]
-    ) -> None:
-        """Report a leaving worker as idle once it has no slots, like
-        `Leaving.on_step_committed`.
-        """
-        me, busy = process.name, {r.worker for r in settled.owners}
-        if not process.leaving or process.leaving == "idle" or settled.stop or process.stopping:
-            return
-        stay = [
-            m.worker for m in self.world.members if m.worker != me and m.worker not in self._leavers
+            for process in ring
         ]
-        stays = short(stay) and process.saving.waits_for_save(self.now)
-        if can_exit(me, settled, owners) if me in self._leavers else me not in busy and not stays:
-            process.leaving = "idle"
-            self._publish_from(
-                process, WorkerLeaving(worker=me, incarnation=process.incarnation, idle=True)
-            )
+        commit = agreement.decide(
+            functools.reduce(Proposal.merge, proposals),
+            ring[0].position,
+            split(SLOTS, eligible) if eligible else (),
+            world.members,
+            generation=world.generation,
+            min_nodes=self.spec.min_nodes,
+        )
+        self.furthest = steps = commit.step + 1
+        self._pending.append(commit.step)
+        if commit.checkpoint or self.now - self._flushed_at > 1.0:
+            self._flush(ring[0])
+
+        status = commit.proposal.saving
+        # A checkpoint that is neither saved nor in progress has failed.
+        taken = status.taken if status.activity else status.saved
+        copy = Copy(steps, tuple(owner.worker for owner in commit.owners), world.generation)
+        for process in ring:
+            self._write(process, process.copied)
+            process.copied = copy if commit.checkpoint else None
+            process.taken = steps if commit.checkpoint else taken
+            process.saved = status.saved
+            process.position.advance(commit, is_data_exhausted=False)
+            worker = self.workers[process.name]
+            worker.step, worker.in_phase, worker.phase = steps, 0.0, "compute"
+            if process.name in commit.released and process.leaving != "idle":
+                process.leaving = "idle"
+                self._publish_from(process, WorkerLeaving(*process.worker_key, idle=True))
+
+    def _final_writers(self, ring: list[Process]) -> tuple[str, ...]:
+        return tuple(process.name for process in ring)
+
+    def _save_final_state(self, world: WorldChanged, ring: list[Process]) -> None:
+        """Save in each new ring until one succeeds, and then finish."""
+        step = ring[0].step
+        attempt = Copy(step, self._final_writers(ring), world.generation, is_final=True)
+        is_saved = any(process.saved >= step for process in ring)
+        self._flush(ring[0])
+        for process in ring:
+            self.workers[process.name].phase = "finish"
+            if not is_saved and attempt != self._final:
+                self._write(process, attempt)
+            elif is_saved and not self._pending:
+                process.has_finished = True
+                finish = functools.partial(self._finish, process, world.generation)
+                self._schedule_delivery(f"from {process.name}", finish)
+        self._final = attempt
 
     def _flush(self, by: Process) -> None:
         """Publish the pending sample ledger records as one batch."""

@@ -21,6 +21,7 @@ from reknit.events import (
     JobFinished,
     JobStopRequested,
     JobSubmitted,
+    WorkerFinished,
 )
 from reknit.job.run import join_policy, resume
 from reknit.job.run.join_policy import ExitDecision, JoinDecision, JoiningNode, StartDecision
@@ -175,9 +176,7 @@ class Job(Workers):
         assert isinstance(decision, StartDecision | JoinDecision)
         run = spec.run if isinstance(decision, StartDecision) else decision.spec.run
         incarnation = self._incarnations[node] = self._incarnations.get(node, 0) + 1
-        launcher.process = Process(
-            node, incarnation, run, self.total, every=self.spec.checkpoint_every_steps, now=self.now
-        )
+        launcher.process = Process(node, incarnation, run, self.total)
         self.later(self.rng.uniform(0.01, 0.05), lambda: self._agent(launcher, run))
 
     def _agent(self, launcher: Node, run: str) -> None:
@@ -269,7 +268,7 @@ class Job(Workers):
             self._lifecycle_events.append(LogEntry(event, seq))
         if isinstance(event, CheckpointCommitted):
             self.reported = max(self.reported, event.step)
-        if isinstance(event, CheckpointCommitted | JobStopRequested):
+        if isinstance(event, CheckpointCommitted | JobStopRequested | WorkerFinished):
             for process in self._processes():
                 self._schedule_delivery(
                     process.name, lambda process=process: self._on_event(process, event)

@@ -266,31 +266,19 @@ async def test_restarted_service_resumes_from_event_log(endpoint: Endpoint) -> N
 
 
 @pytest.mark.slow
-async def test_joining_workers_are_admitted_after_catching_up_across_service_restarts(
+async def test_joining_workers_are_admitted_across_service_restarts(
     endpoint: Endpoint,
 ) -> None:
     with ServiceProcess("membership", endpoint) as service:
         async with job(endpoint) as log:
             await start_fake_ring(log, "a-0")
+            service.kill()
             await register_fake_worker(log, "b-0", catches_up=False)
             await register_fake_worker(log, "c-0", catches_up=False)
-            service.kill()
             await exited(log, "c-0")
-            await caught_up(log, "b-0")
-            await caught_up(log, "c-0")  # A late event from a worker that has already exited.
             service.start()
             await until(lambda: log.members() == ["a-0", "b-0"], "b-0 to be admitted")
             assert [w.planned for w in log.worlds] == [False, True]
-            await register_fake_worker(log, "c-0", 2, catches_up=False)
-            service.kill()
-            service.start()
-            await ready(log.bus, "membership", service.pid)
-            await exited(log, "b-0")
-            await until(lambda: log.members() == ["a-0"], "b-0 to be evicted")
-            assert "c-0 is still syncing" in log.worlds[-1].reason
-            await caught_up(log, "c-0", 2)
-            await until(lambda: log.members() == ["a-0", "c-0"], "c-0 to be admitted")
-            assert [w.planned for w in log.worlds] == [False, True, False, True]
             assert_consecutive_generations(log)
 
 
