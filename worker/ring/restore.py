@@ -38,10 +38,9 @@ from reknit.worker.state.snapshots.protocol import read_header
 from reknit.worker.state.snapshots.saved import MemorySource, SavedState
 
 if TYPE_CHECKING:
-    from reknit.job.ledger.run_histories import Ledger
-
     from .data.batches import Batches
     from .job import Job
+    from .ledger import Ledger
     from .replica import Replica
 
 T = TypeVar("T")

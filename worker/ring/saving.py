@@ -53,15 +53,13 @@ from reknit.worker.state.snapshots.placement import MAX_COPIES_PER_PART
 from reknit.worker.state.snapshots.protocol import read_header
 from reknit.worker.state.tensors.tensor_bytes import RunningChecksum, checksums, on_device
 
-from .collective.step_agreement import SaveActivity, SaveStatus
-from .protocol.instructions import Commit
+from .agreement import Commit, SaveActivity, SaveStatus
 from .restore import SavedStates
 
 if TYPE_CHECKING:
-    from reknit.job.ledger.run_histories import Ledger
-
     from .data.batches import Batches
     from .job import Job
+    from .ledger import Ledger
     from .replica import Replica
 
 # The fractions of the grace period until which a leaving worker waits for a ring that can save, and
