@@ -41,7 +41,6 @@ from .common import (
     RankError,
     Record,
     RunConfiguration,
-    Scores,
     SlotNotFinite,
 )
 from .evaluation import EvaluationFinished

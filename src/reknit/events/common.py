@@ -179,18 +179,6 @@ class SlotNotFinite(Record, frozen=True):
     samples: tuple[int, ...] = ()  # Dataset indices of the samples in the micro-batch.
 
 
-class Scores(Record, frozen=True):
-    """The metrics of a group of evaluation micro-batches that reported the same metric names."""
-
-    names: tuple[str, ...]
-    # Indices of the micro-batches.
-    numbers: tuple[int, ...]
-    # Flattened array of shape `(len(numbers), len(names))`.
-    sums: tuple[float, ...]
-    # Same shape as `sums`. A metric's mean is its total sum over its total weight.
-    weights: tuple[float, ...]
-
-
 _Conclusive: TypeAlias = Literal[
     "exit",  # The agent has collected the process's exit status.
     "dying",  # The process is being terminated.

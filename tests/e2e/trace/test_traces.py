@@ -93,7 +93,6 @@ def test_join_is_one_trace_from_process_start_to_first_commit(job: TracedJob) ->
         "worker.start",
         "worker.prepare",
         "worker.sync",
-        "worker.catch_up",
         "ring.link",
         "ring.handshake",
     ]

@@ -25,7 +25,6 @@ from reknit.events import (
     Member,
     StepsCommitted,
     TargetsSet,
-    WorkerCaughtUp,
     WorkerExited,
     WorkerFinished,
     WorkerRegistered,
@@ -77,14 +76,8 @@ def assert_consecutive_generations(log: EventRecorder) -> None:
     assert [w.generation for w in log.worlds] == list(range(1, len(log.worlds) + 1))
 
 
-async def register_fake_worker(
-    log: EventRecorder, name: str, incarnation: int = 1, *, catches_up: bool = True
-) -> None:
-    """Publish the events of a joining worker without starting a process.
-
-    If `catches_up` is true and a ring already exists, the worker also reports that it has caught
-    up.
-    """
+async def register_fake_worker(log: EventRecorder, name: str, incarnation: int = 1) -> None:
+    """Publish the events of a joining worker without starting a process."""
     node, _, index = name.rpartition("-")
     port = 20_000 + incarnation * 100 + (ord(node) - ord("a")) * 4 + int(index)
     await log.bus.publish(
@@ -100,14 +93,6 @@ async def register_fake_worker(
         terms=TERMS,
     )
     await log.bus.publish("j", registered)
-    if catches_up and log.worlds:
-        await caught_up(log, name, incarnation)
-
-
-async def caught_up(log: EventRecorder, name: str, incarnation: int = 1) -> None:
-    generation = log.worlds[-1].generation
-    event = WorkerCaughtUp(worker=name, incarnation=incarnation, generation=generation, step=4)
-    await log.bus.publish("j", event)
 
 
 async def exited(log: EventRecorder, name: str, incarnation: int = 1) -> None:
@@ -273,8 +258,8 @@ async def test_joining_workers_are_admitted_across_service_restarts(
         async with job(endpoint) as log:
             await start_fake_ring(log, "a-0")
             service.kill()
-            await register_fake_worker(log, "b-0", catches_up=False)
-            await register_fake_worker(log, "c-0", catches_up=False)
+            await register_fake_worker(log, "b-0")
+            await register_fake_worker(log, "c-0")
             await exited(log, "c-0")
             service.start()
             await until(lambda: log.members() == ["a-0", "b-0"], "b-0 to be admitted")
