@@ -130,13 +130,16 @@ class Replica:
             contents = Contents(self.tracked.optimizers())
         return 0 if contents.problems else _digest(contents.tensors, {})
 
-    def state_digest(self) -> int:
-        """Return a nonzero hash of all that is declared and can be serialized, except caches."""
+    def state_digest(self, *, only_trained: bool = False) -> int:
+        """Return a nonzero hash of all that is declared and can be serialized, except caches.
+
+        ``only_trained`` selects the modules and optimizers. Other items, such as the elapsed time,
+        may differ between runs that have the same result.
+        """
         tracked = self.tracked
-        items = tracked.other_items()
-        for name, tensor in (*tracked.parameters(), *tracked.buffers()):
-            if name not in tracked.caches:
-                items[name] = tensor
+        items: dict[str, Any] = tracked.optimizers() if only_trained else tracked.other_items()
+        items.update(tracked.parameters())
+        items |= {name: buffer for name, buffer in tracked.buffers() if name not in tracked.caches}
         with preserve_rng():
             contents = Contents(items)
         # An optimizer's state refers to the parameters by their positions in the groups.

@@ -6,7 +6,7 @@ The checks that read tensors run in the first ``EARLY`` steps. After those, ``re
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -343,7 +343,7 @@ def _has_gradient(parameters: Iterable[torch.Tensor]) -> bool:
     return any(weight.grad.any() for weight in parameters if weight.grad is not None)
 
 
-def _has_finite_gradient(parameters: Iterable[torch.Tensor]) -> bool:
+def _has_finite_gradient(parameters: Collection[torch.Tensor]) -> bool:
     """Return whether there is a nonzero gradient that a ``GradScaler`` would not skip."""
     return _has_gradient(parameters) and all(
         weight.grad.isfinite().all() for weight in parameters if weight.grad is not None

@@ -168,7 +168,9 @@ def test_state_digest_covers_values_and_options_but_not_caches() -> None:
     assert digest(tracked) == seen[0]
     model[1].running_var += 1
     seen.append(digest(tracked))
+    trained = replica_of(tracked).state_digest(only_trained=True)
     tracked.items.replace("best", 0.5)
+    assert replica_of(tracked).state_digest(only_trained=True) == trained
     seen.append(digest(tracked))
     optimizer.param_groups[0]["lr"] = 0.3
     assert len({*seen, digest(tracked)}) == 4

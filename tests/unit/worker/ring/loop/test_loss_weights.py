@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 import torch
 import torch.nn.functional as F
+from reknit.worker.ring.step import _is_sum_reduction
 from torch import nn
 from torch.utils.data import Dataset, default_collate
 
@@ -225,3 +226,8 @@ def test_tuple_that_the_dataset_has_collated_is_weighted_by_its_samples(size: in
 def test_list_that_may_hold_samples_or_fields_causes_a_warning() -> None:
     dataset = SimpleNamespace(__getitems__=lambda ids: [X[ids], Y[ids]])
     assert Fetch(dataset, lambda batch: batch)(range(5)).size_warning
+
+
+def test_summed_loss_is_found_next_to_a_constant() -> None:
+    loss = torch.nn.MSELoss(reduction="sum")(torch.ones(2, requires_grad=True), torch.zeros(2))
+    assert _is_sum_reduction(loss + torch.tensor(1.0))
