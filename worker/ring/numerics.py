@@ -141,7 +141,10 @@ def _memory_format(tensors: list[torch.Tensor]) -> str:
 
 
 def _device_model(device: torch.device) -> str:
-    get_name = getattr(getattr(torch, device.type, None), "get_device_name", None)
+    accelerator = torch.accelerator.current_accelerator()
+    if accelerator is None or device.type != accelerator.type:
+        return ""
+    get_name = getattr(torch.get_device_module(device), "get_device_name", None)
     return str(get_name(device)) if get_name else ""
 
 
