@@ -5,10 +5,17 @@ from __future__ import annotations
 from typing import Any
 from unittest import mock
 
+import numpy as np
+
+from reknit.checkpoint.description import LOOP_STATE_KEY
 from reknit.events import StepRanges
 from reknit.worker.state.group import Group
+from reknit.worker.state.items.capture import capture
 from reknit.worker.state.items.items import Items, Options
 from reknit.worker.state.loops.nested_loops import Loops
+from reknit.worker.state.snapshots.contents import PartContents
+from reknit.worker.state.snapshots.parts import Part
+from reknit.worker.state.snapshots.saved import SavedState
 from reknit.worker.state.stopping import DeferredSigterm
 
 
@@ -30,7 +37,29 @@ def unsaved_session(skipped_steps: str = "none") -> Any:
     return session
 
 
-def start_training(skipped_steps: str = "none") -> Loops:
-    loops = Loops(unsaved_session(skipped_steps))
+def start_training(skipped_steps: str = "none", saved: SavedState | None = None) -> Loops:
+    session = unsaved_session(skipped_steps)
+    loops = Loops(session)
+    session.start_training.return_value = saved
+    session.step = saved.step if saved else 0
     loops.start_training(Items({}), Options())
     return loops
+
+
+def snapshot(loops: Loops) -> SavedState:
+    """Save the position of the open loops, from which `start_training` can resume."""
+    session: Any = loops.session
+    session.batches.state_dict.return_value = session.bucket_orders.read.return_value = None
+    with mock.patch.object(session, "step_completed") as step_completed:
+        loops.complete_step(irregular=False, resumable=True)
+    (locate,) = step_completed.call_args.args
+    position, values = locate()
+    captured = capture(Items({}), {LOOP_STATE_KEY: values})
+    header = Part(step=session.step, rank=0, world_size=1)
+    contents = PartContents.agree(captured, position, header, session.group)
+    written, _ = contents.write(np.zeros(contents.part.size, np.uint8))
+
+    def read_into(_rank: int, offset: int, target: Any, _copy: int) -> None:
+        target[:] = written.data[offset : offset + len(target)]
+
+    return SavedState(mock.Mock(parts=[written.part], max_copies=1, read_into=read_into), 0, 1)

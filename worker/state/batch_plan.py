@@ -187,7 +187,7 @@ def accumulation_steps(run_plan: BatchPlan, script_plan: BatchPlan) -> int:
         unresized.global_batch_size,
     ):
         raise UsageError(
-            f"the run began with a batch size of {run_plan.micro_batch_size} and an accumulation "
+            f"the run started with a batch size of {run_plan.micro_batch_size} and an accumulation "
             f"of {run_plan.accumulation_steps} at world size {run_plan.world_size}, but the "
             f"script now sets {script_plan.micro_batch_size} and "
             f"{script_plan.accumulation_steps}, which would change its global batch of "

@@ -15,6 +15,8 @@ import contextlib
 import dataclasses
 import os
 import re
+import secrets
+import time
 from collections.abc import Container, Iterator
 from pathlib import Path
 
@@ -62,7 +64,9 @@ RUN_RECORDS = "run-records"
 CLAIMS_DIRECTORY = "numbers"
 KEPT_CLAIMS = 64  # More than a stale listing is expected to omit.
 STEP_RECORD = "step-record"
-_CONDEMNED = "condemned"  # Lists the files in `BASE` that are being deleted.
+# Lists the files in `BASE` that one process is deleting. The name has its start time and an ID.
+_CONDEMNED = re.compile(r"condemned-(\d+)-\w+")
+_CONDEMNED_SECONDS = 3600  # An older list is a leftover of a process that was killed.
 _CHECKSUM_BYTES = 8
 _REPORTS = ".reports"  # The committer can poll this directory without listing all chunks.
 _TEMPORARY_FILE = re.compile(r"\.(.+)\.[^.]*\.tmp")  # See `atomic_file.temporary_path`.
@@ -394,11 +398,19 @@ def delete_unused_base(job_directory: StoragePath) -> None:
         return  # A link may lead to the files of another job.
     names = {path.name for path in children(base)}
     if unused := _unused_base_files(job_directory, set(filter(is_base_file, names))):
-        write_record(base / _CONDEMNED, " ".join(unused).encode(), overwrite=True)
-        for name in _unused_base_files(job_directory, unused):
+        # Deletions may overlap, so each one has a separate list.
+        condemned = base / f"condemned-{int(time.time())}-{secrets.token_hex(8)}"
+        try:
+            write_record(condemned, " ".join(unused).encode(), overwrite=True)
+            for name in _unused_base_files(job_directory, unused):
+                (base / name).unlink(missing_ok=True)
+        finally:
+            condemned.unlink(missing_ok=True)
+    for name in names:
+        if (match := _CONDEMNED.fullmatch(name)) and time.time() - int(
+            match[1]
+        ) > _CONDEMNED_SECONDS:
             (base / name).unlink(missing_ok=True)
-    if unused or _CONDEMNED in names:  # An earlier call may have been interrupted.
-        (base / _CONDEMNED).unlink(missing_ok=True)
 
 
 def _unused_base_files(job_directory: StoragePath, names: set[str]) -> set[str]:
@@ -416,8 +428,8 @@ def _unused_base_files(job_directory: StoragePath, names: set[str]) -> set[str]:
 
 def condemned_base_files(job_directory: StoragePath) -> list[str]:
     """Return the names in `BASE` that a writer must not use, because they are being deleted."""
-    _revalidate(job_directory / BASE)
-    names = read_if_exists(job_directory / BASE / _CONDEMNED) or b""
+    lists = [path for path in children(job_directory / BASE) if _CONDEMNED.fullmatch(path.name)]
+    names = b" ".join(read_if_exists(path) or b"" for path in lists)
     return names.decode(errors="replace").split()
 
 

@@ -27,7 +27,7 @@ _FROM_ARGUMENTS = {
     "is_local_process_zero",
     "is_world_process_zero",
 }
-# These also come from the arguments, unless the run began from a Trainer's checkpoint.
+# These also come from the arguments, unless the run started from a Trainer's checkpoint.
 _INTERVALS = {"logging_steps", "eval_steps", "save_steps"}
 _STANDARD_ATTRIBUTES = (
     "optimizer",
@@ -65,7 +65,7 @@ class Progress:
 
     def __init__(self, trainer: Any, initial_path: str | None) -> None:
         self._trainer = trainer
-        self.initial_path = initial_path  # The Trainer's checkpoint from which the run began.
+        self.initial_path = initial_path  # The Trainer's checkpoint from which the run started.
         self.position = Position()
         self.has_other_batch_size = False  # Than the saved state, per device.
         self._saved_max_steps = 0

@@ -1,4 +1,4 @@
-"""The private APIs of Accelerate, DeepSpeed and torchdata. This module imports none of them.
+"""The private APIs of Accelerate, DeepSpeed, litdata and torchdata, none of which is imported.
 
 Check :func:`is_known_optimizer` and then :func:`probe` before accessing an engine. An ``optimizer``
 here is DeepSpeed's wrapper of a torch optimizer. It updates the *master weights*, which are flat
@@ -88,6 +88,17 @@ def set_pending_state(loader: Any, state: dict[str, Any]) -> None:
 
 def _loader_class() -> Any:
     return class_if_imported("torchdata.stateful_dataloader", "StatefulDataLoader")
+
+
+def can_clear_loaded_position(loader: object) -> bool:
+    """Return whether a ``StreamingDataLoader`` of litdata has the flag for a loaded position."""
+    return isinstance(vars(loader).get("restore"), bool)
+
+
+def clear_loaded_position(loader: Any) -> None:
+    """Make a loader of litdata start its next epoch with the first batch, if it has the flag."""
+    if can_clear_loaded_position(loader):
+        loader.restore = False
 
 
 class _Optimizer(NamedTuple):

@@ -115,7 +115,7 @@ def _reading(name: str) -> Iterator[None]:
             f"State cannot save {name}: {error}",
             hint="State accepts objects with state_dict() and load_state_dict(), random "
             "generators, tensors, arrays, numbers, strings, and containers of these; add objects "
-            "to a container before the loop, and pass a parameter under a name of its own",
+            "to a container before the loop, and pass a parameter as a separate item",
         ) from None
     if any(len(seen) > 1 for seen in sizes.values()):
         raise StateError(

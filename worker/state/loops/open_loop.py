@@ -12,7 +12,7 @@ import msgspec
 from reknit._utils.errors import UsageError
 from reknit._utils.optional_classes import class_if_imported
 from reknit.worker.state.checks.step_digests import of_value
-from reknit.worker.state.items import random_state
+from reknit.worker.state.items import _compat, random_state
 from reknit.worker.state.items.random_state import RandomState
 
 from .data_order import Context, DataOrder, SavedOrder
@@ -188,6 +188,11 @@ class OpenLoop:
             self.resumes_litdata = isinstance(
                 self.iterable, class_if_imported("litdata", "StreamingDataLoader")
             )
+            if self.resumes_litdata and not _compat.can_clear_loaded_position(self.iterable):
+                self.warn(
+                    "this version of litdata has no `restore` flag, so later epochs may start at "
+                    "the loaded position; upgrade reknit, or install litdata 0.2.78"
+                )
             return iter(source)
         if isinstance(source, range):  # Its fingerprint already determines its order.
             return iter(source[count:])
@@ -303,4 +308,4 @@ class OpenLoop:
         # litdata starts every epoch at a loaded position until an iterator is read past its end,
         # which neither Lightning nor a loop with `break` does.
         if self.resumes_litdata:
-            self.iterable.restore = False
+            _compat.clear_loaded_position(self.iterable)

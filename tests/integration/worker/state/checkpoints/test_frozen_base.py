@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import shutil
 import socket
+import threading
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -14,12 +16,14 @@ import torch
 from torch import nn
 
 import reknit
+from harness.waiting import TIMEOUT
+from reknit._utils.atomic_file import DurableFile
 from reknit._utils.errors import CheckpointError
 from reknit.checkpoint import directory
 from reknit.checkpoint.chunks import HEADER_BYTES, fetch, verify
 from reknit.checkpoint.directory import delete, delete_unused_base, read_manifest
 from reknit.checkpoint.storage import ObjectPath, StoragePath, children, storage_path
-from reknit.config.child_process_env import Endpoint, WorkerContext
+from reknit.events import History, HistoryRequest
 from reknit.services.checkpoint.app import clean_up_checkpoints
 from reknit.services.checkpoint.decide import Catalog
 from reknit.worker.process import agent_channel
@@ -28,6 +32,7 @@ from reknit.worker.state.checkpoints.finder import CheckpointSource
 from reknit.worker.state.checkpoints.frozen_base import FrozenBase, live_weights
 from reknit.worker.state.checkpoints.rank_checkpoints import Checkpoints
 from reknit.worker.state.group import Group
+from reknit.worker.state.history_requests import HistoryRequests
 from reknit.worker.state.items.capture import capture
 from reknit.worker.state.items.items import Items
 from reknit.worker.state.items.restore import Restorer
@@ -35,7 +40,8 @@ from reknit.worker.state.snapshots.contents import PartContents, WrittenPart
 from reknit.worker.state.snapshots.parts import Part
 from reknit.worker.state.snapshots.saved import SavedState
 from reknit.worker.state.tensors.tensor_bytes import checksums
-from support.checkpoints import JOB, RUN
+from reknit.worker.state.trainings import Trainings
+from support.checkpoints import JOB, RUN, run_context
 
 on_both_storages = pytest.mark.parametrize("root", ["disk", "store"], indirect=True)
 
@@ -52,15 +58,9 @@ class Rank:
         self.job = storage_path(root) / JOB
         self.step = 0
         self._agent = agent
-        self._context = WorkerContext(
-            endpoint=Endpoint(url=""),
-            job=JOB,
-            run=RUN,
-            node="n",
-            worker="n-0",
-            incarnation=1,
-            checkpoint_dir=root,
-        )
+        self._context = run_context(root)
+        self.generation = 1
+        self.final_checkpoints: tuple[str, ...] = ()
         self.restart(create_model())
 
     def restart(self, model: nn.Module) -> None:
@@ -68,6 +68,34 @@ class Rank:
         self.base = FrozenBase(Group())
         self.checkpoints = Checkpoints(Group(), self._agent, self._context)
         self.checkpoints.finder.find_latest_position()
+
+    def start_attempt(self, *requests: HistoryRequest) -> None:
+        """Restart without snapshots in memory, and apply an operator's requests."""
+        self.generation += 1
+        attached = agent_channel.Attached(
+            self.generation, {}, "", 0, 0, history=History(pending=requests)
+        )
+        attached = HistoryRequests(
+            Group(), self._agent, attached, self._context, is_trainer=False
+        ).apply()
+        self.restart(create_model())
+        memory = mock.Mock(inherited=mock.Mock(copies=[]))
+        self.trainings = Trainings(
+            Group(), self._context, attached, memory, self.checkpoints.finder
+        )
+
+    def resume_next_training(self) -> None:
+        self.model = create_model(seed=99)  # No weight can stand in for a lost file.
+        items = Items({"model": self.model})
+        self.trainings.start_next(items, limit=2)
+        found = self.trainings.find_state(items, fixed_interval=False, is_rollback=False)
+        assert found is not None
+        Restorer(items, found.saved).restore(["model"])
+        self.step = found.saved.step
+        self.base = FrozenBase(Group(), found.saved)
+
+    def clean_up(self) -> None:
+        clean_up_checkpoints(self.job.parent, JOB, RUN, keep=1, catalog=Catalog())
 
     def snapshot(self, *changed: str, is_result: bool = False) -> WrittenPart:
         self.step += 1
@@ -77,7 +105,12 @@ class Rank:
         captured = capture(items, items.values)
         self.base.update(captured, checksums(captured.tensors), items)
         header = Part(
-            step=self.step, rank=0, world_size=1, snapshot=(1, self.step), is_result=is_result
+            step=self.step,
+            rank=0,
+            world_size=1,
+            snapshot=(self.generation, self.step),
+            final_checkpoints=self.final_checkpoints,
+            is_result=is_result,
         )
         contents = PartContents.agree(self.base.mark(captured), b"", header, Group())
         return contents.write(np.full(contents.part.size, self.step, np.uint8))[0]
@@ -140,13 +173,9 @@ def root(
 
 
 @pytest.fixture
-def rank(root: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[Rank]:
-    for name, value in {"WORLD_SIZE": "1", "LOCAL_WORLD_SIZE": "1", "LOCAL_RANK": "0"}.items():
-        monkeypatch.setenv(name, value)
+def rank(root: str, agent: socket.socket, monkeypatch: pytest.MonkeyPatch) -> Rank:
     monkeypatch.setattr(frozen_base, "_MIN_BYTES", 1)
-    agent, own = agent_channel.pair()
-    with agent, own:
-        yield Rank(root, own)
+    return Rank(root, agent)
 
 
 @on_both_storages
@@ -192,7 +221,7 @@ def test_retention_keeps_exactly_the_files_in_use(rank: Rank) -> None:
     assert len(clean_up_checkpoints(rank.job.parent, JOB, RUN, keep=1, catalog=Catalog())) == 1
     assert_equal(reknit.load(str(pinned))["model"], create_model())
     (pinned / "pinned").unlink()
-    clean_up_checkpoints(rank.job.parent, JOB, RUN, keep=1, catalog=Catalog())
+    rank.clean_up()
     assert len(rank.base_files()) == 1
     rank.assert_saved_in(latest)
 
@@ -247,6 +276,107 @@ def test_only_matching_weights_replace_a_damaged_base(rank: Rank, damage: Any) -
     rank.restart(rank.model)
     rank.save()
     rank.assert_saved_in(path)
+
+
+@on_both_storages
+def test_checkpoint_survives_overlapping_deletions(
+    rank: Rank, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    delete(rank.save())
+    list_manifests = directory.list_manifests
+    listings = []
+
+    def list_delete_and_save(*args: Any) -> Any:
+        listings.append(listing := list_manifests(*args))
+        if len(listings) == 2:  # The first deletion has made its last check.
+            delete_unused_base(rank.job)
+            rank.save()
+        return listing
+
+    monkeypatch.setattr(directory, "list_manifests", list_delete_and_save)
+    delete_unused_base(rank.job)
+    rank.assert_saved_in(rank.job / rank.checkpoints.newest_directory)
+
+
+def test_list_of_a_killed_deletion_expires(rank: Rank) -> None:
+    rank.save()
+    (file,) = rank.base_files()
+    (file.parent / "condemned-1000-ab").write_bytes(file.name.encode())
+    assert not read_manifest(rank.save()).base_files
+    delete_unused_base(rank.job)
+    assert read_manifest(rank.save()).base_files
+
+
+def test_rollback_returns_to_an_earlier_base_and_reuses_it(rank: Rank) -> None:
+    base = read_manifest(rank.save()).base_files
+    assert read_manifest(rank.save("adapter", "ema")).base_files != base
+    rank.start_attempt(HistoryRequest(id="a", rollback_to=1))
+    rank.clean_up()
+    rank.resume_next_training()
+    assert_equal(rank.model.state_dict(), create_model())
+    assert not rank.is_due_after()
+    assert not rank.is_due_after("adapter")
+    latest = rank.save("adapter")
+    rank.clean_up()
+    assert read_manifest(latest).base_files == base
+    rank.assert_saved_in(latest)
+
+
+@pytest.mark.parametrize(("seed", "files"), [(0, 1), (1, 2)], ids=["same", "different"])
+def test_each_training_resumes_with_its_base(rank: Rank, seed: int, files: int) -> None:
+    models = [rank.model, create_model(seed)]
+    rank.final_checkpoints = (rank.save("adapter", is_result=True).name,)
+    rank.model, rank.base = models[1], FrozenBase(Group())
+    assert not rank.is_due_after()
+    assert rank.is_due_after("adapter")
+    rank.save()
+    rank.save("adapter")
+    rank.clean_up()
+    assert len(rank.base_files()) == files
+    rank.start_attempt()
+    for model in models:
+        rank.resume_next_training()
+        assert_equal(rank.model.state_dict(), model)
+
+
+@pytest.mark.parametrize("is_cancelled", [False, True])
+def test_stop_during_the_first_write(
+    rank: Rank, monkeypatch: pytest.MonkeyPatch, is_cancelled: bool
+) -> None:
+    is_writing, may_continue = threading.Event(), threading.Event()
+    write = DurableFile.write
+    base_writes = []
+
+    def pause_in_base(file: DurableFile, data: bytes) -> None:
+        if len(data) >= rank.model["base"].weight.nbytes:
+            base_writes.append(file)
+            is_writing.set()
+            assert may_continue.wait(TIMEOUT)
+        write(file, data)
+
+    monkeypatch.setattr(DurableFile, "write", pause_in_base)
+    rank.checkpoints.start([first := rank.snapshot()])
+    assert is_writing.wait(TIMEOUT)
+    assert rank.checkpoints.hurry()
+    if is_cancelled:
+        rank.checkpoints.cancel()
+        first.data[:] = 0  # A later snapshot may reuse the memory.
+    rank.checkpoints.drop_superseded()
+    rank.checkpoints.start([rank.snapshot("adapter")], is_stopping=True)
+    rank.clean_up()
+    may_continue.set()
+    assert rank.checkpoints.commit_and_wait()
+    assert len(base_writes) == 1 + is_cancelled
+    rank.assert_saved_in(rank.job / rank.checkpoints.newest_directory)
+
+
+def test_source_is_closed_after_a_read_error(rank: Rank) -> None:
+    rank.save()
+    flip_bit(*rank.base_files())
+    rank.start_attempt()
+    with mock.patch.object(CheckpointSource, "close") as close, pytest.raises(CheckpointError):
+        rank.resume_next_training()
+    close.assert_called_once()
 
 
 def test_stand_in_is_found_by_content_even_if_its_twin_is_restored_first(rank: Rank) -> None:

@@ -9,9 +9,11 @@ import copy
 import dataclasses
 import itertools
 import random
+import sys
 import weakref
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -28,7 +30,7 @@ from torch.utils.data import (
 from tqdm import tqdm
 
 from reknit._utils.errors import StateError
-from reknit.worker.state.items import random_state
+from reknit.worker.state.items import _compat, random_state
 from reknit.worker.state.loops.data_order import Context, DataOrder
 from reknit.worker.state.loops.loaders import length
 from reknit.worker.state.loops.open_loop import Frame, OpenLoop
@@ -527,6 +529,7 @@ def test_litdata_resumes_when_its_epochs_are_not_read_past_their_end(tmp_path: P
         )
         for _ in range(2)
     )
+    assert _compat.can_clear_loaded_position(original)
     batches = iter(original)
     steps(itertools.islice(batches, 5))
     position, generators = original.state_dict(), random_state.capture(None)
@@ -540,3 +543,15 @@ def test_litdata_resumes_when_its_epochs_are_not_read_past_their_end(tmp_path: P
     actual = steps(loops.advance(loop) for _ in range(3))
     loops.leave(loop)
     assert actual + steps(loops.run(restarted)) == expected
+
+
+def test_litdata_without_its_flag_causes_a_warning(
+    monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setitem(sys.modules, "litdata", SimpleNamespace(StreamingDataLoader=Sticky))
+    loops = start_training()
+    loop = loops.enter(stream := Sticky())
+    loop.open(stream, position=1)
+    loops.leave(loop)
+    assert "no `restore` flag" in "".join(capfd.readouterr())
+    assert not hasattr(stream, "restore")

@@ -15,7 +15,7 @@ from reknit._utils.errors import UsageError
 from reknit.worker.state.loops.open_loop import TransferMethod
 from reknit.worker.state.loops.resume import convert_count
 from reknit.worker.state.schedule import Measurements, ResizeWindow
-from support.loops import start_training
+from support.loops import snapshot, start_training
 
 
 def transfer(
@@ -84,7 +84,7 @@ def test_deferred_resize_waits_for_a_transferable_state(obstacle: dict[str, floa
     assert not dataclasses.replace(boundary, **obstacle).allows_deferred_resize
 
 
-def test_continued_stream_is_still_inside_its_epoch() -> None:
+def test_continued_stream_is_still_inside_its_epoch_even_after_a_resume() -> None:
     class Stream(itertools.count):
         state_dict = load_state_dict = dict
 
@@ -93,5 +93,8 @@ def test_continued_stream_is_still_inside_its_epoch() -> None:
     for window in ResizeWindow.NOW, ResizeWindow.LATER:
         loop = loops.enter(stream)
         assert loops.session.resize_window() == window
+        resumed = start_training(saved=snapshot(loops))
+        resumed.enter(Stream())
+        assert resumed.session.resize_window() == window
         loops.advance(loop)
         loops.leave(loop)

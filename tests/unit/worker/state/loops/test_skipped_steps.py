@@ -6,7 +6,7 @@ import pytest
 from torch.utils.data import DataLoader
 
 from reknit._utils.errors import UsageError
-from support.loops import start_training
+from support.loops import snapshot, start_training
 
 
 def test_loop_never_skips_after_it_has_contained_another_loop() -> None:
@@ -25,6 +25,20 @@ def test_inner_loop_after_a_skip_is_an_error() -> None:
     assert [next(epochs), next(epochs)] == [0, 2]
     with pytest.raises(UsageError, match="whole epoch as step 2"):
         list(loops.run(range(1)))
+
+
+def test_error_persists_after_a_resume_until_the_skips_are_cleared() -> None:
+    original = start_training("2")
+    epochs = original.run(range(4))
+    assert [next(epochs), next(epochs)] == [0, 2]
+
+    def resume(skipped_steps: str) -> list[int]:
+        loops = start_training(skipped_steps, snapshot(original))
+        return [epoch for epoch in loops.run(range(4)) for _ in loops.run(range(1))]
+
+    with pytest.raises(UsageError, match="whole epoch as step 2"):
+        resume("2")
+    assert resume("none") == [3]
 
 
 def test_first_item_is_a_step_only_for_a_loader() -> None:
