@@ -15,7 +15,6 @@ from typing import TypeVar
 from reknit._utils.errors import CheckpointError, ReknitError, StoreUnreachable, UsageError
 from reknit._utils.formatting import format_names
 from reknit.config.home import Home, JobDirectory
-from reknit.config.resolve import resolve
 
 from .chunks import fetch
 from .commit import RunRecords
@@ -281,6 +280,8 @@ def _jobs_in(root: Path) -> list[str]:
 
 def latest_job() -> JobLocation:
     """Return the location of the most recent job on this machine that has a checkpoint."""
+    from reknit.config.resolve import resolve  # noqa: PLC0415 - slow, and a resume does not need it
+
     home = Home.at(resolve({}, os.environ, Path.cwd()).control.home)
     for job in home.jobs():
         if list_checkpoints(job.checkpoint_dir(), job.name):

@@ -151,6 +151,7 @@ def restart(case, calls, models, orders, *, restore):
     saved = types.SimpleNamespace(
         description=captured.description, resized=False, read_into=lambda stored, to: to.detach().copy_(tensors[stored])
     )
+    saved.read_all = lambda targets: [saved.read_into(*pair) for pair in targets]
     models, orders = build(case, calls)
     orders.restore(buckets)
     Restorer(Items(models), saved).restore(models, is_true_on_all=bool)

@@ -146,6 +146,11 @@ class FlatState:
                 dtensors.copy_overlap(dtensors.local(target), wanted, piece, block)
             offset += size
 
+    def read_all(self, targets: Iterable[tuple[StoredTensor, torch.Tensor]]) -> None:
+        """Read one tensor at a time, because all reads share a buffer."""
+        for stored, target in targets:
+            self.read_into(stored, target)
+
     def _read(self, offset: int, size: int) -> memoryview:
         """Return a byte range that is valid until the next call, and writable, as torch expects."""
         buffer = self._buffer[:size]

@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import collections
 import functools
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from typing import Any, NamedTuple, Protocol
 
@@ -76,6 +76,9 @@ class RestoreSource(Protocol):
 
     def read_into(self, stored: StoredTensor, target: torch.Tensor) -> None:
         """Copy a saved tensor into a tensor of the same global shape, on any device."""
+
+    def read_all(self, targets: Iterable[tuple[StoredTensor, torch.Tensor]]) -> None:
+        """Like ``read_into``, but possibly concurrently. The targets must not share memory."""
 
 
 class _LoadedModule(NamedTuple):
@@ -518,19 +521,41 @@ class _Reader:
             self.spares[index] = tensor
 
     def decode(self, encoded: Any, targets: _ByIndex) -> Any:
-        # Tied tensors have the same index, and must remain one tensor.
-        return decode(encoded, functools.cache(lambda index: self.read(index, targets.get(index))))
+        new = {
+            index: self._allocate(index, HOST)
+            for index in self._unread(tensor_indices(encoded).values())
+            if index not in targets and self.stored[index].device == "cpu"
+        }
+        read = self._read_ahead(new, lambda index: self.read(index, targets.get(index)))
+        return decode(encoded, read)
 
     def weight_reader(self, targets: _ByIndex, kept: set[int]) -> Callable[[int], torch.Tensor]:
         """Return a reader for a receiver that copies all but the ``kept`` tensors from the host."""
 
-        @functools.cache
         def read(index: int) -> torch.Tensor:
             return self.read(
                 index, targets.get(index), None if index in kept else HOST, reuses=False
             )
 
-        return read
+        users = collections.Counter(map(_storage, targets.values()))
+        separate = [index for index in targets if users[_storage(targets[index])] == 1]
+        return self._read_ahead({index: targets[index] for index in self._unread(separate)}, read)
+
+    def _unread(self, indices: Iterable[int]) -> list[int]:
+        """Return the indices for which :meth:`read` has no tensor to reuse or to free."""
+        return sorted(set(indices).difference(self.checksums, self.contained, self.spares))
+
+    def _read_ahead(
+        self, tensors: _ByIndex, read_other: Callable[[int], torch.Tensor]
+    ) -> Callable[[int], torch.Tensor]:
+        """Fill ``tensors`` concurrently, and return a reader for these and all others."""
+        self._saved.read_all((self.stored[index], tensor) for index, tensor in tensors.items())
+        if self._records:
+            self.record(tensors)
+        # Tied tensors have the same index, and must remain one tensor.
+        return functools.cache(
+            lambda index: tensors[index] if index in tensors else read_other(index)
+        )
 
     def copy_of_weights(self, encoded: Any) -> Any:
         return decode(encoded, self.weight_reader({}, _extra_state(encoded)))

@@ -50,6 +50,7 @@ from .protocol import DATA_OFFSET
 _READ_THREADS = 4
 _PIECE_BYTES = 4 * MIB  # Each thread reads this much at a time, which bounds the memory.
 _CACHE_BYTES = 128 * MIB
+_MAX_CACHED_TENSOR_BYTES = MIB  # For a larger one, new memory costs more than a second request.
 # Seconds before each retry. An agent may have closed an idle connection, or be too busy for more.
 _RETRY_PAUSES = (0.0, 0.5, 2.0, 5.0)
 
@@ -189,6 +190,19 @@ class SavedState:
             raise StateError(f"the saved shards of {stored.path} do not cover this rank's shard")
         for shard in shards:
             self._load(shard, local(target).detach(), wanted)
+
+    def read_all(self, targets: Iterable[tuple[StoredTensor, torch.Tensor]]) -> None:
+        """Like :meth:`read_into`, but concurrently. The targets must not share memory."""
+        direct = []
+        for stored, target in targets:
+            # A copy by torch depends on the state of this thread, such as its stream and its modes.
+            is_copied = stored.sharded_like or stored in self._cache or stored in self.damage
+            if is_copied or _memory_of(target.detach(), parse_dtype(stored.dtype)) is None:
+                self.read_into(stored, target)
+            else:
+                direct.append((stored, target))
+        with ThreadPoolExecutor(_READ_THREADS, "reknit-read") as pool:
+            list(pool.map(lambda pair: self.read_into(*pair), direct))
 
     def close(self) -> None:
         """Close the source, and free the tensors."""
@@ -461,6 +475,7 @@ def _try_copies(source: PartSource, name: str, read_copy: Callable[[int], bool])
 
 def _allocate_cache(needed: Sequence[StoredTensor]) -> dict[StoredTensor, torch.Tensor]:
     """Return memory for the smallest tensors, because keeping those saves the most requests."""
+    needed = [stored for stored in needed if stored.size <= _MAX_CACHED_TENSOR_BYTES]
     # NumPy requests huge pages for a large array, whereas each page of a new tensor would fault.
     size = min(_CACHE_BYTES, sum(aligned(stored.size) for stored in needed))
     free = torch.from_numpy(np.empty(size, np.uint8))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from typing import Any
 
 import numpy as np
@@ -72,6 +73,29 @@ def test_weights_are_read_in_pieces_into_the_tensors_of_their_module() -> None:
     assert sum(sizes) == 2 * model.weight.nbytes + model.bias.nbytes
     assert received["weight"].data_ptr() == model.weight.data_ptr()
     assert torch.equal(model.weight, original.weight)
+
+
+@pytest.mark.parametrize("inference_mode", [False, True])
+def test_cpu_tensors_are_read_concurrently(
+    inference_mode: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def create() -> dict[str, Any]:
+        return {"model": nn.Linear(4, 4), "average": [torch.rand(4), torch.rand(4)]}
+
+    def read_in_pairs(*args: Any) -> None:
+        barrier.wait()
+        Buffers.read_into(source, *args)
+
+    barrier = threading.Barrier(2, timeout=60)
+    original, values = create(), create()
+    source = snapshot_of(**original)
+    restorer = Restorer(Items({"model": values["model"]}), SavedState(source, 0, 1))
+    monkeypatch.setattr(source, "read_into", read_in_pairs)
+    with torch.inference_mode(inference_mode):
+        restorer.restore(["model"], is_true_on_all=bool)
+        loaded = values["model"].state_dict(), restorer.decode_item("average")
+    expected = original["model"].state_dict(), original["average"]
+    torch.testing.assert_close(loaded, expected, rtol=0, atol=0)
 
 
 def snapshot_with_shards(paths_by_rank: list[list[str]]) -> Buffers:
