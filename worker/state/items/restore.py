@@ -523,7 +523,7 @@ class _Reader:
     def decode(self, encoded: Any, targets: _ByIndex) -> Any:
         new = {
             index: self._allocate(index, HOST)
-            for index in self._unread(tensor_indices(encoded).values())
+            for index in self._unread(_indices_by_path(encoded).values())
             if index not in targets and self.stored[index].device == "cpu"
         }
         read = self._read_ahead(new, lambda index: self.read(index, targets.get(index)))

@@ -39,6 +39,7 @@ def restorer(source: Items, target: Items) -> Restorer:
         description=captured.description,
         resized=False,
         read_into=lambda stored, tensor: tensor.detach().copy_(tensors[stored]),
+        read_all=lambda targets: [saved.read_into(*pair) for pair in targets],
     )
     return Restorer(target, saved)
 
